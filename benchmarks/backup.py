@@ -3,6 +3,7 @@
 `load`: sixteen callers write to random keys all the time. The backup's time is that of the whole command.
 
 `archive`: 256 coroutines write for the time of three uploads. The archive is a directory on the cluster's own disk.
+Then eight coroutines write large values to one node, which is the most bytes that a program can log.
 
 `restore`: both logs overwrite the same keys, so their states have one size. A restore runs in a new process, and is
 timed until its data is in place. It stands beside the fastest writing: concurrent pipelines to one node, unarchived.
@@ -39,6 +40,7 @@ DURATION, P99 = "duration, s", f"p99 of puts by {CALLERS} callers, ms"
 
 ARCHIVED = "zcluster-archive"
 ARCHIVED_SECONDS = 15
+LARGE_BYTES, LARGE_CALLERS, LARGE_KEYS, LARGE_SECONDS = 512 << 10, 8, 16, 8
 SHORT_LOG, LONG_LOG = 300_000, 3_000_000
 """A shorter log does not fill a restore's buffers, or the store's history of 100,000 changes."""
 PIPELINE_PUTS, PIPELINES = 1_000, 4
@@ -46,6 +48,9 @@ PIPELINE_PUTS, PIPELINES = 1_000, 4
 PUTS = f"puts per second for {ARCHIVED_SECONDS} s, 256 callers"
 PUTS_P99 = "p99 of those puts, ms"
 GAPS = "gaps that they left in the archive"
+WRITTEN_MB = f"MB per second written to one node for {LARGE_SECONDS} s, in values of {LARGE_BYTES >> 10} KiB"
+ARCHIVED_MB = "MB per second archived meanwhile"
+LARGE_GAPS = "gaps that those values left in the archive"
 FASTEST_PUTS = f"puts per second in pipelines of {PIPELINE_PUTS:,}, without an archive"
 REPLAYED_PUTS = f"puts per second that a restore replays, from a log of {LONG_LOG:,}"
 RESTORE_MEMORY = {puts: f"peak memory of a restore, with a log of {puts:,} puts, MB" for puts in (SHORT_LOG, LONG_LOG)}
@@ -154,14 +159,49 @@ def sustained_puts(client: Any, scale: float) -> Figures:
     return {PUTS: result.throughput_per_s, PUTS_P99: result.latency.p99 / 1000}
 
 
+def large_puts(client: Any, scale: float, archive: str | None = None) -> Figures:
+    """Measure the writer and the archiver over the same time, which begins when both are under way."""
+    keys, value = itertools.cycle(range(LARGE_KEYS)), os.urandom(LARGE_BYTES)
+    written_bytes = 0
+
+    async def write() -> None:
+        nonlocal written_bytes
+        while True:
+            await client.aio.kv.put(f"key-{next(keys)}", value, timeout=60)
+            written_bytes += len(value)
+
+    def read_counters() -> tuple[float, int, int]:
+        logs = Path(archive).glob("*/*/log/*") if archive else []
+        return time.perf_counter(), written_bytes, sum(log.stat().st_size for log in logs)
+
+    async def measure() -> Figures:
+        async with asyncio.TaskGroup() as group:
+            writers = [group.create_task(write()) for _ in range(LARGE_CALLERS)]
+            await asyncio.sleep(3 * scale)
+            before = read_counters()
+            await asyncio.sleep(LARGE_SECONDS * scale)
+            seconds, written, archived = (end - start for start, end in zip(before, read_counters(), strict=True))
+            for writer in writers:
+                writer.cancel()
+        return {WRITTEN_MB: written / seconds / 1e6} | ({ARCHIVED_MB: archived / seconds / 1e6} if archive else {})
+
+    return asyncio.run(measure())
+
+
 def archiving(system: str, scale: float) -> Figures:
     if system != ARCHIVED:
         with loads.own_cluster(OWN) as (_, client):
-            return sustained_puts(client, scale)
+            figures = sustained_puts(client, scale)
+        with loads.own_cluster(ONE_NODE) as (_, client):
+            return figures | large_puts(client, scale)
     with tempfile.TemporaryDirectory() as archive:
         with archived_cluster(OWN, archive) as client:
             figures = sustained_puts(client, scale)
-        return figures | {GAPS: count_gaps(archive)}
+        figures[GAPS] = count_gaps(archive)
+    with tempfile.TemporaryDirectory() as archive:
+        with archived_cluster(ONE_NODE, archive) as client:
+            figures |= large_puts(client, scale, archive)
+        return figures | {LARGE_GAPS: count_gaps(archive)}
 
 
 def fastest_puts_per_s(system: str, seconds: float) -> float:
@@ -219,7 +259,14 @@ def restoring(system: str, scale: float) -> Figures:
 
 
 EXPERIMENTS = {
-    "archive": Experiment(archiving, (OWN, ARCHIVED), targets=[beside(PUTS, OWN, 0.9, ARCHIVED, main=True)]),
+    "archive": Experiment(
+        archiving,
+        (OWN, ARCHIVED),
+        targets=[
+            beside(PUTS, OWN, 0.9, ARCHIVED, main=True),
+            Target("the archiver beside the fastest writer", (ARCHIVED_MB, ARCHIVED), (WRITTEN_MB, ARCHIVED), 0.9),
+        ],
+    ),
     "restore": Experiment(
         restoring,
         (ONE_NODE,),

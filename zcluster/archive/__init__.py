@@ -7,7 +7,10 @@
     archiver, host          the loop that writes an archive, and what it needs of its machine
     source, writes          the cluster's committed entries, and which of them are writes
     writer, ledger          a history's logs and head, and the proof that this directory may continue it
+    uploads, pace           overlapping uploads, and the limits on other requests
     bases, retention        when a base is added, and what is deleted
+    healing, audit          when and how lost or damaged objects are found
+    inventory, repair       what each object should look like, and the head without the lost ones
 
 Only committed entries are archived. Consensus and the write path know nothing of an archive. `admin.restore` makes a
 cluster of a replayed state.

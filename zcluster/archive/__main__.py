@@ -1,7 +1,7 @@
 """The archiver's process, which a supervisor starts.
 
 After SIGTERM, or with `--finish`, it archives all that the cluster has, and exits with 0 only if that has succeeded.
-Its ledgers, and the one base that it is uploading or verifying, lie in the cluster's `archiver/`.
+Its ledgers and inventories, and the bases that it is uploading or verifying, lie in the cluster's `archiver/`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -29,16 +29,19 @@ from zcluster.admin.access import Access
 from zcluster.admin.backup import backup
 from zcluster.archive.archiver import Archiver
 from zcluster.archive.format import Base, Setup, base_name
+from zcluster.archive.host import NoRoom
+from zcluster.archive.inventory import Inventory, Known
 from zcluster.archive.ledger import Ledger
 from zcluster.archive.reading import open_base
 from zcluster.archive.source import Source
 from zcluster.archive.target import Target, open_target
 from zcluster.base.types import MS
-from zcluster.errors import Error, StorageError
+from zcluster.errors import Error
+from zcluster.node.log_export import FREE_BYTES_MIN
 from zcluster.node.observe import log
 from zcluster.platform.clock import monotonic_ns
 from zcluster.system import archive_progress, log_streams
-from zcluster.system.archive_progress import ArchiveProgress
+from zcluster.system.archive_progress import ArchiveProgress, BaseRequest
 from zcluster.system.deployments import ARCHIVER
 from zcluster.system.entry import check_arguments, show_name
 from zcluster.transport.liveness import exit_with_owner
@@ -50,6 +53,14 @@ SPARE_BYTES: Final = 64 << 20
 T = TypeVar("T")
 
 
+class _Built(NamedTuple):
+    """A backup that waits for its upload."""
+
+    purpose: object
+    base: Base
+    path: Path
+
+
 class LocalHost:
     """See `Host`."""
 
@@ -59,6 +70,8 @@ class LocalHost:
         self._spec = spec
         home = spec.path / ARCHIVER
         self._ledger_path = home / f"{archive_progress.target_id(spec.settings.archive)}.json"
+        self._inventory = Inventory(self._ledger_path.with_suffix(".objects"))
+        self._unsent: list[_Built] = []
         self._scratch = home / "scratch"
         shutil.rmtree(self._scratch, ignore_errors=True)  # of a killed archiver
         home.mkdir(mode=0o700, exist_ok=True)
@@ -90,6 +103,18 @@ class LocalHost:
     def save_ledger(self, ledger: Ledger) -> None:
         config.write_durably(self._ledger_path, msgspec.json.encode(ledger))
 
+    def load_inventory(self) -> dict[str, Known]:
+        return self._inventory.load()
+
+    def add_to_inventory(self, objects: list[Known]) -> None:
+        self._inventory.add(objects)
+
+    def replace_inventory(self, objects: list[Known]) -> None:
+        self._inventory.replace(objects)
+
+    def base_request(self) -> BaseRequest:
+        return archive_progress.read_request(self._spec.path, self._spec.settings.archive)
+
     def report(self, progress: ArchiveProgress) -> None:
         archive_progress.write(self._spec.path, progress)
 
@@ -110,13 +135,39 @@ class LocalHost:
         threading.Thread(target=run, name="zcluster-bases", daemon=True).start()
         return future
 
-    def store_base(self, target: Target, history: str) -> Base:
-        with tempfile.TemporaryDirectory(dir=self._scratch) as folder:
-            path = Path(folder) / "base"
+    def new_executor(self) -> Executor:
+        return ThreadPoolExecutor(1, thread_name_prefix="zcluster-logs")
+
+    def store_base(self, target: Target, history: str, purpose: object) -> Base:
+        built = self._take_unsent(purpose) or self._build_base(purpose)
+        try:
+            target.create(base_name(history, built.base), built.path)
+        except (Error, OSError):
+            if shutil.disk_usage(self._scratch).free >= 2 * FREE_BYTES_MIN:  # the replicas need room for their logs
+                self._unsent.append(built)
+            raise
+        finally:
+            if built not in self._unsent:
+                shutil.rmtree(built.path.parent, ignore_errors=True)
+        return built.base
+
+    def _take_unsent(self, purpose: object) -> _Built | None:
+        """Return the backup that was built for this purpose, if there is one, and remove all others."""
+        unsent, self._unsent = self._unsent, []
+        found = next((built for built in unsent if built.purpose == purpose and built.path.exists()), None)
+        for built in unsent:
+            if built is not found:
+                shutil.rmtree(built.path.parent, ignore_errors=True)
+        return found
+
+    def _build_base(self, purpose: object) -> _Built:
+        path = Path(tempfile.mkdtemp(dir=self._scratch)) / "base"
+        try:
             manifest = backup(Access(self._spec.path), path, progress=lambda done, size: self._check_room(size - done))
-            base = Base.of(manifest)
-            target.create(base_name(history, base), path)
-        return base
+        except BaseException:
+            shutil.rmtree(path.parent, ignore_errors=True)
+            raise
+        return _Built(purpose, Base.of(manifest), path)
 
     def verify_base(self, target: Target, history: str, base: Base) -> None:
         with open_base(target, history, base, self._scratch, lambda line: self._check_room(0)):
@@ -124,7 +175,7 @@ class LocalHost:
 
     def _check_room(self, size_bytes: int) -> None:
         if shutil.disk_usage(self._scratch).free < size_bytes + SPARE_BYTES:
-            raise StorageError(f"the disk of {self._spec.path} has no room for a copy of a base; free some space")
+            raise NoRoom(f"the disk of {self._spec.path} has no room for a copy of a base; free some space")
 
 
 def run(archiver: Archiver, finish_requests: SimpleQueue[None]) -> int:
@@ -158,6 +209,8 @@ def main(arguments: list[str]) -> int:
         return 0
     progress = archive_progress.read(spec.path, address)
     progress = progress or ArchiveProgress(target=address, started_ms=time.time_ns() // MS)
+    progress = msgspec.structs.replace(progress, served_request=progress.served_request or 0)
+    archive_progress.write(spec.path, progress)
     try:
         target, host = open_target(address, needs_marker=True), LocalHost(spec)
     except (Error, OSError) as error:

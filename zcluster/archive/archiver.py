@@ -2,9 +2,9 @@
 
     note the time T  ->  a read barrier gives index I  ->  fetch up to I  ->  upload  ->  the head: complete until T
 
-At most two logs' worth of entries wait in memory. The replicas keep the rest, within a bound (`node.log_export`), so
-the archiver can be killed at any step. If entries are gone, a new chain and a new base follow the gap. If the cluster's
-log contradicts the archived one, a new history begins.
+Only a few logs' worth of entries wait in memory. The replicas keep the rest, within a bound (`node.log_export`), so
+the archiver can be killed at any step. If entries are gone, or their log is lost (`healing`), a new chain and a new
+base follow the gap. If the cluster's log contradicts the archived one, a new history begins.
 """
 
 from __future__ import annotations
@@ -14,28 +14,35 @@ from typing import Final
 from msgspec.structs import replace
 
 import zcluster
+from zcluster.archive import repair
 from zcluster.archive.bases import BaseKeeper
-from zcluster.archive.format import LOG_BYTES, Setup, base_name
+from zcluster.archive.format import LOG_BYTES, Loss, Setup
+from zcluster.archive.healing import Healer
 from zcluster.archive.host import Host
-from zcluster.archive.ledger import Anchor, Ledger, entry_digest
-from zcluster.archive.reading import base_names
+from zcluster.archive.ledger import Anchor, Ledger, has_digest
+from zcluster.archive.pace import pace_of
 from zcluster.archive.source import Position, Source
 from zcluster.archive.target import Target
+from zcluster.archive.uploads import Uploads
 from zcluster.archive.writer import HistoryWriter, OtherHistory, with_last_chain
 from zcluster.archive.writes import is_write
 from zcluster.base.types import KIND_FRAMES, Entry
 from zcluster.consensus.log import size_bytes
 from zcluster.errors import Error
-from zcluster.system.archive_progress import ArchiveProgress
+from zcluster.system.archive_progress import ArchiveProgress, BaseRequest
 
 UPLOAD_MS: Final = 5000
 IDLE_MS: Final = 60_000
 """After this long without a write, the head's time is renewed only at this interval."""
 PAUSE_MS: Final = 1000
 SHORT_PAUSE_MS: Final = 100
+PAUSE_MS_MIN: Final = 10
 STEP_BYTES: Final = 2 << 20
 """Under load, the pause shrinks until a step fetches about this much, which a replica still has in memory."""
+FETCH_BYTES: Final = 8 << 20
 SETUPS_MAX: Final = 100
+REQUEST_FAILURES: Final = 2
+"""A command that waits for a base is told to give up after this many failures in a row."""
 
 
 class Archiver:
@@ -53,7 +60,10 @@ class Archiver:
         self._keep_ms = keep_ms
         self._progress = progress
         self._is_finishing = False
-        self._failures = 0
+        self._failures = self._leaderless_steps = 0
+        self._failed_at = self._retry_at = 0
+        self._request = BaseRequest()
+        self._sealing, self._storing = host.new_executor(), host.new_executor()
         self._stepped_at = host.monotonic_ms()
         self._setups: list[Setup] = []  # the changes that the head lacks
         self._pending: list[Entry] = []
@@ -71,12 +81,16 @@ class Archiver:
     @property
     def failures(self) -> int:
         """The number of attempts that have failed in a row, for lack of the target or of a leader."""
-        return max(self._failures, self._bases.failures)
+        return max(self._failures, self._leaderless_steps, self._bases.failures, self._healer.failures)
 
     def finish(self) -> None:
         """Upload without delay from now on."""
         self._is_finishing = True
-        self._failures = 0
+        self._retry_now()
+        self._healer.finish()
+
+    def _retry_now(self) -> None:
+        self._failures = self._leaderless_steps = self._retry_at = 0
         self._bases.retry_now()
 
     def step(self) -> int:
@@ -92,12 +106,23 @@ class Archiver:
             return SHORT_PAUSE_MS
         except (Error, OSError) as error:
             self._is_resumed = False
-            self._failures += 1
+            self._back_off()
             self._report(replace(self._progress, error=str(error)))
             return PAUSE_MS
 
+    def _back_off(self) -> None:
+        now = self._host.monotonic_ms()
+        if not self._failures:
+            self._failed_at = now
+        self._failures += 1
+        if not self._is_finishing:
+            self._retry_at = now + pace_of(self._target).retry_ms(self._failures, now - self._failed_at)
+
     def _advance(self, elapsed_ms: int) -> int:
         self._note_setup()
+        self._note_request()
+        if self._host.monotonic_ms() < self._retry_at:
+            return PAUSE_MS
         if not self._is_resumed:
             self._resume()
         asked_ms = self._host.wall_ms()
@@ -111,15 +136,20 @@ class Archiver:
                 fetched_bytes = self._catch_up(position)
                 is_complete = position.term > 0 and self._fetched.last >= position.index
             self._upload(asked_ms if is_complete else 0)
+            self._healer.step()
+            self._bases.drop_lost()
             self._report_archived()
-        if self._failures and is_complete:  # the target or the leader is back
-            self._bases.retry_now()
-        self._failures = 0 if position.term else self._failures + 1
+        if (self._failures or self._leaderless_steps) and is_complete:  # the target or the leader is back
+            self._bases.retry_after_outage()
+        self._failures = 0
+        self._leaderless_steps = 0 if position.term else self._leaderless_steps + 1
         if self._is_finishing and is_complete and position.is_settled:
-            self.is_finished = self._is_restorable()
-        if position.term and (self._is_finishing or self._bases.is_busy or not is_complete):
-            return SHORT_PAUSE_MS
-        return min(PAUSE_MS, max(SHORT_PAUSE_MS, elapsed_ms * STEP_BYTES // (fetched_bytes + 1)))
+            self.is_finished = self._bases.is_safe() and self._healer.is_confirmed
+        is_busy = self._is_finishing or self._bases.is_busy or self._healer.is_busy or not is_complete
+        longest_ms = SHORT_PAUSE_MS if position.term and is_busy else PAUSE_MS
+        if fetched_bytes < STEP_BYTES:
+            return min(longest_ms, max(SHORT_PAUSE_MS, elapsed_ms * STEP_BYTES // (fetched_bytes + 1)))
+        return min(longest_ms, max(PAUSE_MS_MIN, elapsed_ms * STEP_BYTES // fetched_bytes))
 
     # -- histories and chains -----------------------------------------------------------------------------------------
     def _begin_history(self, reason: str) -> None:
@@ -130,22 +160,35 @@ class Archiver:
     def _use(self, ledger: Ledger) -> None:
         self._ledger = ledger
         self._writer = HistoryWriter(self._target, ledger, self._host.save_ledger, self._host.cluster)
-        self._bases = BaseKeeper(self._host, self._writer, self._keep_ms)
+        self._begin_jobs()
         self._is_resumed = False
         self._uploaded_at = ledger.running_ms - UPLOAD_MS
-        self._written_at = self._audited_at = ledger.running_ms
+        self._written_at = self._saved_at = ledger.running_ms
         if self._progress.history != ledger.history:
             self._report_nothing_archived()
 
+    def _begin_jobs(self) -> None:
+        """Forget the jobs under way, whose objects may be gone."""
+        self._bases = BaseKeeper(self._host, self._writer, self._keep_ms)
+        self._bases.request, self._bases.served = self._request, self._progress.served_request or 0
+        self._healer = Healer(self._host, self._writer, self._bases)
+        self._writer.on_stored = self._healer.note_written
+        if self._is_finishing:
+            self._healer.finish()
+
     def _resume(self) -> None:
-        self._writer.resume()
+        if self._failures:
+            self._writer.probe()
+        if damage := self._writer.resume():
+            self._host.record("archive_damaged", reason=damage)
+            self._healer.ask()
         if self._writer.head.chains:
             self._rewind()
-            self._audit()
         else:
-            self._bases = BaseKeeper(self._host, self._writer, self._keep_ms)  # a base under way may be gone too
-            if self._progress.index:
-                self._host.record("archive_damaged", reason=f"{self._target.address} was emptied")
+            self._begin_jobs()
+            if self._ledger.damage:
+                loss = Loss(index=0, found_ms=self._host.wall_ms(), reason=self._ledger.damage)
+                self._writer.head = repair.with_loss(self._writer.head, loss)
             self._report_nothing_archived()
         self._uploaded_at = self._ledger.running_ms - IDLE_MS
         self._checked_term = 0
@@ -170,7 +213,7 @@ class Archiver:
                 self._skip_gap(position)
             if not entries:
                 return False
-            if entry_digest(entries[0]) != digest:
+            if not has_digest(entries[0], digest):
                 raise OtherHistory(f"the cluster now has another entry {index}")
         self._checked_term = position.term
         return True
@@ -203,25 +246,40 @@ class Archiver:
     # -- logs ---------------------------------------------------------------------------------------------------------
     def _catch_up(self, position: Position) -> int:
         """Fetch up to the position, uploading each log that is full. Return the bytes fetched."""
-        fetched_bytes = 0
-        while self._fetched.last < position.index:
-            entries = self._source.fetch(self._fetched.last + 1, LOG_BYTES - self._pending_bytes)
-            if entries is None and position.term:
-                self._skip_gap(position)
-            if not entries:
-                break
-            if last_write := next(filter(is_write, reversed(entries)), None):
-                self._ledger.write_index = last_write.index
-                self._written_at = self._ledger.running_ms
-            batch_bytes = sum(map(size_bytes, entries))
-            fetched_bytes += batch_bytes
-            self._pending += entries
-            self._pending_bytes += batch_bytes
-            self._fetched = self._fetched.extended(entries)
-            if self._pending_bytes >= LOG_BYTES:
-                self._flush()
-                self._report_archived()
+        fetched_bytes, is_gone = 0, False
+        uploads = Uploads(self._writer, self._sealing, self._storing)
+        try:
+            while self._fetched.last < position.index:
+                entries = self._source.fetch(self._fetched.last + 1, FETCH_BYTES)
+                if not entries:
+                    is_gone = entries is None
+                    break
+                fetched_bytes += self._take(entries, uploads)
+                self._source.hold_from = self._writer.anchor.first
+                if fetched_bytes > LOG_BYTES and self._fetched.last < position.index:
+                    self._report_archived()
+        finally:
+            uploads.wait()
+        self._source.hold_from = self._writer.anchor.first
+        if is_gone and position.term:
+            self._skip_gap(position)
         return fetched_bytes
+
+    def _take(self, entries: list[Entry], uploads: Uploads) -> int:
+        """Add entries to the pending ones, and hand over each log that is full. Return their size."""
+        if last_write := next(filter(is_write, reversed(entries)), None):
+            self._ledger.write_index = last_write.index
+            self._written_at = self._ledger.running_ms
+        start = 0
+        for stop, entry in enumerate(entries, 1):
+            self._pending.append(entry)
+            self._pending_bytes += size_bytes(entry)
+            if self._pending_bytes >= LOG_BYTES:
+                self._fetched, start = self._fetched.extended(entries[start:stop]), stop
+                uploads.add(self._pending, self._fetched)
+                self._pending, self._pending_bytes = [], 0
+        self._fetched = self._fetched.extended(entries[start:])
+        return sum(map(size_bytes, entries))
 
     def _upload(self, until_ms: int) -> None:
         """Upload what is due. `until_ms`, unless 0, is a time up to which every acknowledged write was fetched."""
@@ -246,21 +304,18 @@ class Archiver:
 
     # -- bases, settings and deployments ------------------------------------------------------------------------------
     def _keep_bases(self, position: Position) -> None:
-        if self._ledger.running_ms - self._audited_at >= IDLE_MS:
-            self._audit()
+        if self._ledger.running_ms - self._saved_at >= IDLE_MS:
+            self._saved_at = self._ledger.running_ms
             self._writer.save_ledger()
-        if position.term and not (self._is_finishing and self._is_restorable()):
+        if position.term and not (self._is_finishing and self._bases.is_safe()):
             self._bases.step(f"{zcluster.__version__} {position.version}")
 
-    def _audit(self) -> None:
-        """Notice bases that have vanished from the target, for example by a bucket's own rule of expiry."""
-        self._audited_at = self._ledger.running_ms
-        stored = base_names(self._target, self._ledger.history)
-        for base in self._bases.serving():
-            name = base_name(self._ledger.history, base)
-            if name not in stored:
-                self._report_nothing_archived()
-                self._bases.distrust(base, f"{self._target.address}/{name} is missing")
+    def _note_request(self) -> None:
+        request = self._host.base_request()
+        if request.number > max(self._request.number, self._progress.served_request or 0):
+            self._request = self._bases.request = request
+            self._retry_now()
+            self._healer.ask(reads_all=bool(request.damage))
 
     def _note_setup(self) -> None:
         setup = self._host.setup()
@@ -278,15 +333,21 @@ class Archiver:
         self._setups = []
 
     # -- progress -----------------------------------------------------------------------------------------------------
-    def _is_restorable(self) -> bool:
-        return any(base.index <= self._writer.chain.last_index for base in self._bases.serving())
-
     def _report_archived(self) -> None:
-        chain = self._writer.chain
-        progress = replace(self._progress, error=self._bases.error, gaps=len(self._writer.head.chains) - 1)
-        if self._is_restorable():
+        head, bases = self._writer.head, self._bases
+        chain = head.chains[-1]
+        error = bases.error or self._healer.error
+        if bases.damage:
+            error = f"the archive is damaged ({bases.damage}); {error or 'a new base is under way'}"
+        progress = replace(self._progress, error=error, gaps=repair.count_gaps(head))
+        if bases.is_restorable():
             index = chain.last_index if self._ledger.write_index > chain.last_index else self._fetched.last
             progress = replace(progress, index=index, complete_ms=max(chain.until_ms, chain.last_ms))
+            newest = bases.serving()[-1]
+            if newest.index <= chain.last_index and not (bases.damage or self._healer.is_asked):
+                progress = replace(progress, served_request=bases.served, base_index=newest.index)
+        elif bases.damage:
+            progress = replace(progress, index=0, complete_ms=0)
         self._report(progress)
 
     def _report_nothing_archived(self) -> None:
@@ -294,6 +355,8 @@ class Archiver:
         self._report(replace(self._progress, history=history, started_ms=started_ms, index=0, complete_ms=0, gaps=0))
 
     def _report(self, progress: ArchiveProgress) -> None:
+        if max(self._failures, self._bases.failures, self._healer.failures) >= REQUEST_FAILURES:
+            progress = replace(progress, failed_request=self._request.number)
         if progress.error and not self._progress.error:
             self._host.record("archive_failed", reason=progress.error)
         elif self._progress.error and not progress.error:

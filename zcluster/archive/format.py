@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -105,12 +105,21 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     deployments: list[dict[str, Any]]
 
 
+class Loss(msgspec.Struct, frozen=True, kw_only=True):
+    """Damage that the archiver has found, and that the head has dropped. `index` is the first entry concerned."""
+
+    index: Index
+    found_ms: int
+    reason: str
+
+
 class Head(msgspec.Struct, frozen=True, kw_only=True):
     """The table of contents of a history. Each tuple is in order, oldest first. Between two chains lies a gap.
 
     Attributes:
         history: CLUSTER_ID/RUN.
         cluster: the cluster's name.
+        losses: the latest ones, for information only.
     """
 
     format: int = ARCHIVE_FORMAT
@@ -119,6 +128,14 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     bases: tuple[Base, ...] = ()
     chains: tuple[Chain, ...] = ()
     setups: tuple[Setup, ...] = ()
+    losses: tuple[Loss, ...] = ()
+
+
+class Listed(NamedTuple):
+    """An object in a target's listing. `stamp` changes whenever the object is written to."""
+
+    size_bytes: int
+    stamp: str
 
 
 class _SealedHead(msgspec.Struct):

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Executor, Future
 from typing import Any, Protocol, TypeVar
 
 from zcluster.archive.format import Base, Setup
+from zcluster.archive.inventory import Known
 from zcluster.archive.ledger import Ledger
 from zcluster.archive.target import Target
-from zcluster.system.archive_progress import ArchiveProgress
+from zcluster.errors import StorageError
+from zcluster.system.archive_progress import ArchiveProgress, BaseRequest
 
 T = TypeVar("T")
+
+
+class NoRoom(StorageError):
+    """The cluster's disk cannot hold a copy of a base."""
 
 
 class Host(Protocol):
@@ -34,6 +40,14 @@ class Host(Protocol):
 
     def save_ledger(self, ledger: Ledger) -> None: ...
 
+    def load_inventory(self) -> dict[str, Known]: ...
+
+    def add_to_inventory(self, objects: list[Known]) -> None: ...
+
+    def replace_inventory(self, objects: list[Known]) -> None: ...
+
+    def base_request(self) -> BaseRequest: ...
+
     def report(self, progress: ArchiveProgress) -> None: ...
 
     def record(self, event: str, **facts: Any) -> None: ...
@@ -41,8 +55,11 @@ class Host(Protocol):
     def start(self, job: Callable[[], T]) -> Future[T]:
         """Run a job in the background."""
 
-    def store_base(self, target: Target, history: str) -> Base:
-        """Take a backup, and upload it."""
+    def new_executor(self) -> Executor:
+        """Return an executor that runs its jobs one by one, in order."""
+
+    def store_base(self, target: Target, history: str, purpose: object) -> Base:
+        """Take a backup, and upload it. After a failed upload, the same `purpose` uploads the same backup."""
 
     def verify_base(self, target: Target, history: str, base: Base) -> None:
         """Read a base back, and raise DamagedBackup unless it is intact."""

@@ -6,11 +6,16 @@ There is one file for each target. It is synced before the target gets anything 
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
+from zcluster.archive.format import Head
 from zcluster.base.types import KIND_FRAMES, Entry, Index
+
+HASHED_BYTES: Final = 16 << 10
 
 
 class Anchor(msgspec.Struct, frozen=True):
@@ -38,7 +43,14 @@ class Anchor(msgspec.Struct, frozen=True):
 
 
 def entry_digest(entry: Entry) -> str:
-    return hashlib.sha256(entry.data).hexdigest()
+    """Identify an entry. Of a large one, SHA-256 covers only the start, which has its time and a session id."""
+    digest = hashlib.sha256(entry.data[:HASHED_BYTES]).hexdigest()
+    return digest if len(entry.data) <= HASHED_BYTES else f"{digest}-{len(entry.data)}-{zlib.crc32(entry.data)}"
+
+
+def has_digest(entry: Entry, digest: str) -> bool:
+    """Compare an entry with a digest. Ledgers of 0.6.0 have the SHA-256 of the whole entry."""
+    return digest == entry_digest(entry) or digest == hashlib.sha256(entry.data).hexdigest()
 
 
 class Tip(msgspec.Struct, frozen=True):
@@ -58,6 +70,9 @@ class Ledger(msgspec.Struct, kw_only=True):
         running_ms: for how long archivers have run. Unlike the wall clock, this never jumps ahead.
         added_at: `running_ms` at which each base was added, by name. A base that was found damaged is left out.
         release: the versions of zcluster and of the cluster at the newest base.
+        head: a recent copy, which replaces a lost one.
+        damage: what was lost, until a new base has made up for it.
+        reads_at: `running_ms` from which an audit may read objects back again.
     """
 
     owner: str
@@ -68,3 +83,6 @@ class Ledger(msgspec.Struct, kw_only=True):
     running_ms: int = 0
     added_at: dict[str, int] = {}
     release: str = ""
+    head: Head | None = None
+    damage: str = ""
+    reads_at: int = 0

@@ -38,7 +38,8 @@ def starting_at(head: Head, base: Base, logs: Sequence[Index]) -> Head:
     setups = head.setups
     while len(setups) > 1 and setups[1].time_ms <= base.time_ms:
         setups = setups[1:]
-    return replace(head, bases=head.bases[head.bases.index(base) :], chains=tuple(chains), setups=setups)
+    losses = tuple(loss for loss in head.losses if loss.index > base.index)
+    return replace(head, bases=head.bases[head.bases.index(base) :], chains=tuple(chains), setups=setups, losses=losses)
 
 
 def _chain_after(chain: Chain, index: Index, logs: Sequence[Index]) -> Chain:

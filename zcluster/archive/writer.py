@@ -1,15 +1,16 @@
-"""Writes the logs and the head of one history, and makes sure that nobody else does.
+"""Writes the logs and the head of one history, and makes sure that no other cluster does.
 
     the ledger notes the new tip  ->  the log is created  ->  the head names it
 
-A kill or a lost answer between these steps is harmless: `resume` adopts a log that the ledger vouches for.
+A kill or a lost answer between these steps is harmless: `resume` adopts a log that the ledger vouches for. It also
+replaces a lost head by the ledger's copy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,7 +26,9 @@ from zcluster.archive.format import (
     log_digest,
     log_name,
 )
+from zcluster.archive.inventory import Known
 from zcluster.archive.ledger import Anchor, Ledger, Tip
+from zcluster.archive.reading import base_names, log_indices
 from zcluster.archive.target import Target
 from zcluster.base.types import Entry
 from zcluster.errors import StorageError
@@ -37,17 +40,26 @@ class OtherHistory(Exception):
     """The history cannot be continued. The message says why."""
 
 
+class SealedLog(NamedTuple):
+    name: str
+    entries: list[Entry]
+    data: bytes
+    tip: Tip
+
+
 class HistoryWriter:
     """After any error, the state of the target is unknown: call `resume` before anything else.
 
     Attributes:
         head: as the target has it. It has no chain before the first `start_chain`.
+        on_stored: is told of the logs that the head has just named.
     """
 
     def __init__(self, target: Target, ledger: Ledger, save: Callable[[Ledger], None], cluster: str) -> None:
         self.target = target
         self.ledger = ledger
         self.head = Head(history=ledger.history, cluster=cluster)
+        self.on_stored: Callable[[list[Known]], None] = lambda logs: None
         self._save = save
         self._stored: bytes | None = None
 
@@ -62,40 +74,75 @@ class HistoryWriter:
     def save_ledger(self) -> None:
         self._save(self.ledger)
 
-    def resume(self) -> None:
+    def note_damage(self, reason: str) -> None:
+        """Remember that a new base is needed."""
+        self.ledger.damage = self.ledger.damage or reason
+        self.save_ledger()
+
+    def resume(self) -> str:
         """Find the end of the history in the target. An emptied target starts afresh.
 
-        Raises:
-            OtherHistory: It ends elsewhere than this directory has left it, or it is damaged there.
-        """
-        history = self.ledger.history
-        self._stored = self._read(head_name(history))
-        if self._stored is None:
-            if self.target.children(f"{history}/log") or self.target.children(f"{history}/base"):
-                raise OtherHistory("its head is missing")
-            self.head = Head(history=history, cluster=self.head.cluster)
-            return
-        try:
-            head = decode_head(head_name(history), self._stored)
-            chain = self._with_unnamed_logs(head.chains[-1])
-        except ValueError as error:
-            raise OtherHistory(f"its head or last log is damaged: {error}") from None
-        tips = self.ledger.tips
-        own = [tip for tip in tips if (tip.anchor.last, tip.digest) == (chain.last_index, chain.digest)]
-        if not own:
-            raise OtherHistory("another copy of the cluster has continued it")
-        self.ledger.tips = [own[-1], *(tip for tip in tips if tip.anchor.last > chain.last_index)]
-        self.head = head
-        if chain != self.chain:
-            self.publish(with_last_chain(head, chain))
+        Returns:
+            The damage that was found, or an empty text.
 
-    def _with_unnamed_logs(self, chain: Chain) -> Chain:
-        while True:
-            name = log_name(self.ledger.history, chain.last_index + 1)
-            data = self._read(name)
-            if data is None:
-                return chain
-            chain = chain.extended(decode_log(name, data).entries, log_digest(data))
+        Raises:
+            OtherHistory: It ends elsewhere than this directory has left it, or its head is lost without a copy.
+        """
+        history, copy = self.ledger.history, self.ledger.head
+        name = head_name(history)
+        self._stored = self._read(name)
+        if self._stored is None and not log_indices(self.target, history):
+            is_unused = copy is not None and not copy.chains  # a base that was under way may have arrived since
+            if is_unused or not base_names(self.target, history):
+                return self._start_afresh()
+        damage = ""
+        try:
+            if self._stored is None:
+                raise ValueError("it is missing")
+            head = decode_head(name, self._stored)
+        except ValueError as error:
+            if copy is None or not copy.chains:
+                raise OtherHistory(f"its head is lost: {error}") from None
+            head, damage = copy, f"{self.target.address}/{name} was lost: {error}"
+        chain = self._find_end(head.chains[-1], is_doubtful=bool(damage))
+        self.head = head
+        self.ledger.head = with_last_chain(head, chain)
+        if damage:
+            self.note_damage(damage)
+        if damage or chain != self.chain:
+            self.publish(self.ledger.head)
+        return damage
+
+    def _start_afresh(self) -> str:
+        was_used = self.ledger.head.chains if self.ledger.head else self.ledger.added_at
+        self.head = self.ledger.head = Head(history=self.ledger.history, cluster=self.head.cluster)
+        self.ledger.added_at = {}
+        if not was_used:
+            return ""
+        damage = f"{self.target.address} was emptied"
+        self.note_damage(damage)
+        return damage
+
+    def _find_end(self, chain: Chain, *, is_doubtful: bool) -> Chain:
+        """Extend a chain by the intact logs that follow it. Delete this directory's logs that cannot be reached."""
+        history, tips = self.ledger.history, self.ledger.tips
+        while (data := self._read(name := log_name(history, chain.last_index + 1))) is not None:
+            try:
+                log = decode_log(name, data)
+            except ValueError:
+                is_doubtful = True
+                break
+            chain = chain.extended(log.entries, log_digest(data))
+        own = [tip for tip in tips if (tip.anchor.last, tip.digest) == (chain.last_index, chain.digest)]
+        attempts = [tip for tip in tips if tip.anchor.last > chain.last_index]
+        logs = log_indices(self.target, history) if own and (attempts or is_doubtful) else []
+        if not own or max(logs, default=0) > max(tip.anchor.last for tip in (*own, *attempts)):
+            raise OtherHistory("another copy of the cluster has continued it")
+        for first in reversed(logs):
+            if first > chain.last_index:
+                self.target.delete(log_name(history, first))
+        self.ledger.tips = [own[-1], *attempts]
+        return chain
 
     def start_chain(self, anchor: Anchor) -> None:
         """Go on behind `anchor`, at the start of the history or after a gap."""
@@ -106,32 +153,47 @@ class HistoryWriter:
 
     def append(self, entries: list[Entry], anchor: Anchor, until_ms: int) -> None:
         """Store the next entries, which end at `anchor`, as one log. `until_ms`: see `Chain`, if it is known."""
-        self._check_head()
+        self.store([self.seal(entries, anchor, self.chain.digest)], until_ms)
+
+    def seal(self, entries: list[Entry], anchor: Anchor, previous: str) -> SealedLog:
+        """Encode the log that follows the one with the digest `previous`. Any thread may call this."""
         history = self.ledger.history
-        data = encode_log(Log(history=history, previous=self.chain.digest, entries=entries))
-        tip = Tip(anchor, log_digest(data))
-        self._announce(tip)
-        name = log_name(history, entries[0].index)
-        if not self.target.create(name, data) and self._read(name) != data:  # a repeated request finds its own log
-            raise StorageError(f"{self.target.address}: {name} exists already")
-        chain = self.chain.extended(entries, tip.digest)
+        data = encode_log(Log(history=history, previous=previous, entries=entries))
+        return SealedLog(log_name(history, entries[0].index), entries, data, Tip(anchor, log_digest(data)))
+
+    def store(self, logs: Sequence[SealedLog], until_ms: int = 0) -> None:
+        """Create the next logs in order, and then name them all in the head."""
+        self.check_head()
+        self._announce(*(log.tip for log in logs))
+        chain = self.chain
+        for name, entries, data, tip in logs:
+            if not self.target.create(name, data) and self._read(name) != data:  # a repeated request finds its own log
+                raise StorageError(f"{self.target.address}: {name} exists already")
+            chain = chain.extended(entries, tip.digest)
         self.publish(with_last_chain(self.head, replace(chain, until_ms=until_ms or chain.until_ms)))
-        self.ledger.tips = [tip]
+        self.ledger.tips = [logs[-1].tip]
+        self.on_stored([Known(log.name, len(log.data), log.tip.anchor.last, log.tip.digest) for log in logs])
 
     def publish(self, head: Head) -> None:
-        self._check_head()
+        self.check_head()
         data = encode_head(head)
         self.target.replace(head_name(head.history), data)
-        self.head = head
+        self.head = self.ledger.head = head
         self._stored = data
 
-    def _announce(self, tip: Tip) -> None:
+    def probe(self) -> None:
+        """Store the head once more, to find out cheaply whether a target that has failed takes objects again."""
+        name, data = head_name(self.ledger.history), encode_head(self.head)
+        if self._read(name) == data:
+            self.target.replace(name, data)
+
+    def _announce(self, *new: Tip) -> None:
         tips = self.ledger.tips
-        tips.append(tip)
+        tips += new
         del tips[1:-ATTEMPTS_KEPT]
         self.save_ledger()
 
-    def _check_head(self) -> None:
+    def check_head(self) -> None:
         name = head_name(self.ledger.history)
         if self._read(name) != self._stored:
             raise StorageError(f"{self.target.address}: {name} was changed or removed by someone else")

@@ -24,7 +24,7 @@ from zcluster.node.requests import Waiter
 from zcluster.storage.recover import Store
 from zcluster.system.settings_watch import SettingsWatch
 
-ANSWER_BYTES_MAX: Final = 4 << 20
+ANSWER_BYTES_MAX: Final = 8 << 20
 HELD_SEGMENTS: Final = 16
 FREE_BYTES_MIN: Final = 512 << 20
 READS_MAX: Final = 8

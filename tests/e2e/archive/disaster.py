@@ -1,5 +1,6 @@
 """The loss of a machine: writes go on while the archiver, the leader and the target fail, and then all is deleted.
 
+Objects are lost and damaged on the way.
 The same story runs against a directory (`test_disaster`) and against S3 (tests/libraries/test_archive.py).
 """
 
@@ -7,24 +8,28 @@ from __future__ import annotations
 
 import random
 import shutil
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime, timedelta, timezone
 from functools import partial
 from pathlib import Path
 
 import zcluster
 from tests.depth import deep
-from tests.e2e.archive.model import TIMEOUT_S, Step, Writer, archived_state, now_ms, served_state
+from tests.e2e.archive.model import TIMEOUT_S, State, Step, Writer, archived_state, now_ms, served_state
 from tests.e2e.cli.commands import z
 from tests.polling import until
 from zcluster import config
 from zcluster.admin import lifecycle
+from zcluster.admin.archive_base import take_base
 from zcluster.admin.cluster import Cluster
 from zcluster.archive.directory import MARKER
+from zcluster.archive.format import base_name, head_name, log_name
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import read_histories
 from zcluster.archive.target import open_target
+from zcluster.errors import DamagedBackup
 from zcluster.system import archive_progress
 from zcluster.system.cleanup import end_processes
 
@@ -64,10 +69,43 @@ def wait_archived(cluster: Cluster) -> None:
 
 
 def archived_until_ms(address: str) -> int:
-    """Return the last restorable time. No fault may have split the history, or left a gap in it."""
+    """Return the last restorable time. No fault may have split the history. Only a lost object may leave a gap."""
     (history,) = read_histories(open_target(address))
-    (span,) = history.ranges()
-    return span.last_ms
+    assert len(history.ranges()) <= 1 + len(history.head.losses)
+    return history.ranges()[-1].last_ms
+
+
+def damage_object(address: str, kind: str, how: str) -> None:
+    """Delete, truncate or flip the "head", or the newest "log" or "base" that the head names."""
+    target = open_target(address)
+    (history,) = read_histories(target)
+    name = head_name(history.name)
+    if kind == "base":
+        name = base_name(history.name, history.head.bases[-1])
+    elif kind == "log":
+        name = log_name(history.name, max(log for log in history.logs if log <= history.head.chains[-1].last_index))
+    data = b"".join(target.read(name))
+    middle = len(data) // 2
+    if how == "delete":
+        target.delete(name)
+    else:
+        rest = bytes([data[middle] ^ 1]) + data[middle + 1 :] if how == "flip" else b""
+        target.replace(name, data[:middle] + rest)
+
+
+def lose_object(chooser: random.Random, scratch: Path, cluster: Cluster, writer: Writer) -> None:
+    """Damage an object. A restore fails or is right, and a new base makes the archive whole."""
+    address = cluster.spec.settings.archive
+    wait_archived(cluster)
+    damage_object(
+        address, chooser.choice(["log", "log", "base", "head"]), chooser.choice(["delete", "truncate", "flip"])
+    )
+    with suppress(DamagedBackup), warnings.catch_warnings(action="ignore"):
+        restored = archived_state(Moment(address), scratch)
+        writer.wait_steps(1)
+        assert restored in [State({}, {}, {}), *(step.state for step in writer.steps)]
+    take_base(cluster, timeout=TIMEOUT_S)
+    assert z("archive", address, "--verify").returncode == 0
 
 
 def kill_archiver(cluster: Cluster, writer: Writer) -> None:
@@ -130,6 +168,7 @@ def survive_disaster(cluster: Cluster, outage: Outage, seed: int, scratch: Path)
     address = cluster.spec.settings.archive
     faults = [kill_archiver, kill_archiver, kill_leader, partial(lose_target, outage)]
     chooser.shuffle(faults)
+    faults.insert(chooser.randrange(len(faults)), partial(lose_object, chooser, scratch))
     wait_archived(cluster)
     with cluster.connect() as client:
         writer = Writer(client, seed)
@@ -145,11 +184,15 @@ def survive_disaster(cluster: Cluster, outage: Outage, seed: int, scratch: Path)
     lifecycle.down(cluster.name, 0, purge=True)
 
     last_ms = archived_until_ms(address)
-    restorable = [step for step in writer.steps if step.acknowledged_ms <= last_ms]
+    archived = [step for step in writer.steps if step.acknowledged_ms <= last_ms]
+    spans = read_histories(open_target(address))[0].ranges()
+    restorable = [
+        step for step in archived if any(one.first_ms <= step.acknowledged_ms <= one.last_ms for one in spans)
+    ]
     assert promised in restorable
     for step in chooser.sample(restorable, min(deep(30), len(restorable))):
         restored = archived_state(Moment(address, at_ms=step.acknowledged_ms), scratch)
         assert restored == step.state, f"seed {seed}: another state after write {writer.steps.index(step)}"
-    candidates = writer.steps[len(restorable) - 1 :][:2]  # the last entry may have been acknowledged after its time
+    candidates = writer.steps[len(archived) - 1 :][:2]  # the last entry may have been acknowledged after its time
     assert archived_state(Moment(address), scratch) in [step.state for step in candidates]
     check_restore_command(address, promised)

@@ -14,15 +14,18 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.e2e.archive.disaster import running, unmounted, wait_archived
+from tests.e2e.archive.disaster import damage_object, progress_of, running, unmounted, wait_archived
 from tests.e2e.archive.model import TIMEOUT_S, archived_state, now_ms
 from tests.e2e.cli.commands import COMMAND, in_process, z
 from tests.polling import until
 from zcluster.admin import lifecycle
+from zcluster.admin.archive_base import report_damage, take_base
 from zcluster.admin.cluster import Cluster
 from zcluster.archive.history import Moment
+from zcluster.errors import Degraded, InvalidInput, NotRunning, StorageError
 from zcluster.metrics.collect import collect
 from zcluster.supervisor.children import Fleet
+from zcluster.system import archive_progress
 from zcluster.system.control import DEFAULT_COMMANDS
 
 pytestmark = pytest.mark.slow
@@ -70,6 +73,8 @@ def test_lag_is_known_with_a_frozen_archiver_and_down_replaces_a_dead_one(cluste
     wait_archived(cluster)
     cluster.pause("archiver")
     assert cluster.status()["archive"]["lag_seconds"] == 0
+    with pytest.raises(Degraded, match="resume archiver"):
+        take_base(cluster)
     with cluster.connect() as client:
         began_ms = now_ms()
         client.kv.put("keys/old", b"")
@@ -100,6 +105,33 @@ def test_purge_keeps_writes_that_could_not_be_archived(cluster: Cluster, archive
     assert archived_keys(archive) == {"keys/late"}
 
 
+def test_a_base_is_taken_on_request_after_a_report_of_damage_and_before_a_purge(
+    cluster: Cluster, archive: Path
+) -> None:
+    z("put", "keys/a", "1")
+    first = take_base(cluster, timeout=TIMEOUT_S)
+    assert list(archive.glob(f"{first.history}/base/{first.index:020}-*"))
+    with unmounted(archive), pytest.raises(StorageError, match="mounted"):
+        take_base(cluster, timeout=TIMEOUT_S)
+    take_base(cluster, timeout=TIMEOUT_S)
+
+    damage_object(str(archive), "base", "flip")
+    assert not report_damage(cluster, "another/history", "a base is damaged")
+    assert report_damage(cluster, first.history, "a base is damaged")
+    number = archive_progress.read_request(cluster.directory, str(archive)).number
+    until(lambda: progress_of(cluster).served_request == number, TIMEOUT_S)
+    z("archive", "--verify")
+
+    z("put", "keys/b", "1")
+    take_base(cluster, timeout=TIMEOUT_S)
+    for base in archive.glob("*/*/base/*"):
+        base.unlink()
+    cluster.down(TIMEOUT_S)
+    assert archived_keys(archive) == {"keys/a", "keys/b"}
+    with pytest.raises(NotRunning, match="stopped"):
+        take_base(cluster)
+
+
 def test_a_change_warns_if_the_previous_archive_lacks_writes(cluster: Cluster, archive: Path) -> None:
     wait_archived(cluster)
     with unmounted(archive):
@@ -122,6 +154,8 @@ def test_a_private_cluster_changes_its_archive_and_completes_it_on_closing(
         switched_off = in_process("config", "set", "archive", "")
         assert (switched_off.returncode, "may NOT" in switched_off.stderr) == (0, False)
         assert (cluster.identity("archiver"), cluster.status()["archive"]) == (None, None)
+        with pytest.raises(InvalidInput, match="has no archive"):
+            take_base(cluster)
         assert in_process("config", "set", "archive", "second").returncode == 0
         client.kv.put("keys/b", b"")
     assert "archive" not in caplog.text

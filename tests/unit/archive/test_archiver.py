@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import hashlib
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
 import pytest
 
 from tests.depth import SEED, deep
 from tests.unit.archive.world import DAY, HOUR, KEEP, Killed, World
 from zcluster.archive.format import LOG_BYTES, base_name, head_name
+from zcluster.archive.ledger import Anchor, Tip
 from zcluster.errors import StorageError
 
 
@@ -100,7 +105,32 @@ def test_a_backlog_is_uploaded_in_bounded_logs(world):
         world.write(LOG_BYTES // 16)
     world.run()
     assert world.is_archived()
-    assert max(map(len, world.target.objects.values())) < 1.25 * LOG_BYTES
+    assert max(map(len, world.target.stored.values())) < 1.25 * LOG_BYTES
+
+
+def test_uploads_in_threads_keep_their_order_through_failures(monkeypatch):
+    monkeypatch.setattr("zcluster.archive.archiver.LOG_BYTES", 500)
+    world = World()
+    with ThreadPoolExecutor(1) as sealing, ThreadPoolExecutor(1) as storing:
+        world.new_executor = [sealing, storing].pop
+        world.run()
+        world.planned_faults = {world.hazards + step: StorageError("planned") for step in (9, 30, 31, 70)}
+        for _ in range(200):
+            world.write(200)
+        world.run(60_000)
+    assert "archive_failed" in world.events and world.restorable() == set(range(1, len(world.log)))
+
+
+def test_a_ledger_with_the_digest_of_a_whole_entry_continues_its_history(world):
+    world.write(100_000)
+    world.run()
+    world.kill()
+    ledger, last = world.load_ledger(), world.log[-1].entry
+    ledger.tips = [Tip(Anchor(last.index, (hashlib.sha256(last.data).hexdigest(),)), world.head().chains[-1].digest)]
+    world.save_ledger(ledger)
+    world.write()
+    world.run()
+    assert len(world.histories()) == 1 and world.is_archived()
 
 
 def test_an_outage_within_the_held_log_leaves_no_gap(world):
@@ -119,10 +149,10 @@ def test_an_outage_within_the_held_log_leaves_no_gap(world):
 
 def test_an_idle_cluster_adds_no_objects_and_stays_restorable(world):
     world.pass_days(1, world.upkeep)
-    names = set(world.target.objects)
+    names = set(world.target.stored)
     for action in (world.upkeep, world.elect, world.kill):
         world.pass_days(10, action)
-        assert set(world.target.objects) <= names and world.is_archived()
+        assert set(world.target.stored) <= names and world.is_archived()
         assert world.head().chains[-1].until_ms >= world.wall_ms() - 60_000
 
 
@@ -170,14 +200,14 @@ def test_settings_keep_their_times_through_an_outage(world):
 def test_retention_keeps_a_week_and_deletes_the_rest(world):
     world.pass_days(30, world.write)
     assert KEEP <= world.now - world.log[min(world.restorable())].true_ms < KEEP + 2 * DAY
-    assert len(world.target.objects) <= 18
+    assert len(world.target.stored) <= 18
 
 
 def test_retention_has_its_turn_if_a_base_is_always_due(world):
     store_base = world.store_base
 
-    def store_slowly(target, history):
-        base = store_base(target, history)
+    def store_slowly(target, history, purpose):
+        base = store_base(target, history, purpose)
         world.write()
         world.now += KEEP
         world.archiver.step()
@@ -188,7 +218,7 @@ def test_retention_has_its_turn_if_a_base_is_always_due(world):
     for _ in range(30):
         world.step()
     assert world.events.count("age") > 5
-    assert sum(name.endswith(".zb") for name in world.target.objects) <= 3
+    assert sum(name.endswith(".zb") for name in world.target.stored) <= 3
 
 
 def test_a_clock_that_jumps_ahead_removes_nothing(world):
@@ -200,14 +230,19 @@ def test_a_clock_that_jumps_ahead_removes_nothing(world):
 
 def test_a_damaged_base_replaces_nothing(world):
     world.pass_days(1, world.write)
-    world.target.objects[base_name(world.progress.history, world.head().bases[1])] = b"rot"
-    world.pass_days(10, world.upkeep)
+    world.pass_days(6, world.upkeep)
+    world.now += DAY - HOUR
+    world.run()
+    world.damage(base_name(world.progress.history, world.head().bases[1]), "rot")
+    world.now += 2 * HOUR
+    world.run()
+    world.pass_days(3, world.upkeep)
     assert 1 in world.restorable() and "archive_damaged" in world.events
 
 
 @pytest.mark.parametrize("removed", ["", ".zb"])
 def test_an_emptied_target_gets_a_new_base(world, removed):
-    objects = world.target.objects
+    objects = world.target.stored
     for name in [name for name in objects if name.endswith(removed)]:
         del objects[name]
     world.run(70_000)
@@ -231,6 +266,11 @@ def copy_the_directory_back(world):
     world.lose_log()
 
 
+def copy_the_directory_back_and_lose_the_head(world):
+    copy_the_directory_back(world)
+    world.damage(head_name(world.progress.history), "truncate")
+
+
 def lose_the_last_entry(world):
     world.log.pop()
     world.term += 1
@@ -246,8 +286,10 @@ def replace_a_write_before_an_equal_no_op(world):
     world.elect()
 
 
-def damage_the_head(world):
-    world.target.objects[head_name(world.progress.history)] = b"{}"
+def damage_the_head_without_a_copy(world):
+    world.kill()
+    world.ledger = msgspec.json.encode(msgspec.structs.replace(world.load_ledger(), head=None))
+    world.target.stored[head_name(world.progress.history)] = b"{}"
 
 
 @pytest.mark.parametrize(
@@ -257,13 +299,14 @@ def damage_the_head(world):
         copy_the_directory_back,
         lose_the_last_entry,
         replace_a_write_before_an_equal_no_op,
-        damage_the_head,
+        damage_the_head_without_a_copy,
+        copy_the_directory_back_and_lose_the_head,
     ],
 )
 def test_a_fork_begins_a_new_history_and_leaves_the_old_one_alone(world, fork):
     fork(world)
-    history, objects = world.progress.history, dict(world.target.objects)
+    history, objects = world.progress.history, dict(world.target.stored)
     world.run()
     world.pass_days(10, world.write)
     assert len(world.histories()) == 2 and world.is_archived()
-    assert {name: data for name, data in world.target.objects.items() if name.startswith(history)} == objects
+    assert {name: data for name, data in world.target.stored.items() if name.startswith(history)} == objects

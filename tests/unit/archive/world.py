@@ -7,20 +7,33 @@ from __future__ import annotations
 
 import hashlib
 import random
-from concurrent.futures import Future
+from collections import Counter
+from concurrent.futures import Executor, Future
 from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
 
 from zcluster.archive.archiver import Archiver
-from zcluster.archive.format import Base, Setup, base_name, decode_head, decode_log, head_name, log_digest, log_name
+from zcluster.archive.format import (
+    Base,
+    Listed,
+    Setup,
+    base_name,
+    decode_head,
+    decode_log,
+    head_name,
+    log_digest,
+    log_name,
+)
+from zcluster.archive.history import History
 from zcluster.archive.ledger import Ledger
+from zcluster.archive.reading import checking, log_indices, read_entries
 from zcluster.archive.source import Position
 from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Entry
 from zcluster.errors import DamagedBackup, NoQuorum, StorageError
-from zcluster.system.archive_progress import ArchiveProgress
+from zcluster.system.archive_progress import ArchiveProgress, BaseRequest
 
 HOUR = 3_600_000
 DAY = 24 * HOUR
@@ -43,47 +56,84 @@ def applied(state, entry):
     return hashlib.sha256(state + entry.data).digest()
 
 
+class InlineExecutor(Executor):
+    def submit(self, job, *arguments):
+        future = Future()
+        future.set_result(job(*arguments))
+        return future
+
+
 class MemoryTarget:
-    """Each change may fail before or after its effect, as `World.hazard` decides."""
+    """Each change may fail before or after its effect, as `hazard` decides.
 
-    address = "memory"
+    `denies` tells from a request's method and name whether the credentials lack the right to it.
+    """
 
-    def __init__(self, world):
-        self.objects = {}
+    address = "s3://memory"
+
+    def __init__(self, hazard):
+        self.stored = {}
+        self.stamps = Counter()
+        self.requests = Counter()
+        self.read_bytes = 0
         self.is_down = False
-        self._world = world
+        self.denies = deny_nothing
+        self._hazard = hazard
 
-    def _reach(self):
-        self._world.hazard()
+    def _begin(self, method, name):
+        self.requests[method] += 1
+        self._hazard()
         if self.is_down:
             raise StorageError("the target is down")
+        if self.denies(method, name):
+            raise StorageError(f"cannot {method} {name}: AccessDenied")
 
     def create(self, name, content):
-        self._reach()
-        is_new = name not in self.objects
-        self.objects.setdefault(name, content)
-        self._reach()
+        self._begin("put", name)
+        is_new = name not in self.stored
+        self.stored.setdefault(name, content)
+        self._hazard()
         return is_new
 
     def replace(self, name, content):
-        self._reach()
-        self.objects[name] = content
-        self._reach()
+        self._begin("put", name)
+        self.stored[name] = content
+        self._hazard()
 
     def delete(self, name):
-        self._reach()
-        self.objects.pop(name, None)
-        self._reach()
+        self._begin("delete", name)
+        self.stored.pop(name, None)
+        self._hazard()
 
     def read(self, name):
-        self._reach()
-        if name not in self.objects:
+        self._begin("get", name)
+        if name not in self.stored:
             raise FileNotFoundError(name)
-        yield self.objects[name]
+        self.read_bytes += len(self.stored[name])
+        yield self.stored[name]
 
     def children(self, folder):
-        self._reach()
-        return sorted(name.removeprefix(f"{folder}/") for name in self.objects if name.startswith(f"{folder}/"))
+        return list(self.objects(folder))
+
+    def objects(self, folder, after=""):
+        self._begin("list", folder)
+        return {
+            name.removeprefix(f"{folder}/"): Listed(len(data), str(self.stamps[name]))
+            for name, data in sorted(self.stored.items())
+            if name.startswith(f"{folder}/") and name > f"{folder}/{after}"
+        }
+
+
+def deny_nothing(method, name):
+    return False
+
+
+def deny_puts(method, name):
+    return method == "put"
+
+
+def deny_everything(method, name):
+    return True
 
 
 class World:
@@ -93,7 +143,7 @@ class World:
 
     def __init__(self, seed=0):
         self.random = random.Random(seed)
-        self.target = MemoryTarget(self)
+        self.target = MemoryTarget(self.hazard)
         self.owner = "original"
         self.now = 0
         self.wall_offset = 1_800_000_000_000
@@ -103,8 +153,13 @@ class World:
         self.cut_off_at = None  # if set, only a node with this index answers
         self.settings = {}
         self.ledger = None
-        self.progress = ArchiveProgress(target="memory")
+        self.progress = ArchiveProgress(target=self.target.address)
         self.events = []
+        self.inventory = {}
+        self.request = BaseRequest()
+        self.unsent = {}
+        self.bases_built = 0
+        self.is_damaged = False
         self.jobs = []
         self.are_jobs_stuck = False
         self.fault_rate = 0.0
@@ -144,9 +199,39 @@ class World:
     def lose_log(self):
         self.first_kept = len(self.log)
 
+    def damage(self, name, how):
+        """Delete an object, cut it short, flip a bit of it, or let it rot, which flips a bit and keeps its stamp."""
+        self.is_damaged = True
+        data = self.target.stored.pop(name)
+        place = self.random.randrange(max(1, len(data)))
+        if how == "truncate":
+            self.target.stored[name] = data[:place]
+        elif how != "delete" and data:
+            self.target.stored[name] = data[:place] + bytes([data[place] ^ 1]) + data[place + 1 :]
+        if how != "rot":
+            self.target.stamps[name] += 1
+
+    def ask_for_base(self, damage=""):
+        self.request = BaseRequest(number=self.request.number + 1, damage=damage)
+
+    def stop(self):
+        """Stop in order, as the archiver's process does. Return whether that has succeeded."""
+        self.step()
+        archiver = self.archiver
+        if archiver is not None:
+            archiver.finish()
+            give_up = self.now + 30_000
+            while (
+                self.archiver is archiver and not archiver.is_finished and archiver.failures < 4 and self.now < give_up
+            ):
+                self.now += self.step()
+        self.kill()
+        return archiver is not None and archiver.is_finished
+
     def kill(self):
         self.archiver = None
         self.jobs = []
+        self.unsent = {}
 
     def step(self):
         """Run the archiver, a new one if it is dead, and then its background jobs. Return its pause."""
@@ -209,6 +294,21 @@ class World:
         self.hazard()
         self.ledger = msgspec.json.encode(ledger)
 
+    def load_inventory(self):
+        return dict(self.inventory)
+
+    def add_to_inventory(self, objects):
+        self.inventory |= {known.name: known for known in objects}
+
+    def replace_inventory(self, objects):
+        self.inventory = {known.name: known for known in objects}
+
+    def base_request(self):
+        return self.request
+
+    def new_executor(self):
+        return InlineExecutor()
+
     def report(self, progress):
         self.progress = progress
 
@@ -220,35 +320,41 @@ class World:
         self.jobs.append((job, future))
         return future
 
-    def store_base(self, target, history):
-        if self.cut_off_at is not None:
-            raise NoQuorum("no leader")
-        last = self.log[-1]
-        base = Base(index=last.entry.index, log_time_ms=last.wall_ms, created_ms=self.wall_ms(), blake2b="")
-        target.create(base_name(history, base), last.state)
-        return base
+    def store_base(self, target, history, purpose):
+        if purpose not in self.unsent:
+            if self.cut_off_at is not None:
+                raise NoQuorum("no leader")
+            self.now += 1
+            self.bases_built += 1
+            last = self.log[-1]
+            base = Base(index=last.entry.index, log_time_ms=last.wall_ms, created_ms=self.wall_ms(), blake2b="")
+            self.unsent = {purpose: base}
+        base = self.unsent[purpose]
+        target.create(base_name(history, base), self.log[base.index].state)
+        return self.unsent.pop(purpose, base)
 
     def verify_base(self, target, history, base):
         name = base_name(history, base)
-        if b"".join(target.read(name)) != self.log[base.index].state:
-            raise DamagedBackup(f"{name} is damaged")
+        with checking(target, name):
+            if b"".join(target.read(name)) != self.log[base.index].state:
+                raise ValueError("it has another state")
 
     # -- the model
     def histories(self):
-        return {name.removesuffix("/head.json") for name in self.target.objects if name.endswith("/head.json")}
+        return {name.removesuffix("/head.json") for name in self.target.stored if name.endswith("/head.json")}
 
     def head(self):
         name = head_name(self.progress.history)
-        return decode_head(name, self.target.objects[name])
+        return decode_head(name, self.target.stored[name])
 
     def restorable(self):
         """Return the indices that can be restored. All that the head names must exist, and give the true states."""
         if self.progress.history not in self.histories():
             return set()
-        head, objects = self.head(), self.target.objects
+        head, objects = self.head(), self.target.stored
         states = {base.index: objects[base_name(head.history, base)] for base in head.bases}
         for chain in head.chains:
-            index, digest = chain.first_index, None
+            index, digest = self._first_kept(head, chain), None
             while index <= chain.last_index:
                 name = log_name(head.history, index)
                 log = decode_log(name, objects[name])
@@ -261,6 +367,42 @@ class World:
             assert index == chain.last_index + 1 and digest in (None, chain.digest)
         assert all(state == self.log[index].state for index, state in states.items())
         return set(states)
+
+    def _first_kept(self, head, chain):
+        """Return the first log that must be intact. Damage before a chain's first base does no harm, and may stay."""
+        if not self.is_damaged:
+            return chain.first_index
+        bases = [base.index for base in head.bases if base.index >= chain.first_index - 1]
+        if not bases or bases[0] >= chain.last_index:
+            return chain.last_index + 1
+        logs = [int(name[-20:]) for name in self.target.stored if name.startswith(f"{head.history}/log/")]
+        return max(first for first in logs if chain.first_index <= first <= bases[0] + 1)
+
+    def restore(self, index=None):
+        """Read the archive with a restore's own code. Return the index reached, or None. No state may be wrong."""
+        target = MemoryTarget(lambda: None)
+        target.stored = self.target.stored
+        try:
+            history = History(self.head(), log_indices(target, self.progress.history), [])
+        except (KeyError, ValueError):
+            return None
+        spans = [span for span in history.ranges() if index is None or span.first_index <= index <= span.last_index]
+        for span in spans[-1:]:
+            wanted = index or span.last_index
+            for base in reversed([base for base in span.bases if base.index <= wanted]):
+                reached, state = base.index, target.stored.get(base_name(history.name, base))
+                if state != self.log[reached].state:  # a real base has a checksum
+                    continue
+                with suppress(DamagedBackup):
+                    for entries in read_entries(target, history, span.chain, reached):
+                        for entry in entries:
+                            reached, state = reached + 1, applied(state, entry)
+                            assert state == self.log[reached].state
+                return wanted if reached >= wanted else None
+        return None
+
+    def restores_latest(self):
+        return (self.restore() or 0) >= self.writes()[-1].entry.index
 
     def writes(self):
         return [logged for logged in self.log if logged.is_write]
