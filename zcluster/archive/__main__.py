@@ -135,8 +135,8 @@ class LocalHost:
         threading.Thread(target=run, name="zcluster-bases", daemon=True).start()
         return future
 
-    def new_executor(self) -> Executor:
-        return ThreadPoolExecutor(1, thread_name_prefix="zcluster-logs")
+    def new_executor(self, threads: int) -> Executor:
+        return ThreadPoolExecutor(threads, thread_name_prefix="zcluster-logs")
 
     def store_base(self, target: Target, history: str, purpose: object) -> Base:
         built = self._take_unsent(purpose) or self._build_base(purpose)

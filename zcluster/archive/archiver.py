@@ -23,7 +23,7 @@ from zcluster.archive.ledger import Anchor, Ledger, has_digest
 from zcluster.archive.pace import pace_of
 from zcluster.archive.source import Position, Source
 from zcluster.archive.target import Target
-from zcluster.archive.uploads import Uploads
+from zcluster.archive.uploads import HASHING_THREADS, Uploads
 from zcluster.archive.writer import HistoryWriter, OtherHistory, with_last_chain
 from zcluster.archive.writes import is_write
 from zcluster.base.types import KIND_FRAMES, Entry
@@ -63,7 +63,7 @@ class Archiver:
         self._failures = self._leaderless_steps = 0
         self._failed_at = self._retry_at = 0
         self._request = BaseRequest()
-        self._sealing, self._storing = host.new_executor(), host.new_executor()
+        self._hashing, self._storing = host.new_executor(HASHING_THREADS), host.new_executor(1)
         self._stepped_at = host.monotonic_ms()
         self._setups: list[Setup] = []  # the changes that the head lacks
         self._pending: list[Entry] = []
@@ -247,7 +247,7 @@ class Archiver:
     def _catch_up(self, position: Position) -> int:
         """Fetch up to the position, uploading each log that is full. Return the bytes fetched."""
         fetched_bytes, is_gone = 0, False
-        uploads = Uploads(self._writer, self._sealing, self._storing)
+        uploads = Uploads(self._writer, self._hashing, self._storing)
         try:
             while self._fetched.last < position.index:
                 entries = self._source.fetch(self._fetched.last + 1, FETCH_BYTES)

@@ -35,8 +35,8 @@ class Log(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = ARCHIVE_FORMAT
     history: str
-    previous: str
     entries: list[Entry]
+    previous: str  # the last field, for `LogDraft`
 
 
 class Base(msgspec.Struct, frozen=True, kw_only=True):
@@ -179,9 +179,23 @@ def log_name(history: str, first_index: Index) -> str:
     return f"{history}/log/{first_index:020}"
 
 
+class LogDraft:
+    """A log that is encoded and hashed up to its last field. Unlike whole logs, drafts can be made in parallel."""
+
+    def __init__(self, log: Log) -> None:
+        self.entries = log.entries
+        body = msgspec.msgpack.encode(log)
+        self._start = memoryview(body)[: -len(msgspec.msgpack.encode(log.previous))]
+        self._hash = hashlib.sha256(self._start)
+
+    def encode(self, previous: str) -> bytes:
+        end, whole = msgspec.msgpack.encode(previous), self._hash.copy()
+        whole.update(end)
+        return b"".join([whole.digest(), self._start, end])
+
+
 def encode_log(log: Log) -> bytes:
-    body = msgspec.msgpack.encode(log)
-    return hashlib.sha256(body).digest() + body
+    return LogDraft(log).encode(log.previous)
 
 
 def log_digest(data: bytes) -> str:

@@ -33,6 +33,7 @@ class _Running(NamedTuple):
     audit: Audit
     findings: Future[Findings]
     written: list[Known]
+    started_at: int
 
 
 class Healer:
@@ -102,7 +103,7 @@ class Healer:
             job = partial(audit.latest, self._pace.final_bytes)
         else:
             job = partial(audit.whole, self._allowance())
-        self._running = _Running(audit, self._host.start(job), [])
+        self._running = _Running(audit, self._host.start(job), [], self._ledger.running_ms)
 
     def _allowance(self) -> Allowance | None:
         if self._reads_all:
@@ -137,7 +138,7 @@ class Healer:
         self.error, self.failures = "", 0
         self.is_asked = self._reads_all = False
         self.is_confirmed = self._is_finishing and not findings.holes and not findings.bases
-        self._due_at = now if self._is_finishing else now + pace.audit_ms * self._pages
+        self._due_at = now if self._is_finishing else running.started_at + pace.audit_ms * self._pages
 
     def _fail(self, error: str) -> None:
         now = self._ledger.running_ms

@@ -55,8 +55,8 @@ class Host(Protocol):
     def start(self, job: Callable[[], T]) -> Future[T]:
         """Run a job in the background."""
 
-    def new_executor(self) -> Executor:
-        """Return an executor that runs its jobs one by one, in order."""
+    def new_executor(self, threads: int) -> Executor:
+        """Return an executor that starts its jobs in order."""
 
     def store_base(self, target: Target, history: str, purpose: object) -> Base:
         """Take a backup, and upload it. After a failed upload, the same `purpose` uploads the same backup."""

@@ -1,6 +1,6 @@
 """Overlaps the three stages of a full log, each of which takes about as long as the others.
 
-    the caller fetches entries  ->  one thread encodes and hashes them  ->  another writes to the target
+    the caller fetches entries  ->  two threads encode and hash them  ->  one thread writes to the target
 
 Logs that are waiting for the target share one sync of the ledger and one head. Between `add` and `wait`, the caller
 must not use the writer, except to read its attributes.
@@ -13,21 +13,21 @@ from concurrent.futures import Executor, Future, wait
 from typing import Final
 
 from zcluster.archive.ledger import Anchor
-from zcluster.archive.writer import HistoryWriter, SealedLog
+from zcluster.archive.writer import HistoryWriter, NextLog
 from zcluster.base.types import Entry
 
 UNDER_WAY_MAX: Final = 4
+HASHING_THREADS: Final = 2
 
 
 class Uploads:
-    """A run of consecutive logs, from the writer's present end on. Each executor runs its jobs one by one, in order."""
+    """A run of consecutive logs, from the writer's present end on. `storing` must have one thread."""
 
-    def __init__(self, writer: HistoryWriter, sealing: Executor, storing: Executor) -> None:
+    def __init__(self, writer: HistoryWriter, hashing: Executor, storing: Executor) -> None:
         self._writer = writer
-        self._sealing = sealing
+        self._hashing = hashing
         self._storing = storing
-        self._digest = writer.chain.digest
-        self._unstored: deque[Future[SealedLog]] = deque()
+        self._unstored: deque[Future[NextLog]] = deque()
         self._under_way: deque[Future[None]] = deque()
         self._failure: Exception | None = None
 
@@ -36,7 +36,7 @@ class Uploads:
         if len(self._under_way) >= UNDER_WAY_MAX:
             self._under_way.popleft().result()
         self._raise_failure()
-        self._unstored.append(self._sealing.submit(self._seal, entries, anchor))
+        self._unstored.append(self._hashing.submit(self._writer.prepare, entries, anchor))
         self._under_way.append(self._storing.submit(self._store))
 
     def wait(self) -> None:
@@ -47,11 +47,6 @@ class Uploads:
     def _raise_failure(self) -> None:
         if self._failure is not None:
             raise self._failure
-
-    def _seal(self, entries: list[Entry], anchor: Anchor) -> SealedLog:
-        log = self._writer.seal(entries, anchor, self._digest)
-        self._digest = log.tip.digest
-        return log
 
     def _store(self) -> None:
         if self._failure is not None or not self._unstored:

@@ -18,10 +18,10 @@ from zcluster.archive.format import (
     Chain,
     Head,
     Log,
+    LogDraft,
     decode_head,
     decode_log,
     encode_head,
-    encode_log,
     head_name,
     log_digest,
     log_name,
@@ -40,11 +40,11 @@ class OtherHistory(Exception):
     """The history cannot be continued. The message says why."""
 
 
-class SealedLog(NamedTuple):
-    name: str
-    entries: list[Entry]
-    data: bytes
-    tip: Tip
+class NextLog(NamedTuple):
+    """A log to be stored, and the anchor at its end."""
+
+    draft: LogDraft
+    anchor: Anchor
 
 
 class HistoryWriter:
@@ -104,13 +104,13 @@ class HistoryWriter:
             if copy is None or not copy.chains:
                 raise OtherHistory(f"its head is lost: {error}") from None
             head, damage = copy, f"{self.target.address}/{name} was lost: {error}"
-        chain = self._find_end(head.chains[-1], is_doubtful=bool(damage))
-        self.head = head
-        self.ledger.head = with_last_chain(head, chain)
+        chain, tips = self._find_end(head.chains[-1], is_doubtful=bool(damage))
+        self.head = self.ledger.head = head
         if damage:
             self.note_damage(damage)
         if damage or chain != self.chain:
-            self.publish(self.ledger.head)
+            self.publish(with_last_chain(head, chain))
+        self.ledger.tips = tips
         return damage
 
     def _start_afresh(self) -> str:
@@ -123,8 +123,8 @@ class HistoryWriter:
         self.note_damage(damage)
         return damage
 
-    def _find_end(self, chain: Chain, *, is_doubtful: bool) -> Chain:
-        """Extend a chain by the intact logs that follow it. Delete this directory's logs that cannot be reached."""
+    def _find_end(self, chain: Chain, *, is_doubtful: bool) -> tuple[Chain, list[Tip]]:
+        """Return a chain with the intact logs that follow it, and the tips from there on. Delete unreachable logs."""
         history, tips = self.ledger.history, self.ledger.tips
         while (data := self._read(name := log_name(history, chain.last_index + 1))) is not None:
             try:
@@ -141,8 +141,7 @@ class HistoryWriter:
         for first in reversed(logs):
             if first > chain.last_index:
                 self.target.delete(log_name(history, first))
-        self.ledger.tips = [own[-1], *attempts]
-        return chain
+        return chain, [own[-1], *attempts]
 
     def start_chain(self, anchor: Anchor) -> None:
         """Go on behind `anchor`, at the start of the history or after a gap."""
@@ -153,26 +152,29 @@ class HistoryWriter:
 
     def append(self, entries: list[Entry], anchor: Anchor, until_ms: int) -> None:
         """Store the next entries, which end at `anchor`, as one log. `until_ms`: see `Chain`, if it is known."""
-        self.store([self.seal(entries, anchor, self.chain.digest)], until_ms)
+        self.store([self.prepare(entries, anchor)], until_ms)
 
-    def seal(self, entries: list[Entry], anchor: Anchor, previous: str) -> SealedLog:
-        """Encode the log that follows the one with the digest `previous`. Any thread may call this."""
-        history = self.ledger.history
-        data = encode_log(Log(history=history, previous=previous, entries=entries))
-        return SealedLog(log_name(history, entries[0].index), entries, data, Tip(anchor, log_digest(data)))
+    def prepare(self, entries: list[Entry], anchor: Anchor) -> NextLog:
+        """Encode and hash a log. Any thread may call this."""
+        return NextLog(LogDraft(Log(history=self.ledger.history, entries=entries, previous="")), anchor)
 
-    def store(self, logs: Sequence[SealedLog], until_ms: int = 0) -> None:
+    def store(self, logs: Sequence[NextLog], until_ms: int = 0) -> None:
         """Create the next logs in order, and then name them all in the head."""
         self.check_head()
-        self._announce(*(log.tip for log in logs))
-        chain = self.chain
-        for name, entries, data, tip in logs:
+        chain, contents, tips, known = self.chain, {}, [], []
+        for draft, anchor in logs:
+            name, data = log_name(self.ledger.history, chain.last_index + 1), draft.encode(chain.digest)
+            chain = chain.extended(draft.entries, log_digest(data))
+            contents[name] = data
+            tips.append(Tip(anchor, chain.digest))
+            known.append(Known(name, len(data), chain.last_index, chain.digest))
+        self._announce(*tips)
+        for name, data in contents.items():
             if not self.target.create(name, data) and self._read(name) != data:  # a repeated request finds its own log
                 raise StorageError(f"{self.target.address}: {name} exists already")
-            chain = chain.extended(entries, tip.digest)
         self.publish(with_last_chain(self.head, replace(chain, until_ms=until_ms or chain.until_ms)))
-        self.ledger.tips = [logs[-1].tip]
-        self.on_stored([Known(log.name, len(log.data), log.tip.anchor.last, log.tip.digest) for log in logs])
+        self.ledger.tips = tips[-1:]
+        self.on_stored(known)
 
     def publish(self, head: Head) -> None:
         self.check_head()

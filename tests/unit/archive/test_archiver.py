@@ -111,8 +111,8 @@ def test_a_backlog_is_uploaded_in_bounded_logs(world):
 def test_uploads_in_threads_keep_their_order_through_failures(monkeypatch):
     monkeypatch.setattr("zcluster.archive.archiver.LOG_BYTES", 500)
     world = World()
-    with ThreadPoolExecutor(1) as sealing, ThreadPoolExecutor(1) as storing:
-        world.new_executor = [sealing, storing].pop
+    with ThreadPoolExecutor(2) as hashing, ThreadPoolExecutor(1) as storing:
+        world.new_executor = {2: hashing, 1: storing}.get
         world.run()
         world.planned_faults = {world.hazards + step: StorageError("planned") for step in (9, 30, 31, 70)}
         for _ in range(200):

@@ -306,7 +306,7 @@ class World:
     def base_request(self):
         return self.request
 
-    def new_executor(self):
+    def new_executor(self, threads):
         return InlineExecutor()
 
     def report(self, progress):
