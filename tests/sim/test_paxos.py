@@ -12,17 +12,19 @@ from zcluster.base import wire
 from zcluster.base.types import MS, PAXOS
 from zcluster.config import Settings
 from zcluster.consensus.api import CoreSettings, Prepare, Promised
+from zcluster.consensus.core import Core
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.proposer import Phase1
 from zcluster.sim.checkers.applied import KeyValueModel
 from zcluster.sim.checkers.paxos import PaxosCheckers
 from zcluster.sim.prove import run_many, seeds_from
 from zcluster.sim.run import Case, run_case
-from zcluster.sim.world import World
+from zcluster.sim.world import Violation, World
 from zcluster.sim.world.cluster import Cluster
 from zcluster.sim.world.generation import spec_of
 from zcluster.sim.world.network import Network
-from zcluster.sim.world.process import Options
+from zcluster.sim.world.process import Options, core_of
+from zcluster.storage.recover import Replay
 
 
 @pytest.mark.parametrize("first", (1, 130))
@@ -109,3 +111,95 @@ def test_slow_checkpoint_offers_do_not_cancel_each_other() -> None:
     assert cluster.leader() == 0
     cluster.start(3)
     assert world.run_until(world.now + 10_000 * MS, lambda: cluster.leader() == 3), cluster.describe()
+
+
+# -- a checkpoint carries an acceptor past a value that lost ----------------------------------------------------------
+
+
+class Overtaken:
+    """Three replicas. The first proposer keeps a value that lost, and accepts the slot after it from its successor.
+
+    It is then sent a checkpoint that ends at that slot. Construction ends when its core has taken the checkpoint, and
+    its log does not say so yet.
+    """
+
+    def __init__(self) -> None:
+        voters = (1, 2, 3)
+        self.world = world = World(1)
+        self.network = network = Network(world, voters)
+        options = Options(
+            spec=spec_of("overtaken", voters, Settings(nodes=3, engine=PAXOS, checkpoint_seconds=0)),
+            core=CoreSettings(retained_bytes_max=0),
+            core_class=Paxos,
+        )
+        self.checkers = PaxosCheckers(world, voters, partial(KeyValueModel, 1 << 20), 0)
+        self.cluster = cluster = Cluster(world, network, self.checkers, options)
+        self._writes = 0
+        for replica in voters:
+            cluster.start(replica)
+        self.wait(1000)
+        assert cluster.leader() == 1
+        network.cut(1, [(1, 2), (2, 1), (1, 3), (3, 1)])
+        for _ in range(2):  # the successor's no-op will replace the first
+            self.write(1)
+        self.wait(2000)
+        network.heal(1)
+        self.wait(1000)
+        self.leader = leader = cluster.leader()
+        network.cut(2, [(leader, 1)])
+        self.write(leader)
+        network.heal(2)
+        network.cut(3, [(1, leader)])
+        self.write(leader)
+        cluster.checkpoint(leader)
+        self.wait(50)
+        network.heal(3)
+        assert world.run_until(world.now + 2000 * MS, lambda: self.core(1).snapshot is not None)
+
+    def core(self, replica: int) -> Core:
+        return core_of(self.cluster.nodes[replica].life)
+
+    def wait(self, span_ms: int) -> None:
+        self.world.run_until(self.world.now + span_ms * MS)
+
+    def write(self, replica: int) -> None:
+        self._writes += 1
+        self.cluster.ask(b"c1", replica, wire.WRITE, wire.encode((self._writes, 0, 0, [(wire.OP_REGISTER,)])))
+        self.wait(50)
+
+    def go_on(self, *, crash: bool, damage: bool) -> None:
+        """Let replica 1 learn later slots, restart it, and wait until it has caught up."""
+        if crash:
+            self.cluster.crash(1)
+            self.cluster.start(1)
+        self.wait(500)
+        for _ in range(2):  # the mark that a slot is chosen goes with the next write
+            self.write(self.leader)
+        self.cluster.crash(1)
+        if damage:
+            disk = self.cluster.nodes[1].disk
+            (path,) = (path for path in disk.current if path.endswith(".ckpt"))
+            self.checkers.replicas[1].damaged = True
+            disk.flip(path, 60, 0)
+        self.cluster.start(1)
+        self.wait(2000)
+
+
+@pytest.mark.parametrize("damage", (False, True))
+@pytest.mark.parametrize("crash", (False, True))
+def test_value_that_lost_is_neither_exported_nor_applied(crash: bool, damage: bool) -> None:
+    story = Overtaken()
+    story.go_on(crash=crash, damage=damage)
+    assert story.core(1).handed_index == story.core(story.leader).commit_index
+
+
+@pytest.mark.parametrize(("damage", "broken"), ((False, "export"), (True, "state-machine safety")))
+def test_recovery_that_trusts_every_chosen_mark_is_found(
+    damage: bool, broken: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def choose(replay: Replay, index: int) -> None:
+        replay.chosen = max(replay.chosen, index)
+
+    monkeypatch.setattr(Replay, "choose", choose)
+    with pytest.raises(Violation, match=broken):
+        Overtaken().go_on(crash=True, damage=damage)

@@ -24,7 +24,7 @@ The payload is a row of records, 24 bytes of header each:
     TRUNCATE  forget all entries after `index`
     MARK      kind START: body is a msgpack `StartMark`; first record of each segment and of each start of the process
               kind INSTALLED: the checkpoint (index, epoch) took the place of the log up to `index`
-              kind CHOSEN: what the log holds up to `index` never changes
+              kind CHOSEN: the slots up to `index` are chosen; `recover` decides which values that proves
               kind CLEAN_STOP: written and synced last by an orderly stop; `index` is the time, in monotonic nanoseconds
 
 **The torn-tail rule.** Reading stops at the first offset where no valid frame begins. If a valid frame header further
@@ -176,6 +176,12 @@ def decode_frame(data: bytes, offset: int, digest: bytes, segment_id: int, data_
     payload = data[start:end] if length < _COPY_MAX else memoryview(data)[start:end]
     valid = end <= len(data) and crc32(payload, seed) == payload_crc
     return LogFrame(offset, start, end, synced, incarnation, term, voted_for, flags, valid)
+
+
+def frame_term(data: bytes, offset: int) -> Term:
+    """Return the term in the header of the frame at `offset`, which is known to be valid."""
+    *_, term, _voted_for, _flags, _reserved = FRAME_HEADER.unpack_from(data, offset)
+    return int(term)
 
 
 class Scan(NamedTuple):

@@ -17,6 +17,8 @@ Rules.
   lost by that while the log reaches back to the older one.
 * A checkpoint contradicts the log if the log holds another entry at its index. It was received from a leader, and the
   process ended before the log said INSTALLED: nothing was acknowledged, so the older state is the true one.
+* A Paxos replica may get past slots by a checkpoint, and its log then keeps values there that lost. So a CHOSEN mark
+  vouches only for values that the replica can have learned slot by slot (`Replay.choose`).
 * A torn tail is cut (`record`). Bytes that had been synced and are not readable are damage: the log ends in front of
   them, what follows is set aside, and a new segment begins that carries the hard state of the newest readable frame
   and repair=True, all before anything is served. Done again after a crash in between, it comes to the same.
@@ -116,7 +118,7 @@ class RecoveredStore(msgspec.Struct, frozen=True, kw_only=True):
     suspect_after: weak durability and a power cut: acknowledged entries of epochs up to this one may be missing.
     damage: what was found broken, for the operator. repair: entries may be missing because of it, or because of earlier
         damage that is not repaired yet.
-    chosen: what `entries` hold up to here never changes (Paxos).
+    chosen: what `entries` hold behind the checkpoint and up to here never changes (Paxos).
     final_from: from here up to the checkpoint, the log's files hold the entries that were committed.
     wiped: the hard state is lost: refuse to start. The log is not usable then.
     state_confirmed: the sync watermark confirms that the hard state is the newest one.
@@ -475,7 +477,7 @@ class Replay:
     """The state that results from applying the log's records in order.
 
     entries: by index. floor: indices up to this one are not in `entries` because a checkpoint took their place.
-    highest: the highest index ever put or installed. chosen: what `entries` hold up to here never changes (Paxos).
+    highest: the highest index ever put or installed. chosen: the highest CHOSEN mark (Paxos); see `is_chosen`.
     installed: the newest installed checkpoint (index, epoch).
     clean, stopped_at: the last frame is that of an orderly stop, and its moment.
     """
@@ -490,6 +492,8 @@ class Replay:
         self.clean = False
         self.stopped_at: Nanoseconds = 0
         self._last: Index = 0  # no entry is above it
+        self._promised: Term = 0  # the writer learns no further slot under a lower ballot
+        self._skipped: dict[Index, Term] = {}  # slots that a mark covers without proof, and the ballot that they hold
 
     def read(self, disk: Disk, kept: Kept, data_from: int = 0) -> LiveSegment:
         """Apply one segment's part, and return where its entries lie. Frames that end at or before the offset
@@ -518,6 +522,7 @@ class Replay:
         """Apply one frame, and return the indices that it puts."""
         entries = self.entries
         indices: list[Index] = []
+        promised = 0
         self.clean = False
         for type_, kind, index, epoch, body in record.decode_records(path, data, start, end):
             if type_ == record.PUT:
@@ -532,15 +537,45 @@ class Replay:
                 entries = self.entries
             elif kind == record.MARK_START:
                 self.start = record.decode_start(path, start, body)
+                promised = record.frame_term(data, start - record.FRAME_HEADER_BYTES)
             elif kind == record.MARK_INSTALLED:
                 self.install(index, epoch)
                 entries = self.entries
             elif kind == record.MARK_CHOSEN:
-                self.chosen = max(self.chosen, index)
+                self.choose(index)
             else:
                 self.clean = True
                 self.stopped_at = index  # the mark of a clean stop has its time in the place of an index
+        if promised > self._promised:  # only now: a frame's header has the term of its last batch
+            self._promised = promised
         return indices
+
+    def choose(self, index: Index) -> None:
+        """Apply the mark that the slots up to `index` are chosen, and note those whose values it does not prove.
+
+        A replica learns a slot only under the ballot that it has promised. It promises at least the ballot of its
+        checkpoint when it installs one or starts from one. So a newly marked value of a lower ballot was skipped, and
+        may have lost. A skipped value of that ballot or a higher one is the chosen one, because no slot of a checkpoint
+        was first chosen under a higher ballot than the checkpoint's.
+        """
+        marked = range(self.chosen + 1, index + 1)
+        for slot in marked if index - self.chosen <= len(self.entries) else self.entries:
+            entry = self.entries.get(slot)
+            if entry is not None and entry.epoch < self._promised and slot in marked:
+                self._skipped[slot] = entry.epoch
+        self.chosen = max(self.chosen, index)
+
+    def is_chosen(self, entry: Entry) -> bool:
+        """Return whether the marks prove that one of `entries` is the chosen value.
+
+        A value that replaces a skipped one is: it was accepted under at least the checkpoint's ballot.
+        """
+        return entry.index <= self.chosen and self._skipped.get(entry.index) != entry.epoch
+
+    def chosen_after(self, covered: Index) -> Index:
+        """Return `chosen`, lowered to end before the first unproved value behind a checkpoint at `covered`."""
+        held = (self.entries[slot] for slot in self._skipped if slot > covered and slot in self.entries)
+        return min((entry.index - 1 for entry in held if not self.is_chosen(entry)), default=self.chosen)
 
     def truncate(self, after: Index) -> None:
         """Forget all entries after this index."""
@@ -559,6 +594,7 @@ class Replay:
         """
         entry = self.entries.get(index)
         self.installed = (index, epoch)
+        self._promised = max(self._promised, epoch)
         self.highest = max(self.highest, index)
         if entry is not None and entry.epoch == epoch:
             return
@@ -580,10 +616,9 @@ class Replay:
         In Raft the checkpoint's entry proves those before it. In Paxos a value of another ballot may have lost, unless
         this replica saw its slot chosen.
         """
-        received = self.installed[0] if self.installed else 0
         index = checkpoint.index
         while (entry := self.entries.get(index)) is not None:
-            is_proved = received < index <= self.chosen if engine == PAXOS else index < checkpoint.index
+            is_proved = self.is_chosen(entry) if engine == PAXOS else index < checkpoint.index
             if entry.epoch != checkpoint.epoch and not is_proved:
                 break
             index -= 1
@@ -731,8 +766,8 @@ class _Recovery:
     def _load_unchosen(self, covered: Index) -> None:
         """Paxos reports the values that it does not know to be chosen, and proposes them again: load their data."""
         entries = self._replay.entries
-        chosen = covered
-        while chosen < self._replay.chosen and chosen + 1 in entries:
+        chosen, marked = covered, self._replay.chosen_after(covered)
+        while chosen < marked and chosen + 1 in entries:
             chosen += 1
         stored = sorted(index for index, entry in entries.items() if index > chosen and isinstance(entry, StoredEntry))
         reader = LogReader(self._disk, self._wal_directory, self._digest, self._live)
@@ -759,7 +794,7 @@ class _Recovery:
             checkpoint=checkpoint.meta if checkpoint else None,
             checkpoint_path=checkpoint.path if checkpoint else None,
             checkpoint_size=checkpoint.size if checkpoint else 0,
-            chosen=replay.chosen,
+            chosen=replay.chosen_after(_covered_by(checkpoint)),
             final_from=replay.final_from(checkpoint.meta, self._engine) if checkpoint else 1,
             clean_stop=replay.clean,
             stopped_at=replay.stopped_at if replay.clean else 0,

@@ -71,7 +71,9 @@ def test_a_range_is_cut_by_its_size() -> None:
 def test_entries_behind_a_checkpoint_are_final_only_with_proof(engine, epochs, chosen, installed, expected) -> None:
     replay = Replay()
     replay.entries = {index: entry(index, epoch) for index, epoch in enumerate(epochs, 1)}
-    replay.chosen, replay.installed = chosen, installed
+    if installed:
+        replay.install(*installed)
+    replay.choose(chosen)
     assert replay.final_from(meta(4, 2), engine) == expected
 
 

@@ -126,6 +126,11 @@ class PaxosCheckers(Checkers):
         for index, epoch in held.items():
             self._ballots.setdefault(index, set()).add(epoch)
 
+    def _is_committed(self, entry: Entry) -> bool:
+        """Compare values, since a chosen value may be held under any ballot."""
+        written = self._written[entry.index, entry.epoch]
+        return self._values.get(entry.index) == (written.kind, written.data)
+
     # -- messages -----------------------------------------------------------------------------------------------------
 
     def sent(self, replica: ReplicaId, to: ReplicaId, message: AnyMessage) -> None:

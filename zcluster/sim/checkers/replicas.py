@@ -17,6 +17,7 @@ answers.
     state-machine safety     one entry, one answer, one state hash at an index; applied in order: see `applied`
     amnesia                  no replica whose disk was replaced takes part again under its id
     durability               what was acknowledged by a disk is found again by recovery; no healthy disk is refused
+    export                   the entries that recovery offers to an archive are the committed ones
 
 Membership: which configurations the logs hold, and that each may follow the one before it.
 
@@ -226,8 +227,19 @@ class Checkers:
             terms[entry.index] = entry.epoch
             key = (entry.index, entry.epoch)
             self._holders[key] = self._holders.get(key, 0) | 1 << replica
+        self._check_final(replica, found)
         self._begin_life(model, found, last)
         self.applied_log.restarted(replica, found.checkpoint.log_time_ms if found.checkpoint else 0)
+
+    def _check_final(self, replica: ReplicaId, found: RecoveredStore) -> None:
+        """Check the entries from `final_from` to the checkpoint, which the replica would give to an archive."""
+        covered = found.checkpoint.index if found.checkpoint else 0
+        for entry in found.entries:
+            if found.final_from <= entry.index <= covered and not self._is_committed(entry):
+                raise Violation("export", f"{replica} would export an entry {entry.index} that was not committed")
+
+    def _is_committed(self, entry: Entry) -> bool:
+        return self.committed.get(entry.index) == entry.epoch
 
     def _first_members(self, replica: ReplicaId) -> Configuration:
         return self.initial if replica in self.initial.voters else NO_MEMBERS
