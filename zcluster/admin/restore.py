@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, BinaryIO, Final
+from typing import IO, Any, BinaryIO, Final, NamedTuple
 
 import msgspec
 
@@ -39,14 +39,16 @@ from zcluster.admin.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, staging_directory
 from zcluster.admin.operations import Progress as Steps
+from zcluster.admin.revived_tokens import Revived, revived_tokens, tokens_at_end
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import Tell, silent
-from zcluster.archive.replay import replayed
+from zcluster.archive.replay import locate, replay_to
 from zcluster.archive.target import as_archive
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, NodeSpec, Settings, from_stored, make_settings, save_spec, with_fitting_quorum
 from zcluster.errors import Conflict, DamagedBackup, Error, InvalidInput, StorageError
+from zcluster.machines.kv.store import KvStore
 from zcluster.machines.snapshot import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
@@ -66,6 +68,14 @@ Copying = Callable[[str, int, int], None]
 """Called during long work with its name ("receiving", "checking" or "copying"), the bytes done and the bytes in all."""
 
 
+class Findings(NamedTuple):
+    """The facts of a restore that its manifest lacks. `history` is None for a backup file."""
+
+    tokens: Revived
+    history: str | None = None
+    ends_before_gap: bool = False
+
+
 def _silent(work: str, done: int, size: int) -> None:
     pass
 
@@ -80,6 +90,7 @@ def restore(
     copying: Copying = _silent,
     replaying: Tell = silent,
     warn: Tell = warnings.warn,
+    found: Callable[[Findings], None] | None = None,
 ) -> tuple[Cluster, dict[str, Any], Manifest]:
     """Make a new cluster from a backup or an archive, and return when it is ready.
 
@@ -88,6 +99,7 @@ def restore(
         settings_given: the explicit settings; the others are those of the original cluster.
         seeded: called when all data are in place, before anything is started.
         replaying, warn: take the progress and the warnings of a restore from an archive.
+        found: called before the cluster is made. Without it, no revived tokens are looked for.
 
     Returns:
         The same as `lifecycle.up`, and the backup's manifest.
@@ -111,11 +123,11 @@ def restore(
     settings_given = prepare_archive(settings_given, directory)
     if isinstance(source, Moment):
         _, manifest = seed_from_archive(
-            source, name, directory, settings_given, copying=copying, replaying=replaying, warn=warn
+            source, name, directory, settings_given, copying=copying, replaying=replaying, warn=warn, found=found
         )
     else:
         with received(source, directory.parent, copying) as path:
-            _, manifest = seed_from_backup(path, name, directory, settings_given, copying=copying)
+            _, manifest = seed_from_backup(path, name, directory, settings_given, copying=copying, found=found)
     seeded(manifest)
     cluster, report = lifecycle.up(name, {}, wait_s, progress)
     return cluster, {**report, "created": True, "seconds": round(monotonic() - began, 3)}, manifest
@@ -129,6 +141,7 @@ def seed_from_backup(
     *,
     ephemeral: bool = False,
     copying: Copying = _silent,
+    found: Callable[[Findings], None] | None = None,
 ) -> tuple[ClusterSpec, Manifest]:
     """Create a stopped cluster in `directory` from the backup at `path`. After an error, no file is left."""
     with open_backup(PosixDisk(), path, partial(copying, "checking")) as opened:
@@ -139,6 +152,8 @@ def seed_from_backup(
             inactive = redeploy.from_manifest(manifest)
         except ValueError as error:
             raise _unusable(path, error) from None
+    if found is not None:
+        found(Findings(revived_tokens(origin, manifest)))
     spec = seed_cluster(directory, name, settings, origin, inactive=inactive, ephemeral=ephemeral, copying=copying)
     _record(spec, "a pipe" if path.parent == DESCRIPTORS else str(path), manifest)
     return spec, manifest
@@ -154,15 +169,20 @@ def seed_from_archive(
     copying: Copying = _silent,
     replaying: Tell = silent,
     warn: Tell = warnings.warn,
+    found: Callable[[Findings], None] | None = None,
 ) -> tuple[ClusterSpec, Manifest]:
     """Create a stopped cluster in `directory` from a moment in an archive. After an error, no file is left."""
+    located = locate(moment, replaying, warn)
     with (
         staging_directory(directory.parent) as scratch,
-        replayed(moment, scratch, replaying, warn) as (origin, manifest),
+        replay_to(located, scratch, replaying, warn) as (origin, manifest),
     ):
         settings = _settings_for(manifest, settings_given)
         inactive = redeploy.from_manifest(manifest)
         _warn_of_aged_records(origin, warn)
+        if found is not None:
+            tokens = revived_tokens(origin, manifest, partial(tokens_at_end, located, scratch, replaying))
+            found(Findings(tokens, located.history.name, located.ends_before_gap))
         spec = seed_cluster(directory, name, settings, origin, inactive=inactive, ephemeral=ephemeral, copying=copying)
     _record(spec, moment.address, manifest)
     return spec, manifest
@@ -367,6 +387,18 @@ def check_backup(source: Path | BinaryIO, copying: Copying = _silent) -> Manifes
         if (found.revision, found.keys) != (opened.manifest.revision, opened.manifest.keys):
             raise DamagedBackup(f"{path}: its manifest does not match its state; use another backup")
         return opened.manifest
+
+
+def load_backup(source: Path | BinaryIO, copying: Copying = _silent) -> tuple[KvStore, Manifest]:
+    """Load a backup's keys. The errors are those of `storage.backup_file.open_backup`."""
+    with (
+        received(source, Path(tempfile.gettempdir()), copying) as path,
+        open_backup(PosixDisk(), path, partial(copying, "checking")) as opened,
+    ):
+        try:
+            return from_backup(opened, Settings()).machine.kv, opened.manifest
+        except ValueError as error:
+            raise _unusable(path, error) from None
 
 
 def _unusable(path: Path, error: ValueError) -> DamagedBackup:

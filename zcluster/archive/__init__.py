@@ -4,11 +4,12 @@
     target, directory, s3   where the objects are kept
     history, reading        what an archive holds, and its checked objects
     replay, verification    the state at one moment, and the check of all moments
+    changes                 every change of the keys with a prefix
     archiver, host          the loop that writes an archive, and what it needs of its machine
     source, writes          the cluster's committed entries, and which of them are writes
     writer, ledger          a history's logs and head, and the proof that this directory may continue it
     bases, retention        when a base is added, and what is deleted
 
 Only committed entries are archived. Consensus and the write path know nothing of an archive. `admin.restore` makes a
-cluster of a replayed state.
+cluster of a replayed state, and `admin.restore_keys` puts some of its keys into a running one.
 """

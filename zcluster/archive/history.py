@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -18,8 +19,9 @@ class Moment(NamedTuple):
     """What to restore: the state at a time, the state after an entry, or else the latest state.
 
     Attributes:
-        history: CLUSTER_ID/RUN, or one of the two. It is needed if the archive has several.
+        history: CLUSTER_ID/RUN, or one of the two. It is needed if several histories have the moment.
         command: the restore's command line without these choices, for advice.
+        cluster_id: of the running cluster that gets the keys, if any. Its own history comes first.
     """
 
     address: str
@@ -27,10 +29,16 @@ class Moment(NamedTuple):
     entry: Index | None = None
     history: str | None = None
     command: str = ""
+    cluster_id: str = ""
 
     @property
     def is_latest(self) -> bool:
         return self.at_ms is None and self.entry is None
+
+    def __str__(self) -> str:
+        if self.at_ms is not None:
+            return time_text(self.at_ms)
+        return "the latest state" if self.entry is None else f"entry {self.entry}"
 
     def advice(self, *options: str) -> str:
         """Return the command that restores from this history with `options`."""
@@ -85,6 +93,26 @@ class History(NamedTuple):
     def name(self) -> str:
         return self.head.history
 
+    @property
+    def cluster_id(self) -> str:
+        return self.name.partition("/")[0]
+
+    @property
+    def title(self) -> str:
+        return f'cluster "{self.head.cluster}", history {self.name}'
+
+    def is_called(self, name: str | None) -> bool:
+        """Return whether the value of `--history` selects this history. None selects all."""
+        return name in (None, self.name, *self.name.split("/"))
+
+    def holds(self, moment: Moment) -> bool:
+        return any(span.holds(moment) for span in self.ranges())
+
+    def times(self) -> tuple[float, float]:
+        """Return the first and the last time that can be restored, for sorting. Without a base, they are infinite."""
+        ranges = self.ranges()
+        return (ranges[0].first_ms, ranges[-1].last_ms) if ranges else (math.inf, math.inf)
+
     def stretches(self) -> list[tuple[Chain, list[Base]]]:
         """Return each chain that has bases, with them, oldest first. A base outside all chains gets an empty one."""
         served: dict[Chain, list[Base]] = {}
@@ -130,7 +158,11 @@ def choose_history(histories: Sequence[History], moment: Moment) -> History:
     usable = [history for history in histories if history.ranges() or history.doubts]
     if not usable:
         raise InvalidInput(f"{moment.address} has no base yet, so nothing can be restored; see the cluster's status")
-    meant = [history for history in usable if moment.history in (None, history.name, *history.name.split("/"))]
+    meant = [history for history in usable if history.is_called(moment.history)]
+    if moment.history is None:
+        meant = _of_running_cluster(meant, moment) or meant
+    if len(meant) > 1 and not moment.is_latest:
+        meant = _holding(meant, moment)
     if len(meant) != 1:
         problem = f"{len(meant)} histories" if meant else f"no history {moment.history!r} to restore"
         choices = "\n".join(_choice(history, moment) for history in meant or usable)
@@ -140,14 +172,36 @@ def choose_history(histories: Sequence[History], moment: Moment) -> History:
     return meant[0]
 
 
+def _of_running_cluster(histories: Sequence[History], moment: Moment) -> list[History]:
+    """Return the histories of the cluster that gets the keys. For a moment before them, add those of its namesakes."""
+    own = [history for history in histories if history.cluster_id == moment.cluster_id]
+    for base in (base for history in own for base in history.head.bases):
+        if base.index <= (moment.entry or math.inf) and base.created_ms <= (moment.at_ms or math.inf):
+            return own
+    names = {history.head.cluster for history in own}
+    return [history for history in histories if history.head.cluster in names]
+
+
+def _holding(histories: Sequence[History], moment: Moment) -> list[History]:
+    """Return the histories that have a moment, or raise an InvalidInput that names their limits."""
+    if holding := [history for history in histories if history.holds(moment)]:
+        return holding
+    listed = "".join(f"\n  {history.title}: {_ranges_text(history)}" for history in histories)
+    raise InvalidInput(f"no history of the archive has {moment}. These times can be restored:{listed}")
+
+
+def _ranges_text(history: History) -> str:
+    return ", ".join(map(str, history.ranges())) or "damaged"
+
+
 def _choice(history: History, moment: Moment) -> str:
     options = []
     if moment.at_ms is not None:
         options = ["--at", time_text(moment.at_ms)]
     elif moment.entry is not None:
         options = ["--index", str(moment.entry)]
-    times = ", ".join(map(str, history.ranges())) or "damaged"
-    return f'  cluster "{history.head.cluster}", {times}:\n    {moment._replace(history=history.name).advice(*options)}'
+    command = moment._replace(history=history.name).advice(*options)
+    return f'  cluster "{history.head.cluster}", {_ranges_text(history)}:\n    {command}'
 
 
 def ranges_with(history: History, moment: Moment) -> list[Range]:
@@ -156,10 +210,8 @@ def ranges_with(history: History, moment: Moment) -> list[Range]:
     if holding := [one for one in ranges if one.holds(moment)]:
         return holding
     if moment.at_ms is not None:
-        wanted = time_text(moment.at_ms)
         earlier = sum(one.last_ms < moment.at_ms for one in ranges)
     else:
-        wanted = f"entry {moment.entry}"
         earlier = sum(one.last_index < (moment.entry or 0) for one in ranges)
     place = {0: "before the start", len(ranges): "after the end"}.get(earlier, "in a gap")
     listed = "".join(f"\n  {one}" for one in ranges)
@@ -168,4 +220,4 @@ def ranges_with(history: History, moment: Moment) -> list[Range]:
             "\nFor the latest state, leave out --at. If the cluster is running, you can also try again: the end trails "
             "the present by some seconds, or by a minute if nothing is written"
         )
-    raise InvalidInput(f"{wanted} lies {place} of the archive. These times can be restored:{listed}")
+    raise InvalidInput(f"{moment} lies {place} of the archive. These times can be restored:{listed}")

@@ -60,7 +60,7 @@ class _Fetched(NamedTuple):
 
 # -- histories --------------------------------------------------------------------------------------------------------
 def read_histories(target: Target, progress: Tell = silent) -> list[History]:
-    """Return an archive's histories, or raise InvalidInput if it has none."""
+    """Return an archive's histories, oldest first, or raise InvalidInput if it has none."""
     histories = []
     for cluster_id in _matching(target, "", r"[\w-]+"):
         for run in target.children(cluster_id):
@@ -68,7 +68,7 @@ def read_histories(target: Target, progress: Tell = silent) -> list[History]:
                 histories.append(history)
     if not histories:
         raise InvalidInput(f"{target.address} holds no archive; give the place that `up --archive` was given")
-    return histories
+    return sorted(histories, key=History.times)
 
 
 def _read_history(target: Target, name: str, progress: Tell) -> History | None:

@@ -41,6 +41,22 @@ class Source(NamedTuple):
     progress: Tell
 
 
+class Located(NamedTuple):
+    """A moment's place in an archive.
+
+    Attributes:
+        histories: all of the archive.
+        ends_before_gap: the latest state was asked for, and later writes are known that cannot be restored.
+    """
+
+    moment: Moment
+    target: Target
+    histories: list[History]
+    history: History
+    span: Range
+    ends_before_gap: bool = False
+
+
 class Replayed(NamedTuple):
     """A rebuilt state. `manifest` describes it as a backup's would; its `created_ms` is the last entry's time."""
 
@@ -70,7 +86,11 @@ class Replay:
         return self._entry_ms or self._backup.manifest.created_ms
 
     def advance(
-        self, chain: Chain, last_index: Index, is_wanted: Callable[[Index, int], bool] = lambda index, time_ms: True
+        self,
+        chain: Chain,
+        last_index: Index,
+        is_wanted: Callable[[Index, int], bool] = lambda index, time_ms: True,
+        after_entry: Callable[[], None] | None = None,
     ) -> None:
         """Apply the entries up to `last_index`, but stop before the first whose index and time are not wanted.
 
@@ -90,6 +110,8 @@ class Replay:
                     for changes in apply_whole(self._applied, entry):
                         self._spill(changes)
                     self._entry_ms = entry_ms
+                    if after_entry is not None:
+                        after_entry()
                     if entry.index == last_index:
                         return
                 while self.machine.maintain():
@@ -152,10 +174,16 @@ def replayed(moment: Moment, scratch: Path, progress: Tell = silent, warn: Tell 
         FormatTooNew: A newer release has written the archive.
         StorageError: The target or the disk of `scratch` has failed.
     """
-    target = open_target(moment.address)
-    history, span = _locate(read_histories(target, progress), moment, warn)
+    with replay_to(locate(moment, progress, warn), scratch, progress, warn) as result:
+        yield result
+
+
+@contextmanager
+def replay_to(located: Located, scratch: Path, progress: Tell, warn: Tell) -> Iterator[Replayed]:
+    """Yield the state at a moment that was located; see `replayed`."""
+    moment, history, span = located.moment, located.history, located.span
     with ExitStack() as stack:
-        replay = _start(stack, Source(target, history, scratch, progress), span, moment, warn)
+        replay = _start(stack, Source(located.target, history, scratch, progress), span, moment, warn)
         try:
             replay.advance(span.chain, moment.entry or span.last_index, partial(span.reaches, moment))
         except DamagedBackup as damage:
@@ -165,23 +193,39 @@ def replayed(moment: Moment, scratch: Path, progress: Tell = silent, warn: Tell 
         yield replay.result(moment)
 
 
-def _locate(histories: list[History], moment: Moment, warn: Tell) -> tuple[History, Range]:
-    """Return the history and the range of a moment, and warn of whatever may make them the wrong ones."""
+def locate(moment: Moment, progress: Tell, warn: Tell) -> Located:
+    """Find the history and the range of a moment, and warn of whatever may make them the wrong ones."""
+    target = open_target(moment.address)
+    histories = read_histories(target, progress)
     history = choose_history(histories, moment)
     if history.doubts:
         doubt = f"{history.doubts[0]}, so later writes, settings and deployments may be lost"
         last = history.ranges()[-1]
-        if moment.is_latest or not any(span.holds(moment) for span in history.ranges()):
+        if moment.is_latest or not history.holds(moment):
             raise DamagedBackup(f"{doubt}. {_last_restorable(history, moment, last.last_index, last.last_ms)}")
         warn(doubt)
     *others, span = ranges_with(history, moment)
     if others and moment.at_ms is not None:
         warn(f"the cluster's clock showed this time more than once; taking it from {span}. --index selects any entry")
-    if moment.is_latest:
-        for candidate in [history] if moment.history else histories:
-            if unusable := candidate.without_base():
-                warn(unusable)
-    return history, span
+    rivals = [] if moment.history else [other for other in histories if other is not history]
+    for rival in rivals:
+        if rival.doubts:
+            warn(f"taking {history.title}, but history {rival.name} is damaged: {rival.doubts[0]}")
+        elif rival.holds(moment) and not moment.is_latest:
+            warn(f"taking {history.title}. {moment} is also in --history {rival.name}")
+    ends_before_gap = False
+    for candidate in histories if moment.is_latest else ():
+        is_continuation = candidate is history or _continues(candidate, history, span.last_index)
+        if (is_continuation or candidate in rivals) and (unusable := candidate.without_base()):
+            warn(unusable)
+            ends_before_gap |= is_continuation
+    return Located(moment, target, histories, history, span, ends_before_gap)
+
+
+def _continues(later: History, history: History, last_index: Index) -> bool:
+    """Return whether a history of the same cluster, or of a namesake, has entries after `last_index` but no base."""
+    is_related = later.cluster_id == history.cluster_id or later.head.cluster == history.head.cluster
+    return is_related and not later.ranges() and any(chain.last_index > last_index for chain in later.head.chains)
 
 
 def _start(stack: ExitStack, source: Source, span: Range, moment: Moment, warn: Tell) -> Replay:

@@ -15,30 +15,56 @@ from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.archive.history import History
+    from zcluster.archive.target import Target
 
 
 @verb("archive")
 @click.argument("address", metavar="[ARCHIVE]", required=False)
 @click.option("--verify", "replays", is_flag=True, help="Replay all logs, and compare the results with the bases.")
+@click.option("--changes", "prefix", metavar="PREFIX", help="List every change of the keys with this prefix.")
+@click.option("--since", metavar="TIME", help="With --changes: from this time on, as 2027-01-05T14:00 or the age 2h.")
+@click.option("--until", metavar="TIME", help="With --changes: up to this time.")
+@click.option("--history", metavar="ID", help="With --changes: only in this history.")
 @pass_app
-def archive(app: App, address: str | None, replays: bool) -> None:
+def archive(app: App, /, address: str | None, replays: bool, prefix: str | None, **limits: str | None) -> None:
     """Show which times can be restored from ARCHIVE: a directory or s3://BUCKET/PREFIX (default: the cluster's own).
 
     The list comes from the archive's table of contents. Only --verify finds every missing or damaged object (exit 8).
+    It also fails if a cluster of this archive runs on this machine, and its writes do not arrive there.
     The archive is only read, and no cluster needs to run.
-    """
-    from zcluster import config
-    from zcluster.admin.directory import staging_directory
-    from zcluster.archive.reading import read_histories
-    from zcluster.archive.replay import Source
-    from zcluster.archive.target import open_target
-    from zcluster.archive.verification import check_beside_retention, evident_problems, verify
 
+    --changes replays the log, and lists when keys were put, deleted or expired. To undo a change, give its index minus
+    one to `restore ARCHIVE --index N --keys PREFIX`.
+    """
+    from zcluster.archive.target import open_target
+
+    if prefix is None and (given := [name for name, value in limits.items() if value is not None]):
+        raise click.UsageError(f"--{given[0]} needs --changes PREFIX")
+    if prefix is not None and replays:
+        raise click.UsageError("give either --changes or --verify")
     if address is None:
         address = app.cluster().spec.settings.archive
     if not address:
         raise click.UsageError(f"name an archive, or give the cluster one: {app.command} config set archive PLACE")
-    target, progress = open_target(address), progress_lines(app)
+    target = open_target(address)
+    if prefix is None:
+        _describe(app, target, replays)
+    else:
+        from zcluster.cli.archive_changes import show_changes
+
+        show_changes(app, target, prefix, **limits)
+
+
+def _describe(app: App, target: Target, replays: bool) -> None:
+    from zcluster import config
+    from zcluster.admin.archive_writers import check_writer, writers_of
+    from zcluster.admin.directory import staging_directory
+    from zcluster.archive.reading import read_histories
+    from zcluster.archive.replay import Source
+    from zcluster.archive.verification import check_beside_retention, evident_problems, verify
+
+    progress = progress_lines(app)
+    writers = writers_of(target.address, app.cluster_given) if replays else []
     progress(f"reading {target.address}")
 
     def check(history: History) -> list[str]:
@@ -56,6 +82,8 @@ def archive(app: App, address: str | None, replays: bool) -> None:
         problems += its_problems
     if replays and not any(history.ranges() for history in histories):
         problems.append(f"{target.address} has no base, so nothing can be restored")
+    for writer in writers:
+        problems += check_writer(writer, histories, app.warn)
     described = [_fields(history) for history in histories]
     verified = replays and not problems
     app.emit({"archive": target.address, "histories": described, "verified": verified, "problems": problems})
@@ -69,7 +97,7 @@ def archive(app: App, address: str | None, replays: bool) -> None:
 
 def _show(app: App, history: History) -> None:
     objects = f"{plural(len(history.head.bases), 'base')}, {plural(len(history.logs), 'log')}"
-    app.show(escape(f'cluster "{history.head.cluster}", history {history.name}: {objects}'))
+    app.show(escape(f"{history.title}: {objects}"))
     chain = None
     for span in history.ranges():
         if chain is not None:

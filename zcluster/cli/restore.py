@@ -1,4 +1,7 @@
-"""The `restore` command, which creates a new cluster from a backup or an archive, or fills etcd and NATS."""
+"""The `restore` command, which creates a new cluster from a backup or an archive, or fills etcd and NATS.
+
+`restore_keys` has the work of --keys.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ from zcluster.cli.backup import (
     show_copying,
 )
 from zcluster.cli.main import verb
+from zcluster.cli.restore_notes import Notes
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, parse_moment, quota_option
 from zcluster.cli.shared.settings import BALANCE_CHOICES, warn_of_unused
@@ -38,7 +42,8 @@ if TYPE_CHECKING:
 @file_argument
 @click.option("--at", metavar="TIME", help="From an archive: the state at this time, such as 2027-01-05T14:03+01:00.")
 @click.option("--index", type=click.IntRange(1), metavar="N", help="From an archive: the state after this log entry.")
-@click.option("--history", metavar="ID", help="From an archive with several histories: the one to restore.")
+@click.option("--history", metavar="ID", help="From an archive: the history to restore, if several have the moment.")
+@click.option("--keys", "prefix", metavar="PREFIX", help="Put only the keys with this prefix into the running cluster.")
 @click.option("--archive", metavar="PLACE", help="Archive the new cluster in this directory or s3://BUCKET/PREFIX.")
 @click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default: as in the original cluster).")
 @click.option("-w", "--workers", type=int, metavar="N", help="Workers per node.")
@@ -62,7 +67,7 @@ if TYPE_CHECKING:
     type=DURATION,
     default=30.0,
     metavar="TIME",
-    help="How long to wait for the cluster to be ready, or for each answer of etcd and NATS (default 30s).",
+    help="How long to wait for the cluster to be ready, or for each answer with --keys or etcd (default 30s).",
 )
 @pass_app
 def restore(
@@ -72,6 +77,7 @@ def restore(
     at: str | None,
     index: int | None,
     history: str | None,
+    prefix: str | None,
     streams: str | None,
     wait_s: float,
     **flags: Any,
@@ -89,15 +95,23 @@ def restore(
 
     Deployed modules are not started. The command prints the `deploy` commands that start them.
 
+    With --keys, put the keys with that prefix back into the running cluster instead. The command lists them and asks;
+    a script needs --yes. Newer keys stay, and so does a key that changes after the listing (exit 6). It can be
+    repeated. `archive --changes PREFIX` finds the moment.
+
     With -c etcd://… and --streams nats://…, copy the backup into those servers instead, verify it, and name what
     changes. They must hold no other data (exit 6). After an interruption, run the same command again.
     """
     from zcluster.adapters import is_address
-    from zcluster.admin import redeploy
-    from zcluster.archive.history import Moment, time_text
-    from zcluster.cli.shared.startup import show_ending
 
     given = {name: value for name, value in flags.items() if value is not None}
+    if prefix is not None:
+        from zcluster.cli.restore_keys import restore_keys
+
+        if unusable := [*given, *(["streams"] if streams is not None and not app.has_address else [])]:
+            raise click.UsageError(f"--{min(unusable).replace('_', '-')} does not go with --keys, which only puts keys")
+        restore_keys(app, file, _source(app, file, {"prefix": prefix}, at, index, history), prefix, wait_s)
+        return
     source = _source(app, file, given, at, index, history)
     if is_address(app.name):
         if given:
@@ -106,23 +120,31 @@ def restore(
         return
     if streams is not None:
         raise click.UsageError("--streams needs the address of etcd: -c etcd://… restore FILE --streams nats://…")
+    _restore_whole(app, file, source, given, wait_s)
+
+
+def _restore_whole(app: App, file: str, source: Path | BinaryIO | Moment, given: dict[str, Any], wait_s: float) -> None:
+    from zcluster.admin import redeploy
+    from zcluster.archive.history import Moment
+    from zcluster.cli.shared.startup import show_ending
+
     began = time.monotonic()
     app.transient(app.without_secrets(f"   checking {file} …"))
-    cluster, report, manifest = _restore_cluster(app, source, given, wait_s)
+    notes = Notes(app)
+    cluster, report, manifest = _restore_cluster(app, source, given, wait_s, notes)
     warn_of_unused(app, overridden=given)
     commands = redeploy.commands(cluster.directory, app.command)
-    restored = {**manifest_fields(file, manifest), "time": time_text(manifest.created_ms)}
+    fields = notes.fields(file, source, manifest)
     if isinstance(source, Moment):
-        restored["file"] = source.address
-        app.show(f"Restored the state after entry {manifest.index}, written at {restored['time']}")
-    app.emit({**report, "restored": restored, "deploy_commands": commands})
+        app.show(f"Restored the state after entry {manifest.index}, written at {fields['restored']['time']}")
+    app.emit({**report, **fields, "revived_tokens": notes.revived_tokens, "deploy_commands": commands})
     show_ending(app, cluster, report, time.monotonic() - began)
     show_inactive_deployments(app, cluster.directory)
     _show_left_out(app, manifest, cluster.spec.settings)
 
 
 def _restore_cluster(
-    app: App, source: Path | BinaryIO | Moment, given: dict[str, Any], wait_s: float
+    app: App, source: Path | BinaryIO | Moment, given: dict[str, Any], wait_s: float, notes: Notes
 ) -> tuple[Cluster, dict[str, Any], Manifest]:
     """Create and start the new cluster, and show each step. After Ctrl-C, say so if the cluster keeps running."""
     from zcluster.admin import restore
@@ -147,7 +169,8 @@ def _restore_cluster(
             seeded,
             partial(show_copying, app),
             progress_lines(app),
-            app.warn,
+            notes.warn,
+            notes.take,
         )
     except KeyboardInterrupt:
         app.clear_transient()

@@ -1,4 +1,4 @@
-"""Clusters made from archives: the stored sample of each format, and the manual's drill."""
+"""Clusters made from archives: the stored sample of each format, and the manual's drills."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ def test_a_stored_archive_opens_whole(number: int, tmp_path: Path) -> None:
     assert {path: path.stat().st_mtime_ns for path in archive.rglob("*")} == before
 
 
-def test_the_drill_brings_a_deleted_key_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_drills_bring_deleted_keys_and_a_lost_cluster_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     (tmp_path / "zcluster.toml").write_text("nodes = 1\nworkers = 0\n")
     output, failed = paste(blocks("docs/archive.md", "sh"), tmp_path)
     assert failed == [], output
-    assert "\npaid" in output
+    assert "\nadmin" in output and "\npaid" in output

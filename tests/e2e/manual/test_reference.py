@@ -47,6 +47,8 @@ backup a.zb
 -c copy restore a.zb -n 1
 -c copy down --purge
 archive archive --verify
+archive --changes last archive
+restore --keys a a.zb
 slow n2 5ms --for 1m
 flaky n2 1%
 partition n1 n2,n3
@@ -193,7 +195,9 @@ def lacking(command: str, shell: subprocess.Popen[str]) -> set[str]:
 def test_the_reference_has_every_field_and_no_other(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     (tmp_path / "wrong.jsonl").write_text(WRONG.lstrip())
-    Recorder(tmp_path / "archive").base()
+    archive = Recorder(tmp_path / "archive")
+    archive.base()
+    archive.work()
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", SHELL], stdin=pipe, stdout=pipe, text=True, cwd=tmp_path) as shell:
         assert {name for command in COMMANDS.splitlines() for name in lacking(command, shell)} == set()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import random
 import re
+import tempfile
 import threading
 import tracemalloc
 from datetime import datetime
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -19,8 +21,9 @@ from zcluster.archive.directory import DirectoryTarget
 from zcluster.archive.history import Moment, time_text
 from zcluster.archive.replay import Source, replayed
 from zcluster.archive.verification import check_beside_retention, verify
-from zcluster.base.wire import OP_PUT
+from zcluster.base.wire import OP_DELETE, OP_PUT
 from zcluster.errors import DamagedBackup, FormatTooNew, InvalidInput
+from zcluster.gateway import tokens
 from zcluster.streams.operations import CONFIGURE, TRIM
 
 PUT = [OP_PUT, "key", b"value"]
@@ -174,11 +177,73 @@ def test_a_clock_that_jumped_ahead_hides_no_later_write(archive):
 
 def test_several_histories_need_a_choice(archive):
     other = Recorder(archive.root, "c1/r2")
+    other.write(PUT)
     other.base()
-    with pytest.raises(InvalidInput, match=r"(?s)--history c1/r1 --index 3.*--history c1/r2 --index 3"):
-        restore(archive, entry=3)
+    with pytest.raises(InvalidInput, match=r"(?s)--history c1/r1 --index 4.*--history c1/r2 --index 4"):
+        restore(archive, entry=4)
     assert restore(other, history="r2").index == other.applied.index
     assert restore(archive, history="c1/r1").index == archive.applied.index
+
+
+def later_history(archive, name, after_ms, cluster="shop"):
+    other = Recorder(archive.root, name)
+    other.update(cluster=cluster)
+    other.write(PUT, after_ms=after_ms)
+    other.base()
+    other.work(3)
+    return other
+
+
+def test_a_time_selects_the_only_history_that_has_it(archive):
+    last, middle = later_history(archive, "a/r", 9000), later_history(archive, "z/r", 5000)
+    assert [history.name for history in reading.read_histories(archive.target)] == ["c1/r1", "z/r", "a/r"]
+    for one in (archive, middle, last):
+        assert restore(one, at_ms=one.now_ms).index == one.applied.index
+    with pytest.raises(InvalidInput, match="no history of the archive has") as refused:
+        restore(archive, at_ms=START_MS + 7000)
+    assert "--history" not in str(refused.value)
+    later_history(archive, "b/r", 9000)
+    with pytest.raises(InvalidInput) as refused:
+        restore(archive, at_ms=last.now_ms)
+    assert re.findall(r"--history (\S+)", str(refused.value)) == ["a/r", "b/r"]
+
+
+def test_keys_come_from_the_running_clusters_history_or_its_predecessor(archive):
+    own = later_history(archive, "own/r", 5000)
+    stranger = later_history(archive, "stranger/r", 1, cluster="other")
+    stranger.write(PUT, after_ms=9000)
+    stranger.log()
+    warnings = []
+    assert restore(own, cluster_id="own").index == own.applied.index
+    assert restore(own, warnings.append, cluster_id="own", entry=6).index == 6
+    assert "--history c1/r1" in warnings[0]
+    assert restore(archive, reading.silent, cluster_id="own", at_ms=archive.now_ms).index == archive.applied.index
+    for at_ms in (own.now_ms + 1, START_MS + 4000):  # only the stranger has these
+        with pytest.raises(InvalidInput):
+            restore(stranger, reading.silent, cluster_id="own", at_ms=at_ms)
+
+
+def findings(archive, tmp_path, **choice):
+    found = []
+    directory = Path(tempfile.mkdtemp(dir=tmp_path)) / "copy"
+    moment = Moment(str(archive.root), **choice)
+    seed_from_archive(moment, "copy", directory, {"nodes": 1}, warn=reading.silent, found=found.append)
+    return found[0]
+
+
+def test_a_restore_finds_revived_tokens_and_a_gap_at_its_end(archive, tmp_path, monkeypatch):
+    monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
+    archive.write(*([OP_PUT, tokens.PREFIX + name, b"1"] for name in ("kept", "removed", "replaced")))
+    before = archive.applied.index
+    archive.write([OP_DELETE, tokens.PREFIX + "removed"], [OP_PUT, tokens.PREFIX + "replaced", b"2"])
+    archive.log()
+    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], []), "c1/r1", False)
+    assert findings(archive, tmp_path) == (([], []), "c1/r1", False)
+    archive.write(PUT)
+    archive.gap()
+    archive.work()
+    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], ["kept"]), "c1/r1", False)
+    assert findings(archive, tmp_path) == (([], ["kept", "replaced"]), "c1/r1", True)
 
 
 def test_settings_are_those_of_the_restored_time(archive):

@@ -221,6 +221,7 @@ def test_interrupted_restore(run: Run, monkeypatch: pytest.MonkeyPatch, made: bo
         copying: Any,
         replaying: Any,
         warn: Any,
+        found: Any,
     ) -> None:
         if made:
             planted(MANIFEST)

@@ -1,0 +1,42 @@
+"""`archive --verify` fails unless the writes of the archive's running cluster arrive in it."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from tests.unit.archive.recorder import Recorder
+from zcluster.admin.archive_writers import Writer, check_writer
+from zcluster.archive.reading import read_histories
+from zcluster.status.archive import ArchiveStatus
+from zcluster.system.archive_progress import ArchiveProgress
+
+
+@pytest.mark.parametrize(
+    ("status", "progress", "reason"),
+    [
+        ({}, {}, None),
+        ({"lag_seconds": 6}, {}, None),
+        ({}, {"index": 99}, None),  # entries that are no writes wait for the next write
+        ({"lag_seconds": 60}, {}, "behind"),
+        ({"error": "no credentials"}, {}, "no credentials"),
+        ({"state": "down"}, {}, "is down"),
+        ({"state": "paused"}, {}, "is paused"),
+        ({"state": "unsupported"}, {}, "older release"),
+        ({}, {"index": 0}, "no base yet"),
+        ({}, {"history": "c1/r2"}, "another disk or server"),
+        ({}, {"index": 99, "complete_ms": 1 << 50}, "has reached 99"),
+    ],
+)
+def test_each_way_of_not_being_archived_is_a_problem(tmp_path, status, progress, reason):
+    archive = Recorder(tmp_path / "archive")
+    archive.base()
+    archive.work()
+    described = SimpleNamespace(archive=replace(ArchiveStatus(target="", state="running"), **status))
+    cluster = SimpleNamespace(name="shop", directory=tmp_path, running=True, describe=lambda: described)
+    report = ArchiveProgress(target="", history="c1/r1", index=archive.applied.index, complete_ms=archive.now_ms)
+    writer = Writer(cluster, True, replace(report, **progress))
+    problems = check_writer(writer, read_histories(archive.target), pytest.fail)
+    assert [reason in problem for problem in problems] == ([True] if reason else [])

@@ -1,0 +1,140 @@
+"""Find the clusters of this machine that write to an archive, and check that their writes arrive in it."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from zcluster import config
+from zcluster.admin.cluster import Cluster
+from zcluster.archive.history import History, Moment
+from zcluster.archive.reading import Tell
+from zcluster.base.types import MS
+from zcluster.errors import Error
+from zcluster.platform.clock import monotonic
+from zcluster.status.archive import PROMISED_S, ArchiveStatus
+from zcluster.system import archive_control, archive_progress
+from zcluster.system.archive_progress import ArchiveProgress
+
+POLL_S: Final = 0.1
+WAIT_S: Final = 3 * PROMISED_S
+_STATES: Final = {
+    "paused": "its archiver is paused",
+    "down": "its archiver is down",
+    "unsupported": "its supervisor is of an older release",
+}
+
+
+class Writer(NamedTuple):
+    """A cluster that has this archive, or once had it.
+
+    Attributes:
+        is_current: its setting still names the archive.
+        progress: its archiver's report. Read the archive afterwards, so that the report cannot be ahead of it.
+    """
+
+    cluster: Cluster
+    is_current: bool
+    progress: ArchiveProgress
+
+
+def local_clusters(chosen: str | None = None) -> list[Cluster]:
+    """Return the readable clusters in the home directory, and the chosen one, which may lie elsewhere."""
+    directories = sorted(path.parent for path in config.home().glob("*/cluster.json"))
+    with suppress(Error):
+        directories.append(config.find_directory(chosen))
+    clusters = {}
+    for directory in directories:
+        with suppress(Error, OSError):
+            config.load_spec(directory)
+            clusters[directory.resolve()] = Cluster(directory)
+    return list(clusters.values())
+
+
+def writers_of(address: str, chosen: str | None = None) -> list[Writer]:
+    """Return the clusters that write to an archive, or once did. A copy of an archive has none."""
+    writers = []
+    for cluster in local_clusters(chosen):
+        own = cluster.spec.settings.archive
+        if own and _normal(own) == _normal(address):
+            progress = archive_progress.read(cluster.directory, own)
+            writers.append(Writer(cluster, True, progress or ArchiveProgress(target=own)))
+            continue
+        spellings = (archive_progress.read(cluster.directory, place) for place in (address, _normal(address)))
+        if progress := next(filter(None, spellings), None):
+            writers.append(Writer(cluster, False, progress))
+    return writers
+
+
+def _normal(address: str) -> str:
+    return address.rstrip("/") if "://" in address else os.path.realpath(address)
+
+
+def check_writer(writer: Writer, histories: Sequence[History], warn: Tell) -> list[str]:
+    """Return the problem of a running cluster whose writes do not arrive in `histories`. Warn of a stopped one."""
+    cluster = writer.cluster
+    status = cluster.describe().archive if writer.is_current and cluster.running else None
+    if not cluster.running:
+        if writer.is_current and (incomplete := archive_control.describe_incomplete(cluster.spec)):
+            warn(incomplete)
+        return []
+    if status is None:
+        other = cluster.spec.settings.archive
+        reason: str | None = f"its archive is now {other}" if other else "its archive is switched off"
+    else:
+        reason = failure_of(status) or _absence_from(histories, writer.progress)
+    if reason is None:
+        return []
+    advice = f"{config.command(cluster.directory)} status"
+    return [f"cluster {cluster.name!r} is running, but is not being archived here: {reason}. See: {advice}"]
+
+
+def failure_of(status: ArchiveStatus) -> str | None:
+    """Return why a running cluster's archiver does not do its work, or None if it does."""
+    reasons = [_STATES.get(status.state), status.error]
+    if status.lag_seconds > PROMISED_S:
+        reasons.append(f"the archive is {status.lag_text}")
+    return "; ".join(filter(None, reasons)) or None
+
+
+def _absence_from(histories: Sequence[History], progress: ArchiveProgress) -> str | None:
+    """Return what the archiver has reported as stored, but the archive lacks."""
+    if not progress.index:
+        return "its present history has no base yet"
+    history = next((one for one in histories if one.name == progress.history), None)
+    if history is None or not history.ranges():
+        return f"its history {progress.history} is not here, so its archiver writes to another disk or server"
+    if unusable := history.without_base():
+        return unusable
+    end = history.ranges()[-1]
+    if end.last_index < progress.index and end.last_ms < progress.complete_ms:
+        return f"its history ends here with entry {end.last_index}, but its archiver has reached {progress.index}"
+    return None
+
+
+def wait_for_archivers(moment: Moment, chosen: str | None, progress: Tell, warn: Tell) -> None:
+    """Give the archive's running clusters time to archive their writes up to a moment, or up to now."""
+    now_ms = time.time_ns() // MS
+    wanted_ms = now_ms if moment.at_ms is None else min(moment.at_ms, now_ms)
+
+    def has_arrived(writer: Writer) -> bool:
+        report = archive_progress.read(writer.cluster.directory, writer.progress.target) or writer.progress
+        return report.complete_ms >= wanted_ms or (moment.entry is not None and report.index >= moment.entry)
+
+    for writer in writers_of(moment.address, chosen):
+        if not writer.is_current or not writer.cluster.running or has_arrived(writer):
+            continue
+        status = writer.cluster.describe().archive
+        if status is None or not status.lag_seconds:
+            continue
+        failure = failure_of(status)
+        give_up = monotonic() + WAIT_S
+        while failure is None and not has_arrived(writer):
+            progress("waiting for the latest writes to be archived")
+            time.sleep(POLL_S)
+            failure = "the archive is behind" if monotonic() > give_up else None
+        if failure is not None:
+            warn(f"the latest writes of cluster {writer.cluster.name!r} are not archived: {failure}")
