@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -61,8 +62,11 @@ def restore_keys(app: App, file: str, source: Path | BinaryIO | Moment, prefix: 
         }
     )
     if not saved.keys:
-        advice = f"{app.command} archive --changes PREFIX shows when keys existed"
-        not_found(app, escape(f"that state has no key to restore that begins with {prefix!r}; {advice}"))
+        text = f"that state has no key to restore that begins with {prefix!r}"
+        if isinstance(source, Moment):
+            words = ["archive", source.address, f"--changes={prefix}"]
+            text += f". To see when such keys existed: {app.command} {shlex.join(words)}"
+        not_found(app, escape(text))
     _show_outcome(app, written)
 
 

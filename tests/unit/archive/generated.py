@@ -68,8 +68,8 @@ class Oracle:
 class Generated(Recorder):
     """`changes` has each expected (index, time, operation, key), and `states` the values and ties after an entry."""
 
-    def __init__(self, root: Path, seed: int, history: str = "c1/r1") -> None:
-        super().__init__(root, history)
+    def __init__(self, root: Path, seed: int) -> None:
+        super().__init__(root)
         self.rng, self.oracle = random.Random(seed), Oracle()
         self.changes, self.states = [], {}
         self._frame_id, self._last_frame = 1000, None

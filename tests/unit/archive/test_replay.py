@@ -185,8 +185,8 @@ def test_several_histories_need_a_choice(archive):
     assert restore(archive, history="c1/r1").index == archive.applied.index
 
 
-def later_history(archive, name, after_ms, cluster="shop"):
-    other = Recorder(archive.root, name)
+def later_history(archive, digit, after_ms, cluster="shop"):
+    other = Recorder(archive.root, f"{digit * 32}/20270105-140300-00000001")
     other.update(cluster=cluster)
     other.write(PUT, after_ms=after_ms)
     other.base()
@@ -195,32 +195,37 @@ def later_history(archive, name, after_ms, cluster="shop"):
 
 
 def test_a_time_selects_the_only_history_that_has_it(archive):
-    last, middle = later_history(archive, "a/r", 9000), later_history(archive, "z/r", 5000)
-    assert [history.name for history in reading.read_histories(archive.target)] == ["c1/r1", "z/r", "a/r"]
+    last, middle = later_history(archive, "a", 9000), later_history(archive, "f", 5000)
+    assert [history.head for history in reading.read_histories(archive.target)] == [
+        archive.head,
+        middle.head,
+        last.head,
+    ]
     for one in (archive, middle, last):
         assert restore(one, at_ms=one.now_ms).index == one.applied.index
     with pytest.raises(InvalidInput, match="no history of the archive has") as refused:
         restore(archive, at_ms=START_MS + 7000)
     assert "--history" not in str(refused.value)
-    later_history(archive, "b/r", 9000)
+    twin = later_history(archive, "b", 9000)
     with pytest.raises(InvalidInput) as refused:
         restore(archive, at_ms=last.now_ms)
-    assert re.findall(r"--history (\S+)", str(refused.value)) == ["a/r", "b/r"]
+    assert re.findall(r"--history (\S+)", str(refused.value)) == [last.head.history, twin.head.history]
 
 
 def test_keys_come_from_the_running_clusters_history_or_its_predecessor(archive):
-    own = later_history(archive, "own/r", 5000)
-    stranger = later_history(archive, "stranger/r", 1, cluster="other")
+    own = later_history(archive, "a", 5000)
+    own_id = "a" * 32
+    stranger = later_history(archive, "b", 1, cluster="other")
     stranger.write(PUT, after_ms=9000)
     stranger.log()
     warnings = []
-    assert restore(own, cluster_id="own").index == own.applied.index
-    assert restore(own, warnings.append, cluster_id="own", entry=6).index == 6
-    assert "--history c1/r1" in warnings[0]
-    assert restore(archive, reading.silent, cluster_id="own", at_ms=archive.now_ms).index == archive.applied.index
+    assert restore(own, cluster_id=own_id).index == own.applied.index
+    assert restore(own, warnings.append, cluster_id=own_id, entry=6).index == 6
+    assert f"--history {archive.head.history}" in warnings[0]
+    assert restore(archive, reading.silent, cluster_id=own_id, at_ms=archive.now_ms).index == archive.applied.index
     for at_ms in (own.now_ms + 1, START_MS + 4000):  # only the stranger has these
         with pytest.raises(InvalidInput):
-            restore(stranger, reading.silent, cluster_id="own", at_ms=at_ms)
+            restore(stranger, reading.silent, cluster_id=own_id, at_ms=at_ms)
 
 
 def findings(archive, tmp_path, **choice):
@@ -234,16 +239,16 @@ def findings(archive, tmp_path, **choice):
 def test_a_restore_finds_revived_tokens_and_a_gap_at_its_end(archive, tmp_path, monkeypatch):
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
     archive.write(*([OP_PUT, tokens.PREFIX + name, b"1"] for name in ("kept", "removed", "replaced")))
-    before = archive.applied.index
+    name, before = archive.head.history, archive.applied.index
     archive.write([OP_DELETE, tokens.PREFIX + "removed"], [OP_PUT, tokens.PREFIX + "replaced", b"2"])
     archive.log()
-    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], []), "c1/r1", False)
-    assert findings(archive, tmp_path) == (([], []), "c1/r1", False)
+    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], []), name, False)
+    assert findings(archive, tmp_path) == (([], []), name, False)
     archive.write(PUT)
     archive.gap()
     archive.work()
-    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], ["kept"]), "c1/r1", False)
-    assert findings(archive, tmp_path) == (([], ["kept", "replaced"]), "c1/r1", True)
+    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], ["kept"]), name, False)
+    assert findings(archive, tmp_path) == (([], ["kept", "replaced"]), name, True)
 
 
 def test_settings_are_those_of_the_restored_time(archive):

@@ -36,7 +36,9 @@ def test_each_way_of_not_being_archived_is_a_problem(tmp_path, status, progress,
     archive.work()
     described = SimpleNamespace(archive=replace(ArchiveStatus(target="", state="running"), **status))
     cluster = SimpleNamespace(name="shop", directory=tmp_path, running=True, describe=lambda: described)
-    report = ArchiveProgress(target="", history="c1/r1", index=archive.applied.index, complete_ms=archive.now_ms)
+    report = ArchiveProgress(
+        target="", history=archive.head.history, index=archive.applied.index, complete_ms=archive.now_ms
+    )
     writer = Writer(cluster, True, replace(report, **progress))
     problems = check_writer(writer, read_histories(archive.target), pytest.fail)
     assert [reason in problem for problem in problems] == ([True] if reason else [])
