@@ -20,7 +20,7 @@ from zcluster.storage.disk import PosixDisk
 PIECE_BYTES: Final = 1 << 20
 MARKER: Final = ".zcluster-archive"
 _INCOMING: Final = "incoming"
-"""Temporary files are named after this, and lie in the root. So one short listing finds those of killed writers."""
+"""Temporary files are named after this, and lie in the root. So one listing finds those of killed writers."""
 
 
 class DirectoryTarget:
@@ -31,6 +31,7 @@ class DirectoryTarget:
         self._root = root
         self._needs_marker = needs_marker
         self._disk = PosixDisk()
+        self._may_have_leftovers = True
 
     def create(self, name: str, content: bytes | Path) -> bool:
         try:
@@ -63,7 +64,9 @@ class DirectoryTarget:
         disk, incoming = self._disk, self._root / _INCOMING
         with self._translating("write", name):
             self._make_folders(name)
-            remove_leftovers(disk, incoming)
+            if self._may_have_leftovers:  # not before each write, since the root may hold many foreign files
+                remove_leftovers(disk, incoming)
+                self._may_have_leftovers = False
             with new_file(disk, self._root / name, force=force, beside=incoming) as (_, handle):
                 offset = 0
                 for piece in pieces:
@@ -93,6 +96,7 @@ class DirectoryTarget:
                 )
             yield
         except OSError as error:
+            self._may_have_leftovers = True
             raise StorageError(f"cannot {action} {self._root / name}: {error.strerror or error}") from error
 
 
