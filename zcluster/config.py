@@ -3,6 +3,7 @@
     $ZCLUSTER_HOME/<name>/            mode 0700; default home: $XDG_STATE_HOME/zcluster or ~/.local/state/zcluster
         cluster.json                  `ClusterSpec`: written at creation, replaced atomically when it changes
         deployments.json              the deployed job modules, if any (see zcluster.system.deployments)
+        archive-servers.json          the server of an archive in S3 (see zcluster.archive.place)
         lock                          held (flock) by the supervisor
         keys/                         CURVE keys (tcp only), and the addresses of shared data (`up --kv`)
         run/<process>.json            one run file a living process
@@ -98,6 +99,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     receipts_bytes_max: int = 0  # the gateway's receipts in the store; 0: half of the room that other data leaves
     receipt_seconds: int = 86_400  # how long an Idempotency-Key is remembered
     archive: str = ""  # an absolute path or s3://BUCKET/PREFIX that gets every write; empty: there is no archive
+    archive_env_file: str = ""  # the absolute path of a file with the archive's AWS_* variables; empty: the shell's
     archive_keep_seconds: int = 7 * 86_400  # how far back the archive can be restored
     election_timeout_ms: int = 600
     heartbeat_ms: int = 150
@@ -382,6 +384,18 @@ def archive_address(given: object, base: Path | str = "") -> str:
     return str(os.path.abspath(os.path.join(base, os.path.expanduser(text))))
 
 
+def archive_env_path(given: object, base: Path | str = "") -> str:
+    """Return the value of the setting `archive_env_file`. A relative path starts as in `archive_address`."""
+    text = os.fspath(given) if isinstance(given, os.PathLike) else given
+    if not isinstance(text, str) or not text.isprintable() or re.match(r"(export )?AWS_\w+=", text):
+        raise InvalidInput("archive_env_file must be the path of a file with NAME=value lines")
+    return text and str(os.path.abspath(os.path.join(base, os.path.expanduser(text))))
+
+
+PATH_SETTINGS: Final = {"archive": archive_address, "archive_env_file": archive_env_path}
+"""Setting -> the function that checks its value, and makes a path absolute."""
+
+
 def make_settings(**values: Any) -> Settings:
     """Settings from keyword values; everything is checked here and nowhere else.
 
@@ -412,8 +426,7 @@ def make_settings(**values: Any) -> Settings:
             raise InvalidInput(f"gateway_host must be an address of this machine, such as 0.0.0.0, not {value!r}")
         elif name == "preferred_leader" and not (isinstance(value, str) and re.fullmatch(r"(n[1-9]\d{0,4})?", value)):
             raise InvalidInput(f"preferred_leader must be the name of a node, such as n1, not {value!r}")
-    if "archive" in values:
-        values["archive"] = archive_address(values["archive"])
+    values |= {name: absolute(values[name]) for name, absolute in PATH_SETTINGS.items() if name in values}
     settings = Settings(**values)
     if settings.heartbeat_ms * 3 > settings.election_timeout_ms:
         raise InvalidInput("heartbeat_ms must be at most a third of election_timeout_ms")

@@ -1,43 +1,64 @@
 """Switch a cluster's archive on, and give the archiver its credentials.
 
 The supervisor keeps the archiver alive while the setting `archive` is set. A cluster without one imports nothing of
-the package `archive`.
+the package `archive`. `archive.place` says where the variables and the server of an archive in S3 come from.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from zcluster import config
 from zcluster.admin.access import Access
-from zcluster.errors import Conflict, Error, InvalidInput
-from zcluster.system import archive_control
+from zcluster.errors import Conflict, Error, InvalidInput, StorageError
+from zcluster.system import archive_control, archive_progress
+from zcluster.system import process as system
 from zcluster.system.deployments import ARCHIVER
+
+ACCESS_SETTINGS: Final = ("archive_env_file", "archive")
+"""In the order in which they are stored, since a new `archive` starts an archiver."""
+
+Warn = Callable[[str], None]
 
 
 def prepare_archive(given: Mapping[str, Any], directory: Path | None, current: str = "") -> dict[str, Any]:
-    """Check the archive among the given settings, create its directory, and return them with its absolute address.
+    """Check the archive among the given settings, create its directory, and return them with absolute paths.
 
     Args:
         directory: the cluster's directory, if it is known yet.
         current: an address to accept unchecked. Its disk may be unmounted, so its directory is not made again.
 
     Raises:
-        InvalidInput: The address is invalid, its directory is unusable, or S3's package or credentials are missing.
+        InvalidInput: The address is invalid, its directory is unusable, the file of variables is unreadable, or
+            S3's package or credentials are missing.
     """
-    if "archive" not in given:
-        return dict(given)
-    address = config.archive_address(given["archive"])
-    if address not in ("", current):
-        from zcluster.archive.target import open_target
+    paths = {name: absolute(given[name]) for name, absolute in config.PATH_SETTINGS.items() if name in given}
+    if not any(paths.values()):
+        return {**given, **paths}
+    from zcluster.archive import place
+    from zcluster.archive.s3 import S3Target
+    from zcluster.archive.target import open_target
 
+    stored = config.Settings()
+    if directory is not None:
+        with suppress(Error):
+            stored = config.load_spec(directory).settings
+    address, env_file = paths.get("archive", stored.archive), paths.get("archive_env_file", stored.archive_env_file)
+    is_new_address = paths.get("archive", "") not in ("", current)
+    is_new_file = env_file not in ("", stored.archive_env_file)
+    if place.is_in_s3(address) and (is_new_address or is_new_file):
+        variables = place.given_variables(env_file)
+        S3Target(address, place.named_server(address, variables, directory).applied_to(variables))
+    elif is_new_file:
+        place.given_variables(env_file)
+    if is_new_address and not place.is_in_s3(address):
         open_target(address)
-        if os.path.isabs(address):
-            _make_directory(address, directory)
-    return {**given, "archive": address}
+        _make_directory(address, directory)
+    return {**given, **paths}
 
 
 def _make_directory(address: str, cluster_directory: Path | None) -> None:
@@ -66,28 +87,146 @@ def refuse_with_shared_data(directory: Path) -> Conflict:
     )
 
 
-def hand_over_credentials(access: Access, address: str) -> bool:
-    """Give the supervisor this process's variables of S3, if they are usable. Return whether they are new to it."""
+def change_access(access: Access, given: Mapping[str, Any], warn: Warn, *, may_move: bool) -> bool:
+    """Prepare for new values of ACCESS_SETTINGS. Return whether a running archiver has to restart in any case.
+
+    Args:
+        may_move: accept the server that the variables name, although another one is remembered.
+
+    Raises:
+        StorageError: The address stays, and the new server or credentials do not work. Nothing was changed.
+    """
+    spec = access.spec
+    address, env_file = (given.get(name, getattr(spec.settings, name)) for name in ("archive", "archive_env_file"))
+    if not address.startswith("s3://") or not (access.running or may_move):
+        return False
+    from zcluster.archive import place
+
+    variables = place.given_variables(env_file)
+    remembered = place.remembered_servers(spec.path).get(address)
+    server = (place.named_server if may_move else place.server_in_force)(address, variables, spec.path)
+    is_same_address = address == spec.settings.archive
+    is_fixed_now = server != remembered and (may_move or not is_same_address)
+    if is_same_address and not is_fixed_now and env_file == spec.settings.archive_env_file:
+        return access.running and hand_over_credentials(access)
+    is_moved = is_fixed_now and remembered is not None
+    if is_same_address and not _try(spec, server.applied_to(variables), may_move=may_move):
+        is_moved = True
+    if is_moved:
+        archive_control.clear_complete(spec)
+        before = remembered or "another server"
+        warn(f"the archive {address} is now at {server}; what was archived at {before} stays there")
+    if is_fixed_now:
+        place.remember(spec.path, address, server)
+    if access.running and not env_file:
+        access.control.call("archive_variables", variables=variables)
+    return True
+
+
+def _try(spec: config.ClusterSpec, variables: Mapping[str, str], *, may_move: bool = False) -> bool:
+    """Raise StorageError unless an archiver could work with these variables. Return whether its history is there."""
+    from zcluster.archive import place
+    from zcluster.archive.s3 import WRITER_PATIENCE_S, S3Target
+
+    address = spec.settings.archive
+    target = S3Target(address, variables, WRITER_PATIENCE_S)
+    try:
+        if not may_move and address not in place.remembered_servers(spec.path):
+            place.check_history(spec, target)
+        place.try_rights(spec, target)
+        return not may_move or place.has_history(spec, target)
+    except StorageError as error:
+        raise StorageError(
+            f"the archive keeps its server and credentials, because the new ones fail: {error}"
+        ) from None
+
+
+def hand_over_credentials(access: Access) -> bool:
+    """Try this process's variables of S3, and give them to the supervisor. Return whether the archiver lacks them.
+
+    With a file of variables, try that if it has changed: the archiver reads it at its next start.
+
+    Raises:
+        InvalidInput, StorageError: The new credentials are malformed or do not work. The supervisor keeps its own.
+    """
+    spec = access.spec
+    address, env_file = spec.settings.archive, spec.settings.archive_env_file
     if not address.startswith("s3://"):
         return False
-    from zcluster.archive.target import open_target
+    from zcluster.archive import place
+    from zcluster.archive.s3 import check_variables, has_credentials
 
-    try:
-        open_target(address)
-    except Error:  # the supervisor keeps those that it has
+    archiver = access.identity(ARCHIVER)
+    if env_file and (archiver is None or not _has_changed(env_file, archiver.started_ms)):
         return False
-    reply = access.control.call("archive_variables", variables=archive_control.s3_variables(os.environ))
-    return bool(reply["changed"])
+    variables = place.given_variables(env_file)
+    server = place.server_in_force(address, variables, spec.path)
+    if env_file:
+        _try(spec, server.applied_to(variables))
+        return True
+    if not has_credentials(variables) or not server.is_meant_by(variables):
+        return False
+    check_variables(variables)
+    if archiver is None:
+        progress = archive_progress.read(spec.path, address)
+        may_replace_working = progress is None or not progress.error
+    else:
+        held = archive_control.s3_variables(system.read_environment(archiver.pid, b""))
+        may_replace_working = has_credentials(held) and held != variables
+    if may_replace_working:
+        _try(spec, server.applied_to(variables))
+    return bool(access.control.call("archive_variables", variables=variables)["changed"])
 
 
-def renew_archiver(access: Access) -> bool:
-    """Have a running cluster's archiver run with this process's credentials, under a supervisor that knows it.
+def _has_changed(path: str, since_ms: int) -> bool:
+    try:
+        return max(os.stat(path).st_ctime, os.lstat(path).st_ctime) * 1000 >= since_ms
+    except OSError:
+        return True
+
+
+def describe_other_server(spec: config.ClusterSpec) -> str | None:
+    """Return a warning if the variables name another server than the archive's."""
+    address, env_file = spec.settings.archive, spec.settings.archive_env_file
+    if not address.startswith("s3://"):
+        return None
+    from zcluster.archive import place
+
+    with suppress(Error):  # the archiver reports that
+        remembered = place.remembered_servers(spec.path).get(address)
+        named = place.named_server(address, place.given_variables(env_file), spec.path)
+        if remembered not in (None, named):
+            return (
+                f"the archive {address} stays at {remembered}, although {env_file or 'this shell'} names {named}. "
+                f"To move it: {config.command(spec.path)} config set archive {address}"
+            )
+    return None
+
+
+def renew_archiver(access: Access, warn: Warn) -> bool:
+    """Have a running cluster's archiver run with new credentials if they work, under a supervisor that knows it.
 
     Return whether it was restarted for them.
     """
     if access.control.status().archiver is None:
         access.control.take_over_from_older_release(ARCHIVER)
-    has_new_credentials = hand_over_credentials(access, access.spec.settings.archive)
+    try:
+        has_new_credentials = hand_over_credentials(access)
+    except (InvalidInput, StorageError) as error:
+        warn(str(error))
+        return False
     if has_new_credentials:
         access.control.call("restart", targets=[ARCHIVER], timeout=20)
     return has_new_credentials
+
+
+def prepare_restart(access: Access) -> None:
+    """Hand over new credentials before the archiver restarts. Raise if it would read a file whose keys fail."""
+    try:
+        hand_over_credentials(access)
+    except (InvalidInput, StorageError) as error:
+        if access.spec.settings.archive_env_file:
+            raise
+        import logging
+
+        logging.getLogger("zcluster").warning("%s", error)

@@ -18,7 +18,7 @@ import msgspec
 from zcluster import config, events
 from zcluster.admin import selectors
 from zcluster.admin.access import Access, installed_version, is_older
-from zcluster.admin.archiving import hand_over_credentials
+from zcluster.admin.archiving import prepare_restart
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
 from zcluster.admin.readiness import check_restartable, wait_ready, wait_workers_of
@@ -336,7 +336,7 @@ class Cluster(Access):
                 continue
             check_restartable(self.directory, name)
             if name == deployments.ARCHIVER:
-                hand_over_credentials(self, self.spec.settings.archive)
+                prepare_restart(self)
             names.append(name)
             began = monotonic()
             progress(name, None)

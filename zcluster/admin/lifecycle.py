@@ -17,7 +17,14 @@ from typing import Any, Final
 from zcluster import config
 from zcluster.admin import report
 from zcluster.admin.access import ANSWER_MARGIN_S, Control
-from zcluster.admin.archiving import prepare_archive, refuse_with_shared_data, renew_archiver
+from zcluster.admin.archiving import (
+    ACCESS_SETTINGS,
+    Warn,
+    describe_other_server,
+    prepare_archive,
+    refuse_with_shared_data,
+    renew_archiver,
+)
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import (
     CHANGEABLE,
@@ -31,7 +38,7 @@ from zcluster.admin.directory import (
 )
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway, wait_gateway
 from zcluster.admin.operations import Progress, look, wait_healthy
-from zcluster.admin.settings import change_setting
+from zcluster.admin.settings import change_archiver, change_setting
 from zcluster.config import AUTO_BALANCE, STORED_AUTO_BALANCE, ClusterSpec, find_directory, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
 from zcluster.platform.clock import monotonic
@@ -65,7 +72,7 @@ def up(
         name: a cluster's name, which is created if it is new, or the path of an existing cluster's directory.
         settings_given: only the explicit settings; an existing cluster keeps the others. A stopped one accepts new
             values of `directory.CHANGEABLE`, and a running one those of the gateway and the archive.
-        progress: see `Cluster.wait_healthy`; also called with "started" or "found" first.
+        progress: see `Cluster.wait_healthy`; also called with "started" or "found" first, and with "warning".
         measured: report the processor time and memory of each process, which takes a slow import.
         data: a new place for the cluster's data. A running cluster is restarted for it.
 
@@ -87,6 +94,11 @@ def up(
     created = _create_if_new(name, directory, settings_given)
     changes = []
     control = Control(directory)
+
+    def warn(text: str) -> None:
+        if progress is not None:
+            progress("warning", {"text": text})
+
     try:
         if data is None:
             read_addresses(load_spec(directory))  # no cluster is ready without them
@@ -99,12 +111,12 @@ def up(
         if progress is not None:
             progress("found" if found else "started", {"created": created})
         cluster = Cluster(directory)
-        changed = _bring_back(cluster) if found and not guests.is_guest(directory) else {}
+        changes_archive = any(setting in changes for setting in ACCESS_SETTINGS)
+        changed = _bring_back(cluster, warn, changes_archive) if found and not guests.is_guest(directory) else {}
     except NotRunning:  # another process has just stopped or removed it
         return up(name, settings_given, wait_s, progress, measured=measured, data=data)
     status = plain(wait_healthy(cluster, wait_s, progress, measured=measured, began=began))
-    for setting in changes:
-        change_setting(cluster, setting, settings_given[setting], lambda name, seconds: None)
+    _apply(cluster, {setting: settings_given[setting] for setting in changes}, warn)
     if settings_given.get("gateway") and found and not guests.is_guest(directory):
         start_gateway(cluster.control)
     if cluster.spec.settings.gateway:
@@ -113,8 +125,20 @@ def up(
         status["gateway"] = None
     report = up_report(status, seconds=monotonic() - began, found=found, created=created)
     report["gateway_changed"] = any(setting in changes for setting in GATEWAY_SETTINGS)
-    report |= {"archive": cluster.spec.settings.archive or None, "archive_changed": "archive" in changes}
+    report |= {"archive": cluster.spec.settings.archive or None, "archive_changed": changes_archive}
     return cluster, {**report, "started": [], "resumed": [], **changed}
+
+
+def _apply(cluster: Cluster, changes: Mapping[str, Any], warn: Warn) -> None:
+    """Change settings of a running cluster. A new archive and its file of variables take effect together."""
+    for setting in GATEWAY_SETTINGS:
+        if setting in changes:
+            change_setting(cluster, setting, changes[setting], lambda name, seconds: None)
+    if for_archive := {setting: changes[setting] for setting in ACCESS_SETTINGS if setting in changes}:
+        guests.require_owner(cluster.directory, "change its settings")
+        change_archiver(cluster, for_archive, warn, may_move=False)
+    if warning := describe_other_server(cluster.spec):
+        warn(warning)
 
 
 def _changes_while_running(spec: ClusterSpec, settings_given: Mapping[str, Any]) -> list[str]:
@@ -124,7 +148,7 @@ def _changes_while_running(spec: ClusterSpec, settings_given: Mapping[str, Any])
         Conflict: A setting differs that cannot be changed this way.
     """
     different = differences(spec.settings, settings_given)
-    changes = [setting for setting in (*GATEWAY_SETTINGS, "archive") if different.pop(setting, None)]
+    changes = [setting for setting in (*GATEWAY_SETTINGS, *ACCESS_SETTINGS) if different.pop(setting, None)]
     if different.get("balance") == (AUTO_BALANCE, STORED_AUTO_BALANCE):
         del different["balance"]  # scripts for 0.6.0 name its default; the command warns
     if different:
@@ -170,8 +194,10 @@ def _restart_with_data(control: Control, settings_given: Mapping[str, Any], data
         Cluster(control.directory).down()
 
 
-def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
+def _bring_back(cluster: Cluster, warn: Warn, changes_archive: bool) -> dict[str, list[str]]:
     """Undo all faults in a running cluster: resume paused processes, heal the network, and start nodes that are down.
+
+    The archiver gets new credentials, unless they are meant for an archive that is about to be changed.
 
     Returns:
         The names of the `started` and the `resumed` processes.
@@ -190,7 +216,7 @@ def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
     if any(reply.faults for reply in look(cluster, measured=False).replies.values()):
         cluster.heal()
     cluster.start("all")
-    if cluster.spec.settings.archive and renew_archiver(cluster):
+    if cluster.spec.settings.archive and not changes_archive and renew_archiver(cluster, warn):
         started.append(ARCHIVER)
     return {"started": started, "resumed": [name for name in paused if name not in of_paused_nodes]}
 

@@ -61,6 +61,7 @@ class OtherSettings(TypedDict, total=False):
     gateway: int
     gateway_host: str
     archive: str | os.PathLike[str]
+    archive_env_file: str | os.PathLike[str]
     archive_keep_seconds: int
     receipts_bytes_max: int
     receipt_seconds: int

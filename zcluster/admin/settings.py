@@ -10,13 +10,13 @@ restarts that are due, and the same command does them.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 from zcluster import config
 from zcluster.admin import directory
-from zcluster.admin.archiving import hand_over_credentials, prepare_archive, refuse_with_shared_data
+from zcluster.admin.archiving import ACCESS_SETTINGS, Warn, change_access, prepare_archive, refuse_with_shared_data
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway
 from zcluster.admin.operations import look, wait_workers
@@ -60,17 +60,25 @@ class Change(NamedTuple):
 
 
 def change_setting(
-    cluster: Cluster, setting: str, value: Any, progress: Progress, on_wait: Callable[[str], None] = lambda work: None
+    cluster: Cluster,
+    setting: str,
+    value: Any,
+    progress: Progress,
+    on_wait: Callable[[str], None] = lambda work: None,
+    *,
+    warn: Warn = lambda text: None,
 ) -> Change:
     """Change a setting of a running or stopped cluster, and wait until it is in force.
 
-    A restart waits for running jobs and tasks with `rerun=False`, and describes each to `on_wait`.
+    A restart waits for running jobs and tasks with `rerun=False`, and describes each to `on_wait`. `warn` is
+    told if the archive moves to another server.
 
     Raises:
         InvalidInput: There is no such setting, or the value is invalid.
         Conflict: The setting cannot change, or not now; the message has the reason.
         NotSupported: Some nodes run a release that cannot change settings.
         NoQuorum, Degraded: The cluster is in no state for the change; the message says whether it was stored.
+        StorageError: The archive's new server or credentials do not work.
         Timeout: The value is stored, but not in force everywhere yet.
     """
     guests.require_owner(cluster.directory, "change its settings")
@@ -84,6 +92,8 @@ def change_setting(
     if setting in NEVER and value != previous:
         directory.refuse_differences(spec, {setting: (previous, value)}, running=cluster.running)
     directory.check_balance(given, spec)
+    if setting == "archive" and not cluster.running:
+        change_access(cluster, given, warn, may_move=True)
     if not cluster.running and cluster.control.change_stopped(given):
         return Change(previous, "next_start")
     if setting in BY_SCALING:
@@ -96,7 +106,7 @@ def change_setting(
         return Change(previous, "at_once")
 
     if ARCHIVER in BY_RESTART.get(setting, ()):
-        return Change(previous, "at_once", _change_archiver(cluster, setting, value))
+        return Change(previous, "at_once", change_archiver(cluster, given, warn, may_move=setting == "archive"))
     if setting in BY_RESTART:
         with _restarting_alone(cluster):
             _store(cluster, setting, value)
@@ -109,19 +119,22 @@ def change_setting(
     return Change(previous, "at_once")
 
 
-def _change_archiver(cluster: Cluster, setting: str, value: Any) -> tuple[str, ...]:
-    """Store a setting of the archiver, which needs no quorum. Return the archiver's name if it was restarted.
+def change_archiver(cluster: Cluster, given: Mapping[str, Any], warn: Warn, *, may_move: bool) -> tuple[str, ...]:
+    """Store checked settings of the archiver, which needs no quorum. Return the archiver's name if it was restarted.
 
-    An archiver that stops first completes its previous archive.
+    An archiver that stops first completes its previous archive. `may_move`: see `change_access`.
     """
     control = cluster.control
-    if control.status().archiver is None:
+    if control.status().archiver is None or "archive_env_file" in given:
         control.take_over_from_older_release(ARCHIVER)
     was_running = cluster.identity(ARCHIVER) is not None
-    has_new_credentials = setting == "archive" and hand_over_credentials(cluster, value)
-    control.call("configure", setting=setting, value=value)
+    has_new_access = any(name in given for name in ACCESS_SETTINGS) and change_access(
+        cluster, given, warn, may_move=may_move
+    )
+    for setting, value in given.items():
+        control.call("configure", setting=setting, value=value)
     is_due = any(due.process == ARCHIVER for due in describe_due_restarts(cluster.spec, control.status()))
-    if not is_due and not (was_running and has_new_credentials):
+    if not is_due and not (was_running and has_new_access):
         return ()
     control.call("restart", targets=[ARCHIVER], timeout_s=STOP_S, timeout=STOP_S + 10)
     return (ARCHIVER,)

@@ -113,6 +113,8 @@ def set_setting(app: App, name: str, text: str) -> None:
     as in: zcluster config set quota_bytes 4G
 
     A restart waits for running jobs and tasks with rerun=False.
+
+    Setting `archive` to its present value moves it to the server that the AWS_* variables now name.
     """
     from zcluster.admin.settings import change_setting
 
@@ -132,7 +134,9 @@ def set_setting(app: App, name: str, text: str) -> None:
     app.transient(f"   changing {name} …")
     try:
         with watching_previous_archive(app):
-            change = change_setting(cluster, name, value, show_restart, lambda work: app.say(f"waiting: {work}"))
+            change = change_setting(
+                cluster, name, value, show_restart, lambda work: app.say(f"waiting: {work}"), warn=app.warn
+            )
     except KeyboardInterrupt:
         app.say("interrupted; to finish the change, run the same command again")
         raise
@@ -140,7 +144,7 @@ def set_setting(app: App, name: str, text: str) -> None:
     app.say(_outcome(name, value, change))
     if name in SIZES_IN_MEGABYTES and 0 < value < 1 << 20 and text.isdigit():
         app.say(f"warning: that is {value:,} bytes; a size may have a unit, as in {value}M")
-    if name == "archive":
+    if name in ("archive", "archive_env_file"):
         warn_of_failing_archive(app, cluster)
     if change.applied != "next_start":
         _warn_of_little_room(app, cluster, name)

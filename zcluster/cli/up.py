@@ -44,6 +44,7 @@ SETTING_FLAGS: Final = (
     "gateway",
     "gateway_host",
     "archive",
+    "archive_env_file",
 )
 
 
@@ -94,6 +95,11 @@ SETTING_FLAGS: Final = (
 @click.option("--gateway-host", metavar="ADDRESS", help="Address on which the gateway listens (default 127.0.0.1).")
 @click.option(
     "--archive", metavar="PLACE", help="Copy every write to this directory or s3://BUCKET/PREFIX; '' switches it off."
+)
+@click.option(
+    "--archive-env-file",
+    metavar="FILE",
+    help="Give the archive's AWS_* variables in FILE to the archiver alone, at each start; '': use the shell's again.",
 )
 @click.option(
     "--kv", metavar="ADDRESS", help="From now on, keep keys and jobs in etcd, at etcd://…, for several hosts."

@@ -43,6 +43,7 @@ BY_RESTART: Final[Mapping[str, tuple[str, ...]]] = {
     "gateway": ("gateway",),
     "gateway_host": ("gateway",),
     "archive": ("archiver",),
+    "archive_env_file": ("archiver",),
     "archive_keep_seconds": ("archiver",),
     "balance": ("router",),
     "queue_max": ("router",),

@@ -81,3 +81,10 @@ def test_an_older_supervisor_is_reported() -> None:
 def test_new_keys_do_not_inherit_an_old_token() -> None:
     environment = {"PATH": "/bin", "AWS_ACCESS_KEY_ID": "old", "AWS_SESSION_TOKEN": "old"}
     assert with_variables(environment, {"AWS_ACCESS_KEY_ID": "new"}) == {"PATH": "/bin", "AWS_ACCESS_KEY_ID": "new"}
+
+
+def test_a_file_of_variables_is_checked_only_when_it_is_new(tmp_path: Path) -> None:
+    with pytest.raises(InvalidInput, match="environment file"):
+        lifecycle.up("shop", {"archive_env_file": "keys"})
+    spec = directory.create("shop", config.make_settings(archive_env_file="keys"))
+    assert prepare_archive({"archive_env_file": "keys"}, spec.path) == {"archive_env_file": f"{tmp_path}/keys"}

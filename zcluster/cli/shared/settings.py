@@ -26,8 +26,8 @@ from zcluster.cli.shared.arguments import parse_duration, parse_size
 from zcluster.config import (
     AUTO_BALANCE,
     NAMED_BALANCERS,
+    PATH_SETTINGS,
     Settings,
-    archive_address,
     balance_name,
     decode_text,
     find_directory,
@@ -144,10 +144,10 @@ def _file_value(path: Path, key: str, setting: str, value: Any) -> Any:
     if type(value) is not kind:
         wanted = "a whole number" if kind is int else "text in quotes"
         raise InvalidInput(f"{path}: {key} must be {wanted}, not {reprlib.repr(value)}")
-    if setting != "archive":
+    if setting not in PATH_SETTINGS:
         return value
     try:
-        return archive_address(value, path.parent)
+        return PATH_SETTINGS[setting](value, path.parent)
     except InvalidInput as error:
         raise InvalidInput(f"{path}: {error}") from None
 
@@ -225,8 +225,8 @@ def parse_value(setting: str, text: str) -> Any:
         InvalidInput: There is no such setting, or the text is not the size or whole number that it needs.
     """
     check_known(setting)
-    if setting == "archive":
-        return archive_address(text)
+    if setting in PATH_SETTINGS:
+        return PATH_SETTINGS[setting](text)
     if setting == "balance":
         return balance_name(text)
     return _parse(setting, setting, text)

@@ -32,6 +32,8 @@ class StepReporter:
         if event == "found":
             self._found = True
             app.transient(f'   cluster "{app.name}" is running; waiting until it is ready …')
+        elif event == "warning":
+            app.warn(facts["text"])
         elif event == "nodes":
             nodes = facts["nodes"]
             done = "up" if self._found else "started"
