@@ -172,6 +172,7 @@ def seed_from_archive(
     found: Callable[[Findings], None] | None = None,
 ) -> tuple[ClusterSpec, Manifest]:
     """Create a stopped cluster in `directory` from a moment in an archive. After an error, no file is left."""
+    moment = moment._replace(env_file=moment.env_file or settings_given.get("archive_env_file"))
     located = locate(moment, replaying, warn)
     with (
         staging_directory(directory.parent) as scratch,
@@ -220,7 +221,8 @@ def _known(settings: Mapping[str, Any]) -> dict[str, Any]:
     The group is left out, because its name or number may stand for other users here. So are the gateway's
     port and the archive, which belong to the original.
     """
-    return {key: value for key, value in from_stored(settings).items() if key not in ("group", "gateway", "archive")}
+    left_out = ("group", "gateway", "archive", "archive_env_file")
+    return {key: value for key, value in from_stored(settings).items() if key not in left_out}
 
 
 # -- a cluster whose replicas begin with a given state ----------------------------------------------------------------

@@ -2,6 +2,7 @@
 
     format                  the names and bytes of an archive's objects
     target, directory, s3   where the objects are kept
+    place, s3_failures      the server and the variables of an archive in S3, and why a request failed
     history, reading        what an archive holds, and its checked objects
     replay, verification    the state at one moment, and the check of all moments
     changes                 every change of the keys with a prefix

@@ -30,9 +30,10 @@ from zcluster.admin.backup import backup
 from zcluster.archive.archiver import Archiver
 from zcluster.archive.format import Base, Setup, base_name
 from zcluster.archive.ledger import Ledger
+from zcluster.archive.place import open_for_archiver
 from zcluster.archive.reading import open_base
 from zcluster.archive.source import Source
-from zcluster.archive.target import Target, open_target
+from zcluster.archive.target import Target
 from zcluster.base.types import MS
 from zcluster.errors import Error, StorageError
 from zcluster.node.observe import log
@@ -159,7 +160,7 @@ def main(arguments: list[str]) -> int:
     progress = archive_progress.read(spec.path, address)
     progress = progress or ArchiveProgress(target=address, started_ms=time.time_ns() // MS)
     try:
-        target, host = open_target(address, needs_marker=True), LocalHost(spec)
+        target, host = open_for_archiver(spec), LocalHost(spec)
     except (Error, OSError) as error:
         archive_progress.write(spec.path, msgspec.structs.replace(progress, error=str(error)))
         log(ARCHIVER, str(error))

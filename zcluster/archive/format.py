@@ -27,6 +27,9 @@ from zcluster.storage.backup_file import Manifest
 ARCHIVE_FORMAT: Final = 1
 LOG_BYTES: Final = 4 << 20
 """A log object takes no further entry once it has this size."""
+CLUSTER_ID_PATTERN: Final = r"[0-9a-f]{32}"
+RUN_PATTERN: Final = r"\d{8}-\d{6}-[0-9a-f]{8}"
+"""A folder with any other name is foreign, and is never opened."""
 _DIGEST_BYTES: Final = 32
 
 

@@ -22,6 +22,7 @@ class Moment(NamedTuple):
         history: CLUSTER_ID/RUN, or one of the two. It is needed if several histories have the moment.
         command: the restore's command line without these choices, for advice.
         cluster_id: of the running cluster that gets the keys, if any. Its own history comes first.
+        env_file, cluster: see `place.open_named`.
     """
 
     address: str
@@ -30,6 +31,8 @@ class Moment(NamedTuple):
     history: str | None = None
     command: str = ""
     cluster_id: str = ""
+    env_file: str | None = None
+    cluster: str | None = None
 
     @property
     def is_latest(self) -> bool:

@@ -20,7 +20,9 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from zcluster.archive.format import (
+    CLUSTER_ID_PATTERN,
     LOG_BYTES,
+    RUN_PATTERN,
     Base,
     Chain,
     Head,
@@ -62,8 +64,8 @@ class _Fetched(NamedTuple):
 def read_histories(target: Target, progress: Tell = silent) -> list[History]:
     """Return an archive's histories, oldest first, or raise InvalidInput if it has none."""
     histories = []
-    for cluster_id in _matching(target, "", r"[\w-]+"):
-        for run in target.children(cluster_id):
+    for cluster_id in _matching(target, "", CLUSTER_ID_PATTERN):
+        for run in _matching(target, cluster_id, RUN_PATTERN):
             if history := _read_history(target, f"{cluster_id}/{run}", progress):
                 histories.append(history)
     if not histories:

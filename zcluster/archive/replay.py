@@ -19,8 +19,9 @@ from msgspec.structs import replace
 
 from zcluster.archive.format import Base, Chain, base_name, time_after
 from zcluster.archive.history import History, Moment, Range, choose_history, ranges_with, time_text
+from zcluster.archive.place import open_named
 from zcluster.archive.reading import Tell, checking, open_base, read_entries, read_histories, silent
-from zcluster.archive.target import Target, open_target
+from zcluster.archive.target import Target
 from zcluster.base.owned_files import FileChanges, OwnedFile, ReadAt
 from zcluster.base.types import Configuration, Index, SnapshotMeta
 from zcluster.config import Settings, from_stored
@@ -195,7 +196,7 @@ def replay_to(located: Located, scratch: Path, progress: Tell, warn: Tell) -> It
 
 def locate(moment: Moment, progress: Tell, warn: Tell) -> Located:
     """Find the history and the range of a moment, and warn of whatever may make them the wrong ones."""
-    target = open_target(moment.address)
+    target = open_named(moment.address, moment.env_file, moment.cluster)
     histories = read_histories(target, progress)
     history = choose_history(histories, moment)
     if history.doubts:

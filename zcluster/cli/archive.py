@@ -21,12 +21,15 @@ if TYPE_CHECKING:
 @verb("archive")
 @click.argument("address", metavar="[ARCHIVE]", required=False)
 @click.option("--verify", "replays", is_flag=True, help="Replay all logs, and compare the results with the bases.")
+@click.option("--archive-env-file", "env_file", metavar="FILE", help="Take the AWS_* variables from FILE.")
 @click.option("--changes", "prefix", metavar="PREFIX", help="List every change of the keys with this prefix.")
 @click.option("--since", metavar="TIME", help="With --changes: from this time on, as 2027-01-05T14:00 or the age 2h.")
 @click.option("--until", metavar="TIME", help="With --changes: up to this time.")
 @click.option("--history", metavar="ID", help="With --changes: only in this history.")
 @pass_app
-def archive(app: App, /, address: str | None, replays: bool, prefix: str | None, **limits: str | None) -> None:
+def archive(
+    app: App, /, address: str | None, replays: bool, env_file: str | None, prefix: str | None, **limits: str | None
+) -> None:
     """Show which times can be restored from ARCHIVE: a directory or s3://BUCKET/PREFIX (default: the cluster's own).
 
     The list comes from the archive's table of contents. Only --verify finds every missing or damaged object (exit 8).
@@ -36,17 +39,18 @@ def archive(app: App, /, address: str | None, replays: bool, prefix: str | None,
     --changes replays the log, and lists when keys were put, deleted or expired. To undo a change, give its index minus
     one to `restore ARCHIVE --index N --keys PREFIX`.
     """
-    from zcluster.archive.target import open_target
+    from zcluster.archive.place import open_named, open_own
 
     if prefix is None and (given := [name for name, value in limits.items() if value is not None]):
         raise click.UsageError(f"--{given[0]} needs --changes PREFIX")
     if prefix is not None and replays:
         raise click.UsageError("give either --changes or --verify")
-    if address is None:
-        address = app.cluster().spec.settings.archive
-    if not address:
+    if address:
+        target = open_named(address, env_file, app.name)
+    elif address is None and (spec := app.cluster().spec).settings.archive:
+        target = open_own(spec, env_file)
+    else:
         raise click.UsageError(f"name an archive, or give the cluster one: {app.command} config set archive PLACE")
-    target = open_target(address)
     if prefix is None:
         _describe(app, target, replays)
     else:

@@ -282,7 +282,8 @@ def check_trial() -> Finding:
         with (
             tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX, dir=existing(home())) as place,
             LocalCluster(
-                data_dir=Path(place, "trial"), **asdict(replace(settings, workers=workers, quota_bytes=0, archive=""))
+                data_dir=Path(place, "trial"),
+                **asdict(replace(settings, workers=workers, quota_bytes=0, archive="", archive_env_file="")),
             ) as cluster,
             cluster.connect() as client,
         ):

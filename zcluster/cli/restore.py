@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 @click.option("--history", metavar="ID", help="From an archive: the history to restore, if several have the moment.")
 @click.option("--keys", "prefix", metavar="PREFIX", help="Put only the keys with this prefix into the running cluster.")
 @click.option("--archive", metavar="PLACE", help="Archive the new cluster in this directory or s3://BUCKET/PREFIX.")
+@click.option("--archive-env-file", metavar="FILE", help="Take the AWS_* variables from FILE; a new cluster keeps it.")
 @click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default: as in the original cluster).")
 @click.option("-w", "--workers", type=int, metavar="N", help="Workers per node.")
 @click.option("--engine", metavar="NAME", help="Consensus protocol; may differ from the original cluster's.")
@@ -108,9 +109,10 @@ def restore(
     if prefix is not None:
         from zcluster.cli.restore_keys import restore_keys
 
+        reading = {"archive_env_file": given.pop("archive_env_file")} if "archive_env_file" in given else {}
         if unusable := [*given, *(["streams"] if streams is not None and not app.has_address else [])]:
             raise click.UsageError(f"--{min(unusable).replace('_', '-')} does not go with --keys, which only puts keys")
-        restore_keys(app, file, _source(app, file, {"prefix": prefix}, at, index, history), prefix, wait_s)
+        restore_keys(app, file, _source(app, file, {**reading, "prefix": prefix}, at, index, history), prefix, wait_s)
         return
     source = _source(app, file, given, at, index, history)
     if is_address(app.name):
@@ -196,6 +198,7 @@ def _source(
     options = {parameter.name: parameter.opts[-1] for parameter in restore.params}
     words = ["restore", address, *(f"{options[name]}={value}" for name, value in given.items())]
     moment = Moment(address, entry=index, history=history, command=f"{app.command} {shlex.join(words)}")
+    moment = moment._replace(env_file=given.get("archive_env_file"), cluster=app.name)
     return moment if at is None else moment._replace(at_ms=_parse_time(at, moment))
 
 

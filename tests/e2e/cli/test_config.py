@@ -77,7 +77,9 @@ def changed(name: str, value: object) -> dict:
 def test_every_setting_changes_on_a_cluster_with_data_or_is_refused_in_words(start, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         gateway = {"gateway_host": "localhost", "gateway": probe.getsockname()[1]}
-    archive = {"archive_keep_seconds": 86400, "archive": str(tmp_path / "archive")}
+    keys = tmp_path / "keys"
+    keys.touch()
+    archive = {"archive_keep_seconds": 86400, "archive_env_file": str(keys), "archive": str(tmp_path / "archive")}
     walked = [*AT_ONCE, *archive, *BY_RESTART, *gateway, *BY_SCALING, *WHILE_STOPPED, *REFUSED]
     assert sorted(walked) == sorted(Settings.__struct_fields__)
     while_stopped = {**WHILE_STOPPED, "group": str(tmp_path.stat().st_gid)}

@@ -23,12 +23,13 @@ from zcluster.storage.files import reader_of
 from zcluster.streams.operations import APPEND, LIMITS
 
 START_MS = 1_700_000_000_000
+HISTORY = f"{'c1' * 16}/20270105-140300-00000001"
 
 
 class Recorder:
     """`hashes` and `times` have the state's hash and the time after each entry, and `files` each segment's content."""
 
-    def __init__(self, root: Path, history: str = "c1/r1", segment_bytes: int = 300) -> None:
+    def __init__(self, root: Path, history: str = HISTORY, segment_bytes: int = 300) -> None:
         root.mkdir(exist_ok=True)
         self.root = root
         self.target = open_target(str(root))

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.archive.recorder import START_MS, Recorder
+from tests.unit.archive.recorder import HISTORY, START_MS, Recorder
 from zcluster.admin.restore import check_backup, seed_from_archive
 from zcluster.archive import format as layout
 from zcluster.archive import reading, retention
@@ -176,13 +176,14 @@ def test_a_clock_that_jumped_ahead_hides_no_later_write(archive):
 
 
 def test_several_histories_need_a_choice(archive):
-    other = Recorder(archive.root, "c1/r2")
+    second = HISTORY.removesuffix("1") + "2"
+    other = Recorder(archive.root, second)
     other.write(PUT)
     other.base()
-    with pytest.raises(InvalidInput, match=r"(?s)--history c1/r1 --index 4.*--history c1/r2 --index 4"):
+    with pytest.raises(InvalidInput, match=rf"(?s)--history {HISTORY} --index 4.*--history {second} --index 4"):
         restore(archive, entry=4)
-    assert restore(other, history="r2").index == other.applied.index
-    assert restore(archive, history="c1/r1").index == archive.applied.index
+    assert restore(other, history=second.partition("/")[2]).index == other.applied.index
+    assert restore(archive, history=HISTORY).index == archive.applied.index
 
 
 def later_history(archive, digit, after_ms, cluster="shop"):

@@ -197,7 +197,7 @@ class World:
         return self.now
 
     def new_history(self):
-        return f"id/{self.random.getrandbits(64):x}"
+        return f"{'1d' * 16}/20270105-140300-{self.random.getrandbits(64) >> 32:08x}"
 
     def setup(self):
         return Setup(time_ms=self.wall_ms(), settings=self.settings, deployments=[])
