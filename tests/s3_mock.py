@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 import threading
+import zlib
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
@@ -97,12 +98,12 @@ class _Handler(BaseHTTPRequestHandler):
             with self.server.lock:
                 self._carry_out(request, body)
 
-    do_PUT = do_POST = do_HEAD = do_DELETE = do_GET
+    do_PUT = do_POST = do_HEAD = do_DELETE = do_GET  # noqa: N815
 
     def _carry_out(self, request: Request, body: bytes) -> None:
         objects, name = self.server.objects, request.name
         if request.method == "LIST":
-            self._list(name)
+            self._list(name, request.query.get("start-after", ""), "delimiter" in request.query)
         elif "uploads" in request.query or "uploadId" in request.query:
             self._upload_in_parts(request, body)
         elif request.method == "PUT" and "if-none-match" in request.headers and name in objects:
@@ -130,12 +131,19 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.objects[request.name] = b"".join(part for _, part in sorted(parts.pop(request.name).items()))
         self._answer(200, b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>")
 
-    def _list(self, prefix: str) -> None:
-        rests = [name.removeprefix(prefix) for name in sorted(self.server.objects) if name.startswith(prefix)]
-        folders = sorted({rest.partition("/")[0] for rest in rests if "/" in rest})
-        facts = "<LastModified>2020-01-01T00:00:00Z</LastModified><Size>1</Size>"
-        items = [f"<Contents><Key>{escape(prefix + rest)}</Key>{facts}</Contents>" for rest in rests if "/" not in rest]
-        items += [f"<CommonPrefixes><Prefix>{escape(prefix + name)}/</Prefix></CommonPrefixes>" for name in folders]
+    def _list(self, prefix: str, after: str, has_folders: bool) -> None:
+        """Answer with one page that has everything."""
+        items: dict[str, None] = {}
+        for name, content in sorted(self.server.objects.items()):
+            if not name.startswith(prefix) or name <= after:
+                continue
+            folder, slash, _ = name.removeprefix(prefix).partition("/")
+            if has_folders and slash:
+                items[f"<CommonPrefixes><Prefix>{escape(prefix + folder)}/</Prefix></CommonPrefixes>"] = None
+            else:
+                time = "<LastModified>2020-01-01T00:00:00Z</LastModified>"
+                facts = f"{time}<Size>{len(content)}</Size><ETag>{zlib.crc32(content)}</ETag>"
+                items[f"<Contents><Key>{escape(name)}</Key>{facts}</Contents>"] = None
         self._answer(200, f"<ListBucketResult>{''.join(items)}</ListBucketResult>".encode())
 
     def _refuse(self, status: int, code: str, message: str = "") -> None:
