@@ -252,6 +252,18 @@ def test_files_for_tls_are_found_from_any_directory(servers: Servers, tmp_path: 
     command("-c tls down")
 
 
+def test_status_names_each_dead_server(servers: Servers) -> None:
+    etcd_port, nats_port = free_ports(2)
+    flags = f"--kv {servers.kv},127.0.0.1:{etcd_port} --streams {servers.streams},127.0.0.1:{nats_port}"
+    command(f"-c spare up -n 1 -w 0 {flags}")
+    status = json.loads(command("-c spare status --strict --json", 8))
+    down = {one["code"]: one["facts"]["server"] for one in status["open_problem_details"] if "server" in one["facts"]}
+    assert down == {"etcd_server_down": f"127.0.0.1:{etcd_port}", "nats_server_down": f"127.0.0.1:{nats_port}"}
+    assert [len(status["shared_data"][name]) for name in ("kv_down", "streams_down")] == [1, 1]
+    assert (status["state"], status["problems"], status["unchecked"]) == ("healthy", [], [])
+    command("-c spare down")
+
+
 def test_a_host_outlasts_absent_servers(servers: Servers, host: Cluster) -> None:
     servers.etcd.kill(0)
     servers.nats.stop(0)

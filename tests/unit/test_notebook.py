@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.conftest import a_node, a_status
+from zcluster.base.problems import Problem
 from zcluster.errors import InvalidInput, NotRunning, NotSupported
 from zcluster.status.notebook import StatusReport, cluster_form, status_form
 from zcluster.status.plain import plain
@@ -51,7 +52,7 @@ def gone() -> dict[str, Any]:
 @pytest.mark.parametrize(
     "form",
     [
-        status_form(a_status(cluster=EVIL, problems=[EVIL], fix=[EVIL])),
+        status_form(a_status(cluster=EVIL, problem_details=[Problem("node_down", (EVIL,))], fix=[EVIL])),
         status_form(a_status(nodes=[a_node("n1", down=Down(text=EVIL))], leader=EVIL)),
         client_form(EVIL, EVIL, {"name": EVIL}, closed=True),
         future_form("pending", EVIL, "", None),

@@ -30,6 +30,7 @@ from zcluster.status.network import describe_network
 from zcluster.status.records import (
     DeadWorker,
     Down,
+    GroupStatus,
     NodeStatus,
     ProcessStatus,
     Quorums,
@@ -70,6 +71,14 @@ class Stored(NamedTuple):
     streams: list[StreamStatus] | None = None
     shared_data: SharedData | None = None
     receipts_bytes: int | None = None
+    groups: list[GroupStatus] | None = None
+    was_asked: bool = False
+
+    @property
+    def unchecked(self) -> list[str]:
+        """The parts that could have problems, and were asked for in vain."""
+        parts = {"jobs": self.job_queues, "services": self.services, "consumer groups": self.groups}
+        return [name for name, part in parts.items() if self.was_asked and part is None]
 
 
 NOT_READ: Final = Stored()
@@ -151,6 +160,8 @@ def _add_supervised(status: Status, spec: ClusterSpec, supervisor: SupervisorRep
     status.deployments_inactive = list(deployments.read_inactive(spec.path))
     status.services = describe_services(supervisor.job_runners, stored.services)
     status.consumers = describe_consumers(supervisor.job_runners, stored.streams)
+    status.groups = stored.groups
+    status.unchecked = stored.unchecked
 
 
 def find_outdated(spec: ClusterSpec, supervisor: SupervisorReply, installed_version: str) -> dict[str, str]:

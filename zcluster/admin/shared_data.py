@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
+from zcluster.adapters.nats.address import parse
+from zcluster.adapters.nats.health import server_error
 from zcluster.admin.report import Stored
 from zcluster.api import Client
 from zcluster.config import ClusterSpec
-from zcluster.errors import Error
+from zcluster.errors import Error, InvalidInput
 from zcluster.status import overview
+from zcluster.status.records import GroupStatus
 from zcluster.status.shared_data import SharedData
 from zcluster.system import receipt_ledger
 from zcluster.text.addresses import hide_secrets
@@ -18,6 +24,11 @@ if TYPE_CHECKING:
     from zcluster.adapters.etcd.threads import EtcdBackend
 
 ANSWER_S: Final = 5.0
+PROBE_S: Final = 2.0
+"""A server that is silent for this long is reported. All are asked at once, while the data is read."""
+PROBES_MAX: Final = 16
+
+Probes = dict[str, Future[str | None]]
 
 
 def read_shared_data(spec: ClusterSpec, *, has_leader: bool) -> Stored:
@@ -29,9 +40,12 @@ def read_shared_data(spec: ClusterSpec, *, has_leader: bool) -> Stored:
     systems = client.systems
     shared = SharedData(kv=hide_secrets(systems.store.address), streams=hide_secrets(systems.streams.address) or None)
     queues = services = streams = receipts_bytes = None
-    with client:
+    with client, ThreadPoolExecutor(PROBES_MAX, "zcluster-probe") as pool:
+        etcd_probes: Probes = {}
+        nats_probes = _probe_nats(pool, systems.streams.address)
         try:
             etcd = cast("EtcdBackend", client.kv.backend)
+            etcd_probes = _probe(pool, etcd.targets, etcd.server_error)
             etcd.check_running()
             if usage := etcd.usage(ANSWER_S):
                 shared.size_bytes, shared.quota_bytes, shared.compacted = usage
@@ -44,10 +58,32 @@ def read_shared_data(spec: ClusterSpec, *, has_leader: bool) -> Stored:
             shared.stream_count = len(client.streams(timeout=ANSWER_S)) if shared.streams else None
         except Error as error:
             shared.streams_error = str(error)
+        groups: list[GroupStatus] | None = None if shared.streams else []
         if shared.stream_count is not None and not shared.kv_error:
             with suppress(Error):
                 streams = overview.streams(client, ANSWER_S)
+                groups = overview.groups(client, ANSWER_S)
         if has_leader:
             with suppress(Error):
                 services = overview.services(client, ANSWER_S)
-    return Stored(queues, services, streams, shared_data=shared, receipts_bytes=receipts_bytes)
+        shared.kv_down, shared.streams_down = _errors(etcd_probes), _errors(nats_probes)
+    return Stored(queues, services, streams, shared, receipts_bytes, groups, was_asked=True)
+
+
+def _probe(pool: Executor, servers: Sequence[str], ask: Callable[[str, float], str | None]) -> Probes:
+    """Start to ask each server. A single one needs no probe: its system is unusable without it."""
+    if len(servers) == 1:
+        return {}
+    return {server: pool.submit(ask, server, PROBE_S) for server in servers}
+
+
+def _probe_nats(pool: Executor, text: str) -> Probes:
+    try:
+        address = parse(text)
+    except InvalidInput:  # there is none, or `streams_error` reports it
+        return {}
+    return _probe(pool, address.targets, partial(server_error, address))
+
+
+def _errors(probes: Probes) -> dict[str, str]:
+    return {server: error for server, probe in probes.items() if (error := probe.result())}

@@ -1,7 +1,7 @@
 """A cluster's problems, their fixes and the steps of a membership change: as codes with facts, and as text.
 
-    Problem      something is wrong                          status --json: problem_details
-    Fix          the command that solves a problem           fix_details
+    Problem      something is wrong                          status --json: problem_details, open_problem_details
+    Fix          the command that solves a problem           fix_details, open_fix_details
     ChangeStep   a step that a membership change waits for   change.steps
     Failure      the reason why a node refuses to start      failure_code, failure
 
@@ -157,6 +157,18 @@ PROBLEMS: Final = {
     "consumer_down": "the consumer {consumer} is down",
     "consumer_failing": "the consumer {consumer} makes no progress",
     "consumer_blocked": "the consumer {consumer} is blocked",
+    "etcd_server_down": "the etcd server {server} does not serve",
+    "nats_server_down": "the NATS server {server} does not serve",
+    "tasks_without_workers": "there are no workers; waiting tasks: {queued:,}",
+    "jobs_failed": "queue {queue} has failed jobs of {functions}: {failed:,}",
+    "job_undo_failing": "a compensation of job {job} in queue {queue} keeps failing",
+    "consumer_behind": "the consumer {consumer} is at least {age} behind; waiting records: {lag:,}",
+    "consumer_absent": "the group {consumer} has no members, and is at least {age} behind; waiting records: {lag:,}",
+    "consumer_lost_records": "retention has removed records that the consumer {consumer} has not read",
+    "consumer_warning": "{reason}",
+    "group_blocked": "the group {consumer} is blocked",
+    "dead_letters": "the stream {stream} holds {letters} of {consumers}",
+    "unchecked": "problems may be missing here, because these could not be read: {parts}",
 }
 """If a problem has the fact `reason`, it is appended after a colon."""
 
@@ -207,6 +219,15 @@ FIRST: Final = {
     "shrink_etcd": "run etcdctl compact and etcdctl defrag, or raise --quota-backend-bytes; then etcdctl alarm disarm",
     "mend_policy": "correct the balancing policy (see {command} logs router), then: ",
     "mend_consumer": "correct the consumer, or give it dead_letters=, and deploy it again; see the blocked groups: ",
+    "mend_group": "correct the group's program, or give it dead_letters=; see the blocked groups: ",
+    "mend_cause": "correct the cause, then: ",
+    "discard_jobs": "or, to discard the failed jobs: ",
+    "discard_letters": "or, to discard the dead letters: ",
+    "give_up_undo": "if the compensation can never succeed: ",
+    "speed_up": "give the consumer more members, or make it faster; see whether it catches up: ",
+    "start_member": "start the group's program; or, if the group is no longer wanted: ",
+    "check_commits": "check the consumer's warning, and deploy its module again; see the modules: ",
+    "start_server": "start the server; or, if it is gone for good, give `{command} up` the address without it",
     "if_unwanted": "if it is no longer wanted: ",
     "upgrade": "upgrade zcluster, then: ",
     "finish_upgrade": "once no node runs an older release, only the quota bounds keys with a ttl: ",

@@ -1,6 +1,8 @@
 """The `status` command, which shows the current state of a cluster.
 
 default   DEGRADED 2/3 up · quorum ok · leader n3 · term 2
+1 open problem:
+Node: n2 is down: SIGKILL 12s ago
 NODE  ROLE      PID    TERM  COMMIT  APPLIED  LAG  CKPT    DISK  CPU  RSS  UP
 n1    follower  41207  2     18,204  18,204   0    18,000  4.1M  3%   42M  2m
 n2    ✗ killed  -      1     17,911  -        293  17,000  4.0M  -    -    SIGKILL 12s ago
@@ -13,16 +15,19 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.base.problems import text
+from zcluster.base.problems import PROBLEMS, Problem, text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app, pause
+from zcluster.cli.shared.arguments import DURATION
 from zcluster.cli.shared.environments import warn_of_deleted_environment, warn_of_temporary_environment
+from zcluster.platform.clock import monotonic
 from zcluster.status.plain import plain
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
@@ -53,25 +58,36 @@ NAME_CHARACTERS_MAX: Final = 50
 
 @verb("status")
 @click.option("--watch", is_flag=True, help="Refresh until q or Ctrl-C; `top` shows more.")
+@click.option("--strict", is_flag=True, help="Exit 8 if a healthy cluster has an open problem. Ends --watch at one.")
+@click.option("--ignore", multiple=True, metavar="CODE", help="With --strict, tolerate this problem. Repeatable.")
+@click.option("--wait", type=DURATION, metavar="TIME", help="First wait up to this long for the exit code to be 0.")
 @pass_app
 @click.pass_context
-def status(ctx: click.Context, app: App, watch: bool) -> None:
-    """Show the state of a cluster, of every node, and of the deployed services and consumers.
+def status(
+    ctx: click.Context, app: App, watch: bool, strict: bool, ignore: tuple[str, ...], wait: float | None
+) -> None:
+    """Show the state of a cluster, its open problems, its nodes, and the deployed services and consumers.
 
     Exits 0 when healthy, 3 when stopped, 4 when degraded (also when data is lost or refused), 5 without a quorum.
     """
-    if watch and app.json:
-        raise click.UsageError("--json prints one object, so it cannot be used with --watch")
+    if watch and app.json and not strict:
+        raise click.UsageError("--json prints one object, so it can be used with --watch only if --strict ends that")
+    if watch and wait is not None:
+        raise click.UsageError("--wait cannot be used with --watch")
+    _check_ignored(ignore, strict)
+    code_of = partial(exit_code, strict=strict, ignored=ignore)
     cluster = app.cluster()
     warn_of_deleted_environment(app, cluster.directory)
     if watch:
-        _watch(app, cluster)
-        return
-    app.notice("   waiting for the nodes to answer …")
-    current = cluster.describe()
-    app.clear_transient()
-    warn_of_temporary_environment(app, cluster.directory)
-    app.outcome = EXIT_CODES[current.state]
+        current = _watch(app, cluster, lambda seen: strict and code_of(seen) != 0)
+        if current is None:
+            return
+    else:
+        app.notice("   waiting for the nodes to answer …" if wait is None else "   waiting for the problems to end …")
+        current = _wait(cluster, lambda seen: code_of(seen) == 0, wait or 0.0)
+        app.clear_transient()
+        warn_of_temporary_environment(app, cluster.directory)
+    app.outcome = code_of(current)
     app.emit(plain(current))
     if not app.json:
         if sys.stdout.isatty() or app.color:
@@ -80,6 +96,33 @@ def status(ctx: click.Context, app: App, watch: bool) -> None:
         else:
             app.show(status_text(current, app.command))
     ctx.exit(app.outcome)
+
+
+def _check_ignored(codes: Sequence[str], strict: bool) -> None:
+    if codes and not strict:
+        raise click.UsageError("--ignore requires --strict")
+    for code in codes:
+        if code not in PROBLEMS:
+            raise click.UsageError(f"no problem has the code {code!r}; see open_problem_details in `status --json`")
+
+
+def exit_code(status: Status, *, strict: bool, ignored: Collection[str]) -> int:
+    """Return the code of the cluster's state. With `strict`, a healthy cluster must also have no open problem."""
+    code = EXIT_CODES[status.state]
+    if not code and strict and any(problem.code not in ignored for problem in status.open_problem_details):
+        return EXIT_OPEN_PROBLEMS
+    return code
+
+
+def _wait(cluster: Cluster, is_reached: Callable[[Status], bool], seconds: float) -> Status:
+    """Return the first status that `is_reached` accepts, or the latest one after `seconds`."""
+    give_up = monotonic() + seconds
+    while True:
+        current = cluster.describe()
+        left_s = give_up - monotonic()
+        if is_reached(current) or left_s <= 0:
+            return current
+        pause(min(WATCH_S, left_s))
 
 
 def make_console(app: App) -> Console:
@@ -92,12 +135,12 @@ def make_console(app: App) -> Console:
 
 
 def draw_live(console: Console, frame: Callable[[], Any], pause_s: float) -> None:
-    """Draw on the whole terminal again and again, until `q` is pressed; the screen is then as it was before."""
+    """Draw on the whole terminal again and again, until `q` is pressed or a frame is None; then restore the screen."""
     from rich.live import Live
 
     with _keys() as pressed, Live(console=console, screen=True, auto_refresh=False) as live:
-        while True:
-            live.update(frame(), refresh=True)
+        while (drawn := frame()) is not None:
+            live.update(drawn, refresh=True)
             if pressed(pause_s) in ("q", "Q"):
                 return
 
@@ -131,26 +174,54 @@ def _keys() -> Iterator[Callable[[float], str]]:
         termios.tcsetattr(terminal, termios.TCSADRAIN, before)
 
 
-def _watch(app: App, cluster: Cluster) -> None:
-    """Draw the status again and again on a terminal; elsewhere print it whenever its first line changes."""
-    if sys.stdout.isatty():
-        console = make_console(app)
-        draw_live(console, lambda: colored(cluster.describe(), console.width, app.command), WATCH_S)
-        return
+def _watch(app: App, cluster: Cluster, is_final: Callable[[Status], bool]) -> Status | None:
+    """Draw the status again and again on a terminal; elsewhere print it whenever its first line or its problems change.
+
+    Returns:
+        The first status that `is_final` accepts, which the caller prints; or None after `q`.
+    """
+    if sys.stdout.isatty() and not app.json:
+        return _watch_on_terminal(app, cluster, is_final)
     last = None
-    while True:
-        current = cluster.describe()
-        if headline(current) != last:
-            last = headline(current)
+    while not is_final(current := cluster.describe()):
+        outline = (headline(current), [_subject(problem) for problem in current.open_problem_details])
+        if outline != last and not app.json:
+            last = outline
             app.show(status_text(current, app.command))
             sys.stdout.flush()
         pause(WATCH_S)
+    return current
+
+
+def _watch_on_terminal(app: App, cluster: Cluster, is_final: Callable[[Status], bool]) -> Status | None:
+    console = make_console(app)
+    final = None
+
+    def frame() -> Group | None:
+        nonlocal final
+        current = cluster.describe()
+        if is_final(current):
+            final = current
+            return None
+        return colored(current, console.width, app.command)
+
+    draw_live(console, frame, WATCH_S)
+    return final
+
+
+def _subject(problem: Problem) -> tuple[object, ...]:
+    """Identify a problem, without the counts and ages that change while it is open."""
+    return (problem.code, problem.nodes, *map(problem.facts.get, _SUBJECT_FACTS))
 
 
 # -- a status as people read it ---------------------------------------------------------------------------------------
 HEADER: Final = ("NODE", "ROLE", "PID", "TERM", "COMMIT", "APPLIED", "LAG", "CKPT", "DISK", "CPU", "RSS", "UP")
 EXIT_CODES: Final = {"healthy": 0, "stopped": 3, "degraded": 4, "no_quorum": 5}
-_PROBLEMS: Final = {
+EXIT_OPEN_PROBLEMS: Final = 8
+_SUBJECT_FACTS: Final = ("queue", "job", "function", "schedule", "module", "service", "consumer", "stream", "server")
+_LABELS: Final = {
+    "changing": "Nodes",
+    "no_leader": "Election",
     "node_repairing": "Repair",
     "majority_repairing": "Repair",
     "no_election": "Election",
@@ -180,13 +251,13 @@ _PROBLEMS: Final = {
     "segments_unwritten": "Disk",
     "disk_low": "Disk",
     "code_outdated": "Outdated",
-    "service_down": "Service",
-    "service_failing": "Service",
-    "consumer_down": "Consumer",
-    "consumer_failing": "Consumer",
-    "consumer_blocked": "Consumer",
+    "etcd_server_down": "Data",
+    "nats_server_down": "Data",
+    "tasks_without_workers": "Workers",
+    "group_blocked": "Consumer",
+    "dead_letters": "Consumer",
 }
-"""Problems that the table does not show, and their labels."""
+"""The labels of problems. The default is the first word of the code."""
 _EXPENDABLE: Final = ("CKPT", "RSS", "CPU", "DISK", "APPLIED", "TERM", "LAG", "PID")
 _COLORS: Final = {"healthy": "green", "stopped": "yellow", "degraded": "yellow", "no_quorum": "red"}
 _ROLE_COLORS: Final = {
@@ -259,9 +330,9 @@ def _usage_cells(node: NodeStatus) -> list[str]:
 
 
 def footer(status: Status, command: str) -> list[str]:
-    """Return the lines below the table: router, durability, problems and fixes. `command`: see `problems.text`."""
+    """Return the lines below the table: router, jobs, durability and fixes. `command`: see `problems.text`."""
     if status.state == "stopped":
-        return _problem_lines(status) + _advice(status, command)
+        return _advice(status, command)
     lines = []
     draining = [worker.name for worker in status.workers if worker.draining]
     if status.routers:
@@ -272,8 +343,6 @@ def footer(status: Status, command: str) -> list[str]:
         if ":" in status.balance:  # a user's own policy
             figures.append(f"balance {status.balance}")
         lines.append("Router: " + " · ".join(figures))
-        if status.queued and status.workers_expected == 0:
-            lines.append(f"Workers: none, so the queued tasks wait; add some: {command} scale --workers 1")
     else:
         lines.append("Router: ✗ restarting")
     if status.gateway is not None:
@@ -286,11 +355,7 @@ def footer(status: Status, command: str) -> list[str]:
     lines += _actor_summary(status)
     lines += _job_summary(status)
     lines += _service_table(status.services) + _consumer_table(status.consumers)
-    for consumer in status.consumers:
-        lines += [f"Consumer: {warning}" for warning in consumer.warnings]
-    lines += job_lines(status)
     lines += quorum_lines(status)
-    lines += network_lines(status)
     durability = status.durability
     if durability != "fsync":
         window = f"the last {durability.partition(':')[2]} of" if durability.startswith("interval") else "recent"
@@ -300,21 +365,30 @@ def footer(status: Status, command: str) -> list[str]:
         lines.append(f"Change: to {plural(change.nodes, 'node')} · {change.text}")
     failures = [f"{node.name} {node.failure}" for node in status.nodes if node.failure]
     lines += [f"Failed: {failure}" for failure in failures]
-    lines += _problem_lines(status)
     verified = status.verified
     if verified is not None and verified.equal:
         lines.append(f"Verified: equal states of {' '.join(verified.nodes)} at entry {verified.index:,}")
     return lines + _advice(status, command)
 
 
-def _problem_lines(status: Status) -> list[str]:
-    lines = []
-    for problem in status.problem_details:
-        if problem.code == "workers_missing" and not problem.facts.get("reason"):
-            continue
-        if problem.code in _PROBLEMS:
-            lines.append(f"{_PROBLEMS[problem.code]}: {text(problem)}")
+def problem_lines(status: Status) -> list[str]:
+    """Return the lines between the first line and the table: the number of open problems, and each of them."""
+    problems = status.shown_problems
+    if not problems:
+        return []
+    lines = [f"{plural(len(problems), 'open problem')}:"]
+    for problem in problems:
+        line = f"{_label(problem.code)}: {text(problem)}"
+        if problem.code.startswith("network_") and status.network.seconds_left is not None:
+            line += f" ({status.network.seconds_left:.0f}s left)"
+        lines.append(line)
     return lines
+
+
+def _label(code: str) -> str:
+    if code.startswith("job"):
+        return "Jobs"
+    return _LABELS.get(code) or code.partition("_")[0].capitalize()
 
 
 def _shared_data_summary(status: Status) -> list[str]:
@@ -422,17 +496,8 @@ def quorum_lines(status: Status) -> list[str]:
     return [f"Quorums: {write}, a new proposer {quorums.leader} ({quorums.leader_may_be_down} may be down)"]
 
 
-def network_lines(status: Status) -> list[str]:
-    """Describe the injected network faults."""
-    broken = [problem for problem in status.problem_details if problem.code.startswith("network_")]
-    ends = ""
-    if status.network.seconds_left is not None:
-        ends = f" ({status.network.seconds_left:.0f}s left)"
-    return [f"Network: {text(problem)}{ends}" for problem in broken]
-
-
 def _advice(status: Status, command: str) -> list[str]:
-    return [f"Fix: {text(fix, command)}" for fix in status.fix_details]
+    return [f"Fix: {text(fix, command)}" for fix in status.open_fix_details]
 
 
 def table_rows(status: Status) -> list[list[str]]:
@@ -444,7 +509,7 @@ def table_rows(status: Status) -> list[list[str]]:
 def status_text(status: Status, command: str = "zcluster") -> str:
     """Return the status without colour, for pipes and files."""
     cluster, state, rest = headline(status)
-    lines = [f"{cluster}   {state} {rest}"]
+    lines = [f"{cluster}   {state} {rest}", *problem_lines(status)]
     rows = table_rows(status)
     if rows:
         lines += plain_table(titles(status.engine), rows)
@@ -471,6 +536,8 @@ def colored(status: Status, columns: int, command: str = "zcluster") -> Group:
     cluster, state, rest = headline(status)
     color = _COLORS[status.state]
     parts: list[Any] = [Text.assemble((escape(cluster), "bold"), "   ", (state, f"bold {color}"), " ", rest)]
+    if problems := problem_lines(status):
+        parts += [Text(problems[0], style="bold red"), *map(labelled, problems[1:])]
     rows = table_rows(status)
     if rows:
         table = Table(box=None, show_edge=False, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")

@@ -106,8 +106,8 @@ def describe(status: Status, language: Language, cpu: Mapping[str, float | None]
         "job_functions": plain(job_functions(status.job_queues or ())),
         "job_runners": plain(status.job_runners),
         "streams": status.stream_count,
-        "problems": [escape(text(problem)) for problem in status.problem_details],
-        "fix": [_describe_fix(fix, language.command) for fix in status.fix_details],
+        "problems": [escape(text(problem)) for problem in status.shown_problems],
+        "fix": [_describe_fix(fix, language.command) for fix in status.open_fix_details],
     }
 
 
@@ -165,7 +165,7 @@ def _describe_node(node: NodeStatus, engine: str) -> Json:
 
 def _describe_fix(fix: Fix, command: str) -> Json:
     """Describe a fix. If a button can apply it without a manual step, `verb` and `selector` name that button."""
-    found: Json = {"text": text(fix, command), "verb": None, "selector": ""}
+    found: Json = {"text": escape(text(fix, command)), "verb": None, "selector": ""}
     if not fix.first and fix.verb in ("start", "resume", "heal") and not any(arg.startswith("-") for arg in fix.args):
         found |= {"verb": fix.verb, "selector": ",".join(fix.args)}
         if fix.verb == "start" and not fix.args:

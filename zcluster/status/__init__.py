@@ -12,12 +12,14 @@
     shared_data   the state and the problems of etcd and NATS, after `up --kv`
     archive       the state and the problems of the archive
     capacities    the use of each limit, and the problems of those that run out
+    open_problems the problems that only `Status.open_problems` names, such as failed jobs
     judge         the state of a cluster, its problems and their fixes
     notebook      the status as HTML
     overview      reads the jobs, streams and actors of a running cluster
+    groups        reads the lag and the dead letters of its consumer groups
     trends        reads the backlogs of its queues and consumer groups
 
-All but the last two are pure. `admin.report` builds a `Status`; the commands, the metrics and the dashboard show it.
+All but the last three are pure. `admin.report` builds a `Status`; the commands, the metrics and the dashboard show it.
 The codes of problems and fixes are in `base.problems`, because the replicas and the supervisor use them too.
 """
 

@@ -53,7 +53,7 @@ def _of_deployments(ignored: str | None, inactive: Sequence[Deployment]) -> Iter
             yield problem, [_deploy("MODULE")]
     for deployment in inactive:
         facts = {"module": deployment.module, "parts": _parts_text(deployment)}
-        forget = Fix("undeploy", _operand(deployment.module), "if_unwanted")
+        forget = Fix("undeploy", operand(deployment.module), "if_unwanted")
         yield Problem("job_deployment_inactive", facts=facts), [redeploy_fix(deployment), forget]
 
 
@@ -67,10 +67,15 @@ def _parts_text(deployment: Deployment) -> str:
     names = [*sorted(deployment.declared.exclusive()), *deployment.declared.functions]
     if not names:
         return "its jobs, services and consumers"
-    listed = ", ".join(names[:FUNCTIONS_MAX])
+    return listed(names)
+
+
+def listed(names: Sequence[str]) -> str:
+    """Join the first few names, and count the others."""
+    first = ", ".join(names[:FUNCTIONS_MAX])
     if len(names) > FUNCTIONS_MAX:
-        return f"{listed} and {len(names) - FUNCTIONS_MAX:,} more"
-    return listed
+        return f"{first} and {len(names) - FUNCTIONS_MAX:,} more"
+    return first
 
 
 def _of_runners(runners: Sequence[JobRunner]) -> Iterator[tuple[Problem, list[Fix]]]:
@@ -86,7 +91,7 @@ def _of_runners(runners: Sequence[JobRunner]) -> Iterator[tuple[Problem, list[Fi
         elif runner.deployed and runner.state == "starting" and runner.quick_deaths >= CRASHES_MIN:
             yield Problem("job_runner_crashing", name, facts | {"reason": runner.exit}), [see_log]
         elif runner.deployed and runner.python_gone:
-            fix = Fix("deploy", ("--directory", runner.directory or ".", *_operand(runner.module or "MODULE")))
+            fix = Fix("deploy", ("--directory", runner.directory or ".", *operand(runner.module or "MODULE")))
             yield Problem("job_runner_python_gone", name, facts | {"python": runner.python}), [fix]
         elif runner.deployed and runner.restart_pending:
             facts |= {"python": runner.python, "reason": runner.restart_pending}
@@ -120,7 +125,7 @@ def _of_schedules(
             name = schedule.name or schedule.function
             fixes = _deploy_fixes(schedule.function, runners, inactive)
             if not inactive:  # else the deploy is what is missing
-                fixes.append(Fix("jobs", ("unschedule", *_operand(name)), "if_unwanted"))
+                fixes.append(Fix("jobs", ("unschedule", *operand(name)), "if_unwanted"))
             facts = {"queue": queue.name, "schedule": name, "function": schedule.function}
             yield Problem("job_schedule_not_deployed", facts=facts), fixes
 
@@ -174,11 +179,11 @@ def _of_controls(queues: Sequence[QueueInfo]) -> Iterator[tuple[Problem, list[Fi
             yield Problem("jobs_cannot_start", facts=facts | {"reason": reason}), [Fix("logs", ("jobs",))]
         if queue.paused:
             facts = {"queue": name, "waiting": queue.counts["waiting"]}
-            yield Problem("job_queue_paused", facts=facts), [Fix("jobs", ("resume", *_operand(name)))]
+            yield Problem("job_queue_paused", facts=facts), [Fix("jobs", ("resume", *operand(name)))]
         held_schedules = [schedule for schedule in queue.schedules if schedule.held_by and not queue.paused]
         for held in held_schedules[:FUNCTIONS_MAX]:
             facts = {"queue": name, "schedule": held.name or held.function, "job": held.held_by}
-            yield Problem("job_schedule_held", facts=facts), [Fix("jobs", ("show", *_operand(held.held_by or "")))]
+            yield Problem("job_schedule_held", facts=facts), [Fix("jobs", ("show", *operand(held.held_by or "")))]
         if queue.gives_way:
             yield Problem("job_history_gives_way", facts={"queue": name}), [Fix("jobs", ("purge", "done"))]
         yield from _of_outdated_runners(queue)
@@ -201,11 +206,11 @@ def _of_outdated_runners(queue: QueueInfo) -> Iterator[tuple[Problem, list[Fix]]
     yield Problem("job_runner_outdated", facts={"queue": queue.name, "ignored": ignored}), fixes
 
 
-def _operand(text: str) -> tuple[str, ...]:
-    """Return the command-line words for a name, with "--" in front if it would be taken for an option."""
-    if text.startswith("-"):
-        return ("--", text)
-    return (text,)
+def operand(*names: str) -> tuple[str, ...]:
+    """Return the command-line words for names, with "--" in front if one would be taken for an option."""
+    if any(name.startswith("-") for name in names):
+        return ("--", *names)
+    return names
 
 
 def _module_of(function: str) -> str:

@@ -6,6 +6,7 @@ removes the cause first. A node whose disk is full starts by itself once there i
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Fix, Problem, text
@@ -15,6 +16,7 @@ from zcluster.status.archive import explain_archive
 from zcluster.status.capacities import explain_capacities, explain_due_restarts
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
+from zcluster.status.open_problems import explain_further, is_storing_first_base
 from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
 from zcluster.status.shared_data import explain_shared_data
 from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS
@@ -59,6 +61,22 @@ def judge(status: Status, command: str) -> None:
     status.problem_details, status.fix_details = _explain(status)
     status.problems = [text(problem, command) for problem in status.problem_details]
     status.fix = [text(fix, command) for fix in status.fix_details]
+    status.open_problem_details, status.open_fix_details = explain_open(status)
+    status.open_problems = [text(problem, command) for problem in status.open_problem_details]
+    status.open_fix = [text(fix, command) for fix in status.open_fix_details]
+
+
+def explain_open(status: Status) -> Findings:
+    """Return all open problems and their fixes, for a status that has its `problem_details` and `fix_details`."""
+    problems, fixes = list(status.problem_details), list(status.fix_details)
+    archive_problems, archive_fixes = explain_archive(status.archive)
+    if is_storing_first_base(status.archive) and [problem.code for problem in archive_problems] == ["archive_behind"]:
+        problems = [problem for problem in problems if problem not in archive_problems]
+        fixes = [fix for fix in fixes if fix not in archive_fixes]
+    if status.state == STOPPED:
+        return problems, fixes
+    further_problems, further_fixes = _gather(explain_further(status))
+    return problems + further_problems, fixes + [fix for fix in further_fixes if fix not in fixes]
 
 
 def judge_quorums(status: Status) -> tuple[bool, bool]:
@@ -146,12 +164,17 @@ def _explain(status: Status) -> Findings:
 
 def explain_deployments(status: Status) -> Findings:
     """Return the problems of jobs, services and consumers, and their fixes without duplicates."""
-    problems: list[Problem] = []
-    fixes: list[Fix] = []
     of_jobs = explain_jobs(
         status.job_runners, status.job_queues or (), status.deployments_ignored, status.deployments_inactive
     )
-    for problem, remedies in (*of_jobs, *explain_apps(status.services, status.consumers)):
+    return _gather((*of_jobs, *explain_apps(status.services, status.consumers)))
+
+
+def _gather(explained: Iterable[tuple[Problem, list[Fix]]]) -> Findings:
+    """Separate problems from their fixes, and drop repeated fixes."""
+    problems: list[Problem] = []
+    fixes: list[Fix] = []
+    for problem, remedies in explained:
         problems.append(problem)
         for fix in remedies:
             if fix not in fixes:

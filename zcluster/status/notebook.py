@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from zcluster.base.problems import text
 from zcluster.errors import Error
 from zcluster.status.plain import plain
 from zcluster.status.records import NodeStatus, Status
 from zcluster.text import engine_words as words
+from zcluster.text.escaping import escape
 from zcluster.text.formatting import age_text
 from zcluster.text.notebook import Html, mark, tag
 
@@ -31,7 +33,7 @@ class StatusReport(dict[str, Any]):
 
 
 def status_form(status: Status) -> Html:
-    """Render a status: a headline, a table of the nodes, the problems and their fixes."""
+    """Render a status: a headline, the open problems, a table of the nodes, and the fixes."""
     engine = status.engine
     if status.state == "stopped":
         leads = f"{len(status.nodes)} nodes"
@@ -42,12 +44,12 @@ def status_form(status: Status) -> Html:
     term = words.term_phrase(engine, status.term)
     title = tag("b", status.cluster), f" {status.state.replace('_', ' ')} · {leads} · {engine}, {term}"
     parts = [tag("div", mark(status.state), *title)]
+    parts += [tag("div", tag("b", "Problem: "), escape(text(problem))) for problem in status.shown_problems]
     if status.state != "stopped":
         parts.append(_table(_HEAD, [_node_row(node, engine) for node in status.nodes]))
         tasks = f"{status.queued:,} tasks queued, {status.tasks_per_s:,.0f} finished per second"
         parts.append(tag("div", f"{len(status.workers)} workers · {tasks}"))
-    parts += [tag("div", problem) for problem in status.problems]
-    parts += [tag("div", "Fix: ", tag("code", fix)) for fix in status.fix]
+    parts += [tag("div", "Fix: ", tag("code", escape(fix))) for fix in status.open_fix]
     return tag("div", *parts)
 
 

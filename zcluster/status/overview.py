@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from zcluster.platform.clock import monotonic
-from zcluster.status.records import ActorStatus, JobFunction, StreamStatus
+from zcluster.status.records import ActorStatus, GroupStatus, JobFunction, StreamStatus
 from zcluster.tasks.failures import headline
 from zcluster.text.formatting import duration_text, size_text, span_text
 
@@ -139,6 +139,13 @@ def streams(client: Client, timeout: float) -> list[StreamStatus]:
         return []
     groups = run(client.kv, all_groups(infos), monotonic() + timeout)
     return [StreamStatus(info=info, records=info.end - info.first, groups=groups.get(info.name, [])) for info in infos]
+
+
+def groups(client: Client, timeout: float) -> list[GroupStatus]:
+    """Describe each consumer group; see `groups.read_groups`."""
+    from zcluster.status.groups import read_groups  # a cluster without groups needs none of their imports
+
+    return read_groups(client, timeout)
 
 
 def services(client: Client, timeout: float) -> list[ServiceInfo]:

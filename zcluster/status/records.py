@@ -252,6 +252,26 @@ class ConsumerStatus(Struct, kw_only=True):
     warnings: list[str] = []
 
 
+class GroupStatus(Struct, kw_only=True):
+    """A consumer group, deployed or not.
+
+    Attributes:
+        behind_seconds: its oldest uncommitted record is at least this old; 0 up to `open_problems.BEHIND_S`.
+        blocked: the first record that has used up its attempts, and its error.
+        compacted: retention has removed records that it has not read.
+        dead_letters: stream -> its records, for the streams of its dead letters that have records but no group.
+    """
+
+    stream: str
+    group: str
+    members: int
+    lag: int
+    behind_seconds: float = 0.0
+    blocked: str | None = None
+    compacted: bool = False
+    dead_letters: dict[str, int] = {}
+
+
 class Capacity(Struct, frozen=True):
     """Something that a setting limits, and how much of it is used. A `limit` of 0 means that there is none."""
 
@@ -288,7 +308,12 @@ class Status(Struct, kw_only=True):
         shared_data: None unless the cluster runs, and keeps its data in etcd and NATS.
         outdated: process -> version, for those that a release before `installed_version` started.
         verified: the latest comparison of the replicas' states.
+        groups: None if they could not be read, or were not asked for.
+        unchecked: the parts that were asked for, and could not be read.
         problems, fix: `problem_details` and `fix_details` as sentences.
+        open_problem_details, open_fix_details: all that is wrong, and the fixes. Every view of a status shows these.
+            `problem_details` lacks the kinds of `status.open_problems`.
+        open_problems, open_fix: the same as sentences.
     """
 
     format: int = FORMAT
@@ -325,6 +350,8 @@ class Status(Struct, kw_only=True):
     deployments_inactive: list[Deployment] = []
     services: list[ServiceStatus] = []
     consumers: list[ConsumerStatus] = []
+    groups: list[GroupStatus] | None = None
+    unchecked: list[str] = []
     supervisor: SupervisorStatus | None = None
     installed_version: str | None = None
     outdated: dict[str, str] = {}
@@ -340,11 +367,20 @@ class Status(Struct, kw_only=True):
     problem_details: list[Problem] = []
     fix: list[str] = []
     fix_details: list[Fix] = []
+    open_problems: list[str] = []
+    open_problem_details: list[Problem] = []
+    open_fix: list[str] = []
+    open_fix_details: list[Fix] = []
 
     @property
     def summary(self) -> ClusterStatus:
         """The state, problems and fixes alone, as an error carries them."""
         return ClusterStatus(self.cluster, self.state, tuple(self.problem_details), tuple(self.fix_details))
+
+    @property
+    def shown_problems(self) -> list[Problem]:
+        """The open problems that a view lists below its headline, which already says if the cluster is stopped."""
+        return [problem for problem in self.open_problem_details if problem.code != "stopped"]
 
     @property
     def replies(self) -> dict[str, NodeReply]:

@@ -20,6 +20,7 @@ class SharedData(Struct, kw_only=True):
     Attributes:
         kv, streams: the addresses without their logins; None if there is none, or it cannot be read.
         kv_error, streams_error: why the system cannot be used.
+        kv_down, streams_down: server -> why it does not serve, for an address that names several servers.
         size_bytes, quota_bytes: of etcd's database, which includes its history. A quota of 0 means none.
         compacted: whether etcd has ever discarded history.
     """
@@ -28,6 +29,8 @@ class SharedData(Struct, kw_only=True):
     streams: str | None = None
     kv_error: str | None = None
     streams_error: str | None = None
+    kv_down: dict[str, str] = {}
+    streams_down: dict[str, str] = {}
     stream_count: int | None = None
     size_bytes: int | None = None
     quota_bytes: int | None = None

@@ -41,7 +41,7 @@ def test_workers_are_added_and_drained(cluster: zcluster.LocalCluster, tmp_path:
     with cluster.connect() as client:
         held = [client.submit(hold, tmp_path) for _ in range(2)]
         until(lambda: cluster.status()["queued"] == 2)
-        assert "add some: zcluster scale --workers 1" in "\n".join(footer(cluster.describe(), "zcluster"))
+        assert "Fix: zcluster scale --workers 1" in "\n".join(footer(cluster.describe(), "zcluster"))
         assert cluster.scale_workers(2) == {"nodes": ["n1"], "workers": 2, "changed": True, "absent": []}
         assert workers(cluster) == {"n1.w1": False, "n1.w2": False}
         assert not cluster.scale(1, workers=2)["changed"]

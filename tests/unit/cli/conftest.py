@@ -167,7 +167,10 @@ def a_status(**changes: Any) -> Status:
         tasks_per_s=812.4,
         directory="/somewhere/default",
     )
-    return replace(status, **changes)
+    released = {
+        name: changes[name] for name in ("problems", "problem_details", "fix", "fix_details") if name in changes
+    }
+    return replace(status, **{f"open_{name}": found for name, found in released.items()} | changes)
 
 
 class FakeCluster:

@@ -174,6 +174,65 @@ def test_watch_prints_changes(run: Run, cluster: FakeCluster, monkeypatch: pytes
     assert run("status", "--watch", "--json").exit_code == 2
 
 
+def with_failed_jobs(count: int = 1, **changes: Any) -> Status:
+    problem = Problem("jobs_failed", facts={"queue": "default", "functions": "shop:bill", "failed": count})
+    return a_status(open_problem_details=[problem], **changes)
+
+
+@pytest.fixture
+def statuses(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[Status]:
+    """The statuses that the cluster reports one after another. Ctrl-C follows the last."""
+    coming: list[Status] = []
+
+    def describe() -> Status:
+        if not coming:
+            raise KeyboardInterrupt
+        return coming.pop(0)
+
+    monkeypatch.setattr(cluster, "describe", describe)
+    monkeypatch.setattr("zcluster.cli.status.WATCH_S", 0.0)
+    return coming
+
+
+@pytest.mark.parametrize(
+    ("flags", "state", "code"),
+    [
+        ("", "healthy", 0),
+        ("--strict", "healthy", 8),
+        ("--strict --json", "healthy", 8),
+        ("--strict --wait 1ms", "healthy", 8),
+        ("--strict --ignore dead_letters", "healthy", 8),
+        ("--strict --ignore dead_letters --ignore jobs_failed", "healthy", 0),
+        ("--strict --ignore jobs_failed", "degraded", 4),
+        ("--strict", "stopped", 3),
+        ("--strict --ignore typo", "healthy", 2),
+        ("--ignore jobs_failed", "healthy", 2),
+        ("--watch --wait 1s", "healthy", 2),
+    ],
+)
+def test_strict_exit_code(run: Run, cluster: FakeCluster, flags: str, state: str, code: int) -> None:
+    cluster.found = with_failed_jobs(state=state)
+    assert run("status", *flags.split()).exit_code == code
+
+
+def test_wait_ends_with_the_problems(run: Run, statuses: list[Status]) -> None:
+    statuses += [DEGRADED, with_failed_jobs(), a_status()]
+    done = run("status", "--strict", "--wait", "1h")
+    assert (done.exit_code, done.stdout, statuses) == (0, status_text(a_status()) + "\n", [])
+
+
+def test_strict_watch_ends_at_the_first_problem(run: Run, statuses: list[Status]) -> None:
+    statuses += [a_status(), a_status(), with_failed_jobs()]
+    done = run("status", "--strict", "--watch", "--json")
+    assert (done.exit_code, json.loads(done.stdout)["open_problem_details"][0]["code"]) == (8, "jobs_failed")
+
+
+def test_watch_prints_a_problem_when_it_opens_and_closes(run: Run, statuses: list[Status]) -> None:
+    statuses += [a_status(), with_failed_jobs(1), with_failed_jobs(2), a_status()]
+    shown = run("status", "--watch").stdout
+    assert (shown.count("HEALTHY"), shown.count("1 open problem")) == (3, 1)
+
+
 def test_age_text() -> None:
     assert [age_text(s) for s in (None, 0.2, 59.9, 60, 3600, 90_000)] == ["-", "0s", "59s", "1m", "1h", "1d"]
 
@@ -188,7 +247,7 @@ def test_fix_uses_called_program(
     assert json.loads(run("status", "--json").stdout)["fix"] == ["zcluster start n2"]
 
 
-def test_problems_below_table() -> None:
+def test_problems_above_table() -> None:
     problems = [
         Problem("node_down", ("n1",)),
         Problem("node_repairing", ("n3",)),
@@ -196,8 +255,16 @@ def test_problems_below_table() -> None:
         Problem("workers_missing", facts={"missing": 2, "expected": 2, "reason": "no room"}),
         Problem("states_differ", ("n3",), {"index": 7}),
     ]
-    lines = status_text(replace(DEGRADED, problem_details=problems)).splitlines()
-    assert [line.partition(":")[0] for line in lines[6:-1]] == ["Repair", "Election", "Workers", "DIVERGED"]
+    lines = status_text(replace(DEGRADED, open_problem_details=problems)).splitlines()
+    assert [line.partition(":")[0] for line in lines[1:7]] == [
+        "5 open problems",
+        "Node",
+        "Repair",
+        "Election",
+        "Workers",
+        "DIVERGED",
+    ]
+    assert lines[7].startswith("NODE")
 
 
 def test_change_line() -> None:

@@ -108,7 +108,7 @@ def test_the_page_gets_what_it_draws(server: Dashboard, cluster: FakeCluster) ->
 
 
 def test_advice_that_needs_thought_has_no_button(server: Dashboard, cluster: FakeCluster) -> None:
-    cluster.found.fix_details = [
+    cluster.found.open_fix_details = [
         Fix("start", ("n2", "--wipe")),
         Fix("start", ("n2",), "see_log", {"directory": "/c", "nodes": ["n2"]}),
         Fix("recover", ("--force-new", "n1")),

@@ -21,7 +21,7 @@ from zcluster.metrics.collect import _of_apps, families
 from zcluster.services import records
 from zcluster.services.overview import ServiceInfo
 from zcluster.status.apps import describe_consumers, describe_services
-from zcluster.status.judge import explain_deployments
+from zcluster.status.judge import explain_deployments, explain_open
 from zcluster.status.records import Status, StreamStatus
 from zcluster.status.replies import JobRunner
 from zcluster.streams.groups.info import Blocked, GroupInfo
@@ -65,6 +65,7 @@ def status_of(
         consumers=describe_consumers(runners, streams if quorum else None),
     )
     status.problem_details, status.fix_details = explain_deployments(status)
+    status.open_problem_details, status.open_fix_details = explain_open(status)
     return status
 
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import grpc
 
-from zcluster.adapters.etcd import calls
+from zcluster.adapters.etcd import calls, messages
 from zcluster.adapters.etcd.address import EtcdAddress
-from zcluster.adapters.etcd.connection import Connection, Metadata
+from zcluster.adapters.etcd.connection import LEADER, PROBE, Connection, Metadata
 from zcluster.adapters.etcd.leases import EtcdLease, LeaseKeeper, RemoteLease
 from zcluster.adapters.etcd.progress import PROGRESS_REQUEST, ask_interval
 from zcluster.adapters.etcd.store import QUEUED_WAITERS_MAX, SETTINGS, read_steps
@@ -97,6 +97,7 @@ class EtcdBackend(Backend):
     queued_waiters_max = QUEUED_WAITERS_MAX
 
     def __init__(self, address: EtcdAddress) -> None:
+        self.targets = address.targets
         self._connection = ThreadConnection(address)
         self._keeper = LeaseKeeper(self._connection)
 
@@ -113,6 +114,19 @@ class EtcdBackend(Backend):
         from zcluster.adapters.etcd.usage import read_usage  # few clients need its HTTP library
 
         return read_usage(self._connection.address, self._connection.current, timeout)
+
+    def server_error(self, target: str, timeout: float) -> str | None:
+        """Return why one of the address's nodes does not serve, or None if it answers and knows a leader."""
+        node = self.targets.index(target)
+        try:
+            self._connection.stub(node, messages.RANGE)(PROBE, timeout=timeout, metadata=(LEADER,))
+        except grpc.RpcError as error:
+            if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+                return f"no answer within {timeout:g} s"
+            if error.code() == grpc.StatusCode.UNAVAILABLE:  # any other refusal, as for the missing login, is an answer
+                details = error.details() or ""
+                return details if details.startswith("etcdserver") else "it takes no connections"
+        return None
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
         return run(None, self._connection.write(op, timeout))

@@ -5,6 +5,7 @@
     messages    how streams and records are named and stored, and the replies of JetStream's API
     connection  the client's thread and event loop, and requests that outlast a change of server
     address     parsing `nats://…`
+    health      whether one server is alive
     loading     filling a new stream from a backup
 
 Each record is one message, and its offset is the message's sequence number minus one. Readers ask for messages by

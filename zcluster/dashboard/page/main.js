@@ -7,21 +7,24 @@ function drawHead() {
   const {cluster, problems, fix = []} = state, stopped = state.state === "stopped";
   $("all").className = !cluster ? "bad" : stopped ? "off" : state.state === "healthy" ? "" : "bad";
   $("state").textContent = cluster ? STATES[state.state] : "No status";
+  const open = cluster && problems.length ? `${count(problems.length)} open problem${problems.length > 1 ? "s" : ""}` : "";
+  if ($("open").textContent !== open) $("open").textContent = open;  // a screen reader announces each assignment
   $("facts").textContent = "";
   if (cluster) {
     $("cluster").textContent = cluster;
-    document.title = `${linked.label ? `${linked.label} · ` : ""}${cluster}: ${STATES[state.state]}`;
+    document.title = `${linked.label ? `${linked.label} · ` : ""}${cluster}: ${STATES[state.state]}${open && `, ${open}`}`;
     const leads = state.leader ? `${state.leader_word} ${state.leader}` : `no ${state.leader_word}`;
     if (!stopped) $("facts").textContent = `${leads} · ${state.term} · ${state.engine} · durability ${state.durability}`;
     if (!stopped && state.archive) $("facts").textContent += ` · archive ${state.archive}`;
   }
-  const text = stopped ? "The cluster is stopped; its data is kept" : problems.join(".\n");
-  $("advice").className = problems.length && !stopped ? "warns" : "";
+  const text = [...stopped ? ["The cluster is stopped; its data is kept"] : [], ...problems].join(".\n");
+  $("advice").className = problems.length ? "warns" : "";
   $("problems").textContent = text ? text + "." : "All nodes are up and connected.";
-  const key = JSON.stringify([fix, problems.length > 1]);
+  const isList = problems.length > 1 || fix.length > 1;
+  const key = JSON.stringify([fix, isList]);
   if (key === drawHead.last) return;  // who is about to click, or has the focus there, is not disturbed
   drawHead.last = key;
-  $("fixes").replaceChildren(...fix.flatMap((each, i) => [problems.length > 1 ? "\nFix: " : i ? " or " : " Fix: ",
+  $("fixes").replaceChildren(...fix.flatMap(each => [isList ? "\nFix: " : " Fix: ",
     commandElement(each.text, each.verb && state.faults && (() => act(each.verb, each.text, each.selector)))]));
 }
 
@@ -94,6 +97,7 @@ function loseState(error) {
   document.body.classList.add("lost");
   $("all").className = "bad";
   $("state").textContent = "Not connected";
+  $("open").textContent = "";
   $("problems").textContent = error instanceof TypeError ? ended : error.message;
   $("fixes").replaceChildren();
   drawHead.last = null;

@@ -1,0 +1,122 @@
+"""The problems that only `Status.open_problems` names. Pure.
+
+Scripts require that the field `problems` is empty, so it gets no further kinds. None of these changes the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+from zcluster.base.problems import Fix, Problem
+from zcluster.status.apps import REASON_CHARACTERS_MAX
+from zcluster.status.archive import ArchiveStatus
+from zcluster.status.job_problems import listed, operand
+from zcluster.status.records import GroupStatus, Status
+from zcluster.status.shared_data import SharedData
+from zcluster.tasks.failures import headline
+from zcluster.text.formatting import age_text, plural, shorten
+
+if TYPE_CHECKING:
+    from zcluster.jobs.model.info import QueueInfo
+
+BEHIND_S: Final = 60.0
+"""A group is behind if its lag exceeds the records that were appended within this time."""
+FIRST_BASE_S: Final = 600.0
+"""An archiver without an error gets this long for its first base."""
+
+Explained = Iterator[tuple[Problem, list[Fix]]]
+
+
+def explain_further(status: Status) -> Explained:
+    """Yield each problem of a running cluster that `problem_details` lacks, with its fixes."""
+    yield from _of_servers(status.shared_data)
+    if status.queued and not status.workers_expected:
+        yield Problem("tasks_without_workers", facts={"queued": status.queued}), [Fix("scale", ("--workers", "1"))]
+    yield from _of_failed_jobs(status.job_queues or ())
+    yield from _of_groups(status)
+    yield from _of_dead_letters(status)
+    for consumer in status.consumers:
+        for warning in consumer.warnings:
+            facts = {"consumer": consumer.name, "module": consumer.module, "reason": warning}
+            yield Problem("consumer_warning", facts=facts), [Fix("apps", (), "check_commits")]
+    if status.unchecked:
+        yield Problem("unchecked", facts={"parts": ", ".join(status.unchecked)}), []
+
+
+def is_storing_first_base(archive: ArchiveStatus | None) -> bool:
+    """Whether the archive is behind only because it is new, which is normal work."""
+    if archive is None or archive.state != "running" or archive.error:
+        return False
+    return not archive.index and archive.lag_seconds <= FIRST_BASE_S
+
+
+def _of_servers(shared: SharedData | None) -> Explained:
+    if shared is None:
+        return
+    for code, servers in (("etcd_server_down", shared.kv_down), ("nats_server_down", shared.streams_down)):
+        for server, reason in servers.items():
+            yield Problem(code, facts={"server": server, "reason": reason}), [Fix("", first="start_server")]
+
+
+def _of_failed_jobs(queues: Sequence[QueueInfo]) -> Explained:
+    fixes = [
+        Fix("jobs", ("list", "failed")),
+        Fix("jobs", ("retry", "--all"), "mend_cause"),
+        Fix("jobs", ("cancel", "--all", "--state", "failed"), "discard_jobs"),
+    ]
+    for queue in queues:
+        if not queue.counts["failed"]:
+            continue
+        functions = sorted(name for name, counts in queue.functions.items() if counts.get("failed"))
+        facts = {"queue": queue.name, "failed": queue.counts["failed"], "functions": listed(functions)}
+        yield Problem("jobs_failed", facts=facts), fixes
+
+
+def _of_groups(status: Status) -> Explained:
+    """Explain each consumer group, deployed or not. A lag is named only if no other problem explains it."""
+    deployed = {(consumer.stream, consumer.group): consumer for consumer in status.consumers}
+    for group in status.groups or ():
+        consumer = deployed.get((group.stream, group.group))
+        is_explained = consumer is not None and consumer.problem is not None
+        facts = {"consumer": f"{group.stream}/{group.group}"}
+        if group.compacted:
+            skip = Fix("streams", ("skip-lost", *operand(group.stream, group.group)))
+            yield Problem("consumer_lost_records", facts=facts), [skip]
+        elif is_explained:
+            continue
+        elif group.blocked:
+            reason = shorten(headline(group.blocked), REASON_CHARACTERS_MAX)
+            yield Problem("group_blocked", facts=facts | {"reason": reason}), [Fix("streams", (), "mend_group")]
+        elif group.behind_seconds:
+            yield _of_lag(group, is_attended=consumer is not None or group.members > 0)
+
+
+def _of_lag(group: GroupStatus, *, is_attended: bool) -> tuple[Problem, list[Fix]]:
+    facts = {
+        "consumer": f"{group.stream}/{group.group}",
+        "lag": group.lag,
+        "seconds": group.behind_seconds,
+        "age": age_text(group.behind_seconds),
+    }
+    if is_attended:
+        return Problem("consumer_behind", facts=facts), [Fix("streams", ("trend",), "speed_up")]
+    delete = Fix("streams", ("delete", f"--group={group.group}", *operand(group.stream)), "start_member")
+    return Problem("consumer_absent", facts=facts), [delete]
+
+
+def _of_dead_letters(status: Status) -> Explained:
+    """Explain each stream that holds dead letters, once for all groups that use it."""
+    senders: dict[str, list[GroupStatus]] = {}
+    for group in status.groups or ():
+        for stream in group.dead_letters:
+            senders.setdefault(stream, []).append(group)
+    for stream, groups in senders.items():
+        count = groups[0].dead_letters[stream]
+        names = listed([f"{group.stream}/{group.group}" for group in groups])
+        facts = {"stream": stream, "count": count, "letters": plural(count, "dead letter"), "consumers": names}
+        fixes = [Fix("streams", ("read", *operand(stream)))]
+        if status.shared_data is None:  # NATS cannot replay them
+            fixes += [Fix("streams", ("replay-dead", *operand(one.stream, one.group)), "mend_cause") for one in groups]
+        fixes.append(Fix("streams", ("trim", "--before", "end", *operand(stream)), "discard_letters"))
+        yield Problem("dead_letters", facts=facts), fixes
