@@ -39,7 +39,7 @@ def explain_further(status: Status) -> Explained:
     for consumer in status.consumers:
         for warning in consumer.warnings:
             facts = {"consumer": consumer.name, "module": consumer.module, "reason": warning}
-            yield Problem("consumer_warning", facts=facts), [Fix("apps", (), "check_commits")]
+            yield Problem("consumer_warning", facts=facts), [Fix("logs", ("jobs",), "check_commits")]
     if status.unchecked:
         yield Problem("unchecked", facts={"parts": ", ".join(status.unchecked)}), []
 
