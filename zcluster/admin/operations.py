@@ -47,6 +47,8 @@ JOBS_PREFIX: Final = "zcluster/jobs/"
 """The same as `jobs.records.ROOT`, which a cluster without jobs should not have to import."""
 SERVICES_PREFIX: Final = "zcluster/services/"
 """Likewise for the records of services."""
+GROUPS_PREFIX: Final = "zcluster/streams/"
+"""Likewise for the keys of consumer groups."""
 STORE_S: Final = 2.0
 GIVE_UP_DEATHS: Final = 6
 """A process that has died this often right after its start will not make the cluster ready: say so early."""
@@ -118,32 +120,33 @@ def _measure(access: Access, status: Status) -> None:
 
 
 def _read_store(spec: ClusterSpec, leader: str, supervisor: SupervisorReply) -> report.Stored:
-    """Read the size of the receipts, the queues of jobs, the services, and the streams if consumers are deployed.
+    """Read the size of the receipts, the queues of jobs, the services, and the consumer groups with their streams.
 
     One request finds out whether there are any, so a cluster without them needs no client and none of their imports.
     """
-    first_keys = [[wire.OP_LIST, prefix, None, 1] for prefix in (JOBS_PREFIX, SERVICES_PREFIX)]
+    first_keys = [[wire.OP_LIST, prefix, None, 1] for prefix in (JOBS_PREFIX, SERVICES_PREFIX, GROUPS_PREFIX)]
     request = wire.encode(
         [wire.EVENTUAL, 0, [*first_keys, [wire.OP_LIST, receipt_ledger.PREFIX, None, LEDGER_ROWS_MAX]]]
     )
     kind, body = ask(spec, [leader], wire.READ, request, timeout_s=STORE_S).get(leader, (0, b""))
     if kind != wire.RESULT:
-        return report.NOT_READ
+        return report.Stored(was_asked=True)
     match wire.decode(body):
-        case [[list(job_keys), _], [list(service_keys), _], [list(ledger), _]]:
+        case [[list(job_keys), _], [list(service_keys), _], [list(group_keys), _], [list(ledger), _]]:
             receipts_bytes = receipt_ledger.bytes_by_token(ledger[1::2]).total()
             has_consumers = any(runner.consumers for runner in supervisor.job_runners)
         case _:
-            return report.NOT_READ
-    if not (job_keys or service_keys or has_consumers):
-        return report.Stored([], [], [], receipts_bytes=receipts_bytes)
+            return report.Stored(was_asked=True)
+    if not (job_keys or service_keys or group_keys or has_consumers):
+        return report.Stored([], [], [], receipts_bytes=receipts_bytes, groups=[], was_asked=True)
     from zcluster.api import Client
 
-    stored = report.Stored(receipts_bytes=receipts_bytes)
+    stored = report.Stored(receipts_bytes=receipts_bytes, was_asked=True)
     with suppress(Error), Client(spec) as client:
         stored = stored._replace(job_queues=client.jobs.queues(timeout=STORE_S) if job_keys else [])
         stored = stored._replace(services=overview.services(client, STORE_S) if service_keys else [])
         stored = stored._replace(streams=overview.streams(client, STORE_S) if has_consumers else [])
+        stored = stored._replace(groups=overview.groups(client, STORE_S) if group_keys else [])
     return stored
 
 

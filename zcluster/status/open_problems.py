@@ -34,6 +34,7 @@ def explain_further(status: Status) -> Explained:
     if status.queued and not status.workers_expected:
         yield Problem("tasks_without_workers", facts={"queued": status.queued}), [Fix("scale", ("--workers", "1"))]
     yield from _of_failed_jobs(status.job_queues or ())
+    yield from _of_compensations(status.job_queues or ())
     yield from _of_groups(status)
     yield from _of_dead_letters(status)
     for consumer in status.consumers:
@@ -71,6 +72,15 @@ def _of_failed_jobs(queues: Sequence[QueueInfo]) -> Explained:
         functions = sorted(name for name, counts in queue.functions.items() if counts.get("failed"))
         facts = {"queue": queue.name, "failed": queue.counts["failed"], "functions": listed(functions)}
         yield Problem("jobs_failed", facts=facts), fixes
+
+
+def _of_compensations(queues: Sequence[QueueInfo]) -> Explained:
+    for queue in queues:
+        for job, error in queue.failing_undos.items():
+            facts = {"queue": queue.name, "job": job, "reason": headline(error)}
+            show = Fix("jobs", ("show", *operand(job)))
+            give_up = Fix("jobs", ("cancel", "--no-undo", *operand(job)), "give_up_undo")
+            yield Problem("job_undo_failing", facts=facts), [show, give_up]
 
 
 def _of_groups(status: Status) -> Explained:

@@ -35,6 +35,14 @@ class Divider:
 @zcluster.consumer("orders", group="billing", attempts=1)
 def bill(batch):
     raise ValueError({MARKUP!r})
+
+def refuse():
+    raise ValueError({MARKUP!r})
+
+@zcluster.job(retries=0)
+def trip():
+    zcluster.current_job().undo("car", refuse)
+    refuse()
 """
 
 
@@ -69,6 +77,28 @@ def test_status_and_metrics_show_a_service_and_a_blocked_consumer(cluster: zclus
     until(lambda: expected.items() <= {one["name"]: one["value"] for one in samples(cluster)}.items())
 
 
+def test_problems_of_jobs_and_groups_open_and_close(
+    cluster: zcluster.LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def further_codes() -> list[str]:
+        status = cluster.describe()
+        return [problem.code for problem in status.open_problem_details if problem not in status.problem_details]
+
+    monkeypatch.setattr("zcluster.status.groups.BEHIND_S", 0.1)
+    with cluster.connect() as client:
+        job = client.jobs.enqueue("watched_app:trip")
+        mails = client.stream("mails")
+        with mails.group("sender") as group:
+            mails.append(b"hello")
+            assert group.next(timeout=60) is not None
+        until(lambda: further_codes() == ["job_undo_failing", "consumer_absent"])
+        job.cancel(running=True, undo=False)
+        mails.delete()
+        until(lambda: further_codes() == ["jobs_failed"])
+        job.cancel()
+        until(lambda: further_codes() == [])
+
+
 @needs_browser
 def test_the_page_shows_them_and_an_error_stays_text(cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
     with Dashboard(cluster, Language("zcluster", sentence)) as server, open_browser(tmp_path) as page:
@@ -77,6 +107,8 @@ def test_the_page_shows_them_and_an_error_stays_text(cluster: zcluster.LocalClus
         try:
             page.driver.get(server.url)
             page.wait(lambda: MARKUP in page.text("#consumers"), "the blocking record's error")
+            assert (page.text("#state"), page.text("#open")) == ("Healthy", "1 open problem")
+            assert MARKUP in page.text("#problems")
             cells = "[...document.querySelectorAll('#services td')].slice(0, 3).map(cell => cell.textContent)"
             page.wait(lambda: page.ask(cells) == ["running", "1 of 1", "3"], "the service's row")
             assert "Divider.invert" in page.text("#methods") and MARKUP in page.text("#methods summary")

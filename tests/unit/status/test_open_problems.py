@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tests.unit.cli.conftest import a_status
 from tests.unit.status.test_job_problems import queue
+from zcluster.admin import operations
 from zcluster.admin.report import NOT_READ, Stored
 from zcluster.cli.events import sentence
 from zcluster.cli.status import status_text
@@ -24,7 +25,7 @@ from zcluster.status.notebook import status_form
 from zcluster.status.records import ConsumerStatus, GroupStatus, Status, SupervisorStatus
 from zcluster.status.replies import NodeReply, RouterReply
 from zcluster.status.shared_data import SharedData
-from zcluster.streams.groups.layout import Keys, Position, Replay, Settings, encode
+from zcluster.streams.groups.layout import ROOT, Keys, Position, Replay, Settings, encode
 from zcluster.streams.records import Page, Record, StreamInfo, time_of
 
 QUEUE = replace(queue(), counts={"waiting": 0, "running": 0, "failed": 0})
@@ -54,6 +55,7 @@ def group(**changes: Any) -> GroupStatus:
 
 KINDS: dict[str, dict[str, Any]] = {
     "jobs_failed": {"job_queues": [FAILED]},
+    "job_undo_failing": {"job_queues": [replace(QUEUE, failing_undos={"j1": "OSError: no"})]},
     "consumer_behind": {"groups": [group(behind_seconds=61)]},
     "consumer_absent": {"groups": [group(behind_seconds=61, members=0)]},
     "consumer_lost_records": {"groups": [group(compacted=True, behind_seconds=61)]},
@@ -111,6 +113,10 @@ def test_names_stay_text_and_operands() -> None:
     page = describe(status, Language("zcluster", sentence))
     for shown in (status_text(status), status_form(status), page["problems"][0], page["fix"][0]["text"]):
         assert "\x1b" not in shown and r"\x1b[2J\n" in shown
+
+
+def test_the_status_looks_for_groups_where_they_are_stored() -> None:
+    assert operations.GROUPS_PREFIX == ROOT
 
 
 def test_only_a_part_that_was_asked_for_is_unchecked() -> None:

@@ -271,6 +271,7 @@ def _queue_info(keys: QueueKeys, directory: str, starts: ModuleStarts) -> Steps[
         paused=is_paused,
         gives_way=(yield from _gives_way(keys)),
         awaited_modules=awaited,
+        failing_undos=summary.failing_undos,
     )
 
 

@@ -29,6 +29,9 @@ from zcluster.jobs.model.transitions import begin_by
 KEPT_MAX: Final = 100_000
 """The number of done and cancelled jobs in a queue above which those that expire first are deleted early."""
 RECENT_FAILURES_MAX: Final = 20
+UNDO_FAILURES_MIN: Final = 3
+"""A job whose compensations have failed this often is named in the summary, with the beginning of its error."""
+UNDO_ERROR_CHARACTERS_MAX: Final = 300
 
 Rank = tuple[int, int, str]
 
@@ -230,6 +233,7 @@ class Backlog:
         self._counts: Counter[tuple[str, str]] = Counter()
         self._delayed = 0
         self._failed: dict[str, None] = {}
+        self._failing_undos: dict[str, str] = {}
         self._ready: defaultdict[str, Heap] = defaultdict(Heap)
         self._timers = Heap()
         self._dead_letters = Deadlines(_kept_until)
@@ -318,6 +322,8 @@ class Backlog:
         """Add a version of a job to the counts, and to the indexes that its state calls for."""
         record = entry.record
         self._counts[record.function, record.state] += 1
+        if record.undoing is not None and record.undoing.failures >= UNDO_FAILURES_MIN:
+            self._failing_undos[entry.id] = record.undoing.error[:UNDO_ERROR_CHARACTERS_MAX]
         if record.runner:
             self.active[entry.id] = entry
             self.active_by_function[record.function] += 1
@@ -347,6 +353,8 @@ class Backlog:
         entry.current = False
         self._counts[record.function, record.state] -= 1
         self._delayed -= entry.delayed
+        if record.undoing is not None:
+            self._failing_undos.pop(entry.id, None)
         if record.runner:
             del self.active[entry.id]
             self.active_by_function[record.function] -= 1
@@ -583,7 +591,15 @@ class Backlog:
         self._unadopted = +self._unadopted
         figures = self.figures.describe(due)
         return SummaryRecord(
-            FORMAT, functions, self._delayed, oldest_due, failed_ids, totals, figures, unadopted=dict(self._unadopted)
+            FORMAT,
+            functions,
+            self._delayed,
+            oldest_due,
+            failed_ids,
+            totals,
+            figures,
+            unadopted=dict(self._unadopted),
+            failing_undos=dict(heapq.nsmallest(RECENT_FAILURES_MAX, self._failing_undos.items())),
         )
 
 

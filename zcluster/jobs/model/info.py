@@ -244,6 +244,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
         figures: by function.
         unstartable: function -> why its waiting jobs cannot be started.
         gives_way: within the last hour, ended jobs were deleted early because the store was nearly full.
+        failing_undos: id -> the latest error, for up to 20 jobs whose compensations have failed three times or more.
     """
 
     name: str
@@ -264,6 +265,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     gives_way: bool = False
     undeployed_schedules: list[ScheduleInfo] = []
     awaited_modules: list[AwaitedModule] = []
+    failing_undos: dict[str, str] = {}
 
 
 def seconds(time: int) -> float | None:

@@ -397,6 +397,7 @@ class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
         figures: by function. A new senior job runner adds to those of its predecessor.
         unstartable: function -> why its latest job could not be started.
         unadopted: function -> its waiting jobs that are not `adoptable`.
+        failing_undos: the id of a job -> the latest error of its compensations.
     """
 
     format: int
@@ -408,6 +409,7 @@ class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
     figures: dict[str, FunctionFigures] = {}
     unstartable: dict[str, str] = {}
     unadopted: dict[str, int] = {}
+    failing_undos: dict[str, str] = {}
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True):
