@@ -32,9 +32,10 @@ from zcluster.archive.format import Base, Setup, base_name
 from zcluster.archive.host import NoRoom
 from zcluster.archive.inventory import Inventory, Known
 from zcluster.archive.ledger import Ledger
+from zcluster.archive.place import open_for_archiver
 from zcluster.archive.reading import open_base
 from zcluster.archive.source import Source
-from zcluster.archive.target import Target, open_target
+from zcluster.archive.target import Target
 from zcluster.base.types import MS
 from zcluster.errors import Error
 from zcluster.node.log_export import FREE_BYTES_MIN
@@ -212,7 +213,7 @@ def main(arguments: list[str]) -> int:
     progress = msgspec.structs.replace(progress, served_request=progress.served_request or 0)
     archive_progress.write(spec.path, progress)
     try:
-        target, host = open_target(address, needs_marker=True), LocalHost(spec)
+        target, host = open_for_archiver(spec), LocalHost(spec)
     except (Error, OSError) as error:
         archive_progress.write(spec.path, msgspec.structs.replace(progress, error=str(error)))
         log(ARCHIVER, str(error))

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import random
 import re
+import tempfile
 import threading
 import tracemalloc
 from datetime import datetime
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.archive.recorder import START_MS, Recorder
+from tests.unit.archive.recorder import HISTORY, START_MS, Recorder
 from zcluster.admin.restore import check_backup, seed_from_archive
 from zcluster.archive import format as layout
 from zcluster.archive import reading, retention
@@ -19,8 +21,9 @@ from zcluster.archive.directory import DirectoryTarget
 from zcluster.archive.history import Moment, time_text
 from zcluster.archive.replay import Source, replayed
 from zcluster.archive.verification import check_beside_retention, verify
-from zcluster.base.wire import OP_PUT
+from zcluster.base.wire import OP_DELETE, OP_PUT
 from zcluster.errors import DamagedBackup, FormatTooNew, InvalidInput
+from zcluster.gateway import tokens
 from zcluster.streams.operations import CONFIGURE, TRIM
 
 PUT = [OP_PUT, "key", b"value"]
@@ -173,12 +176,80 @@ def test_a_clock_that_jumped_ahead_hides_no_later_write(archive):
 
 
 def test_several_histories_need_a_choice(archive):
-    other = Recorder(archive.root, "c1/r2")
+    second = HISTORY.removesuffix("1") + "2"
+    other = Recorder(archive.root, second)
+    other.write(PUT)
     other.base()
-    with pytest.raises(InvalidInput, match=r"(?s)--history c1/r1 --index 3.*--history c1/r2 --index 3"):
-        restore(archive, entry=3)
-    assert restore(other, history="r2").index == other.applied.index
-    assert restore(archive, history="c1/r1").index == archive.applied.index
+    with pytest.raises(InvalidInput, match=rf"(?s)--history {HISTORY} --index 4.*--history {second} --index 4"):
+        restore(archive, entry=4)
+    assert restore(other, history=second.partition("/")[2]).index == other.applied.index
+    assert restore(archive, history=HISTORY).index == archive.applied.index
+
+
+def later_history(archive, digit, after_ms, cluster="shop"):
+    other = Recorder(archive.root, f"{digit * 32}/20270105-140300-00000001")
+    other.update(cluster=cluster)
+    other.write(PUT, after_ms=after_ms)
+    other.base()
+    other.work(3)
+    return other
+
+
+def test_a_time_selects_the_only_history_that_has_it(archive):
+    last, middle = later_history(archive, "a", 9000), later_history(archive, "f", 5000)
+    assert [history.head for history in reading.read_histories(archive.target)] == [
+        archive.head,
+        middle.head,
+        last.head,
+    ]
+    for one in (archive, middle, last):
+        assert restore(one, at_ms=one.now_ms).index == one.applied.index
+    with pytest.raises(InvalidInput, match="no history of the archive has") as refused:
+        restore(archive, at_ms=START_MS + 7000)
+    assert "--history" not in str(refused.value)
+    twin = later_history(archive, "b", 9000)
+    with pytest.raises(InvalidInput) as refused:
+        restore(archive, at_ms=last.now_ms)
+    assert re.findall(r"--history (\S+)", str(refused.value)) == [last.head.history, twin.head.history]
+
+
+def test_keys_come_from_the_running_clusters_history_or_its_predecessor(archive):
+    own = later_history(archive, "a", 5000)
+    own_id = "a" * 32
+    stranger = later_history(archive, "b", 1, cluster="other")
+    stranger.write(PUT, after_ms=9000)
+    stranger.log()
+    warnings = []
+    assert restore(own, cluster_id=own_id).index == own.applied.index
+    assert restore(own, warnings.append, cluster_id=own_id, entry=6).index == 6
+    assert f"--history {archive.head.history}" in warnings[0]
+    assert restore(archive, reading.silent, cluster_id=own_id, at_ms=archive.now_ms).index == archive.applied.index
+    for at_ms in (own.now_ms + 1, START_MS + 4000):  # only the stranger has these
+        with pytest.raises(InvalidInput):
+            restore(stranger, reading.silent, cluster_id=own_id, at_ms=at_ms)
+
+
+def findings(archive, tmp_path, **choice):
+    found = []
+    directory = Path(tempfile.mkdtemp(dir=tmp_path)) / "copy"
+    moment = Moment(str(archive.root), **choice)
+    seed_from_archive(moment, "copy", directory, {"nodes": 1}, warn=reading.silent, found=found.append)
+    return found[0]
+
+
+def test_a_restore_finds_revived_tokens_and_a_gap_at_its_end(archive, tmp_path, monkeypatch):
+    monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
+    archive.write(*([OP_PUT, tokens.PREFIX + name, b"1"] for name in ("kept", "removed", "replaced")))
+    name, before = archive.head.history, archive.applied.index
+    archive.write([OP_DELETE, tokens.PREFIX + "removed"], [OP_PUT, tokens.PREFIX + "replaced", b"2"])
+    archive.log()
+    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], []), name, False)
+    assert findings(archive, tmp_path) == (([], []), name, False)
+    archive.write(PUT)
+    archive.gap()
+    archive.work()
+    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], ["kept"]), name, False)
+    assert findings(archive, tmp_path) == (([], ["kept", "replaced"]), name, True)
 
 
 def test_settings_are_those_of_the_restored_time(archive):
