@@ -11,7 +11,7 @@ from zcluster.admin.access import Access
 from zcluster.base.types import Index
 from zcluster.errors import Degraded, InvalidInput, NoQuorum, NotRunning, NotSupported, StorageError, Timeout
 from zcluster.platform.clock import monotonic
-from zcluster.system import archive_progress, guests
+from zcluster.system import archive_control, archive_progress, guests
 from zcluster.system.archive_progress import ArchiveProgress
 from zcluster.system.deployments import ARCHIVER
 from zcluster.system.run_files import unwritable
@@ -75,13 +75,16 @@ def take_base(
 def report_damage(access: Access, history: str, problem: str) -> bool:
     """Tell the archiver that a verification has found damage. It takes a base, and reads the whole history back.
 
+    A stopped cluster does that at its next start. Until then, its archive no longer counts as complete.
+
     Returns:
-        Whether it was told. That needs a running cluster that writes `history`, with an archiver later than 0.6.0.
+        Whether it was told. That needs a cluster that writes `history`, with an archiver later than 0.6.0.
     """
     target = access.spec.settings.archive
     report = archive_progress.read(access.directory, target) if target else None
-    if report is None or report.history != history or report.served_request is None or not access.running:
+    if report is None or report.history != history or report.served_request is None:
         return False
+    archive_control.clear_complete(access.spec)
     earlier = archive_progress.read_request(access.directory, target)
     if earlier.damage and earlier.number > report.served_request:  # another request would start its work over
         return True

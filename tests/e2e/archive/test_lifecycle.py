@@ -120,16 +120,18 @@ def test_a_base_is_taken_on_request_after_a_report_of_damage_and_before_a_purge(
     assert report_damage(cluster, first.history, "a base is damaged")
     number = archive_progress.read_request(cluster.directory, str(archive)).number
     until(lambda: progress_of(cluster).served_request == number, TIMEOUT_S)
-    z("archive", "--verify")
+    assert "a known loss" in z("archive", "--verify").stdout
 
     z("put", "keys/b", "1")
-    take_base(cluster, timeout=TIMEOUT_S)
+    z("archive", "--new-base")
     for base in archive.glob("*/*/base/*"):
         base.unlink()
     cluster.down(TIMEOUT_S)
     assert archived_keys(archive) == {"keys/a", "keys/b"}
     with pytest.raises(NotRunning, match="stopped"):
         take_base(cluster)
+    assert not cluster.status()["archive"]["lag_seconds"]
+    assert report_damage(cluster, first.history, "a log is damaged") and cluster.status()["archive"]["lag_seconds"]
 
 
 def test_a_change_warns_if_the_previous_archive_lacks_writes(cluster: Cluster, archive: Path) -> None:
