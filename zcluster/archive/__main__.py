@@ -27,7 +27,7 @@ from zcluster import config, events, platform
 from zcluster.admin import redeploy
 from zcluster.admin.access import Access
 from zcluster.admin.backup import backup
-from zcluster.archive.archiver import Archiver
+from zcluster.archive.archiver import FETCH_BYTES, Archiver
 from zcluster.archive.format import Base, Setup, base_name
 from zcluster.archive.host import NoRoom
 from zcluster.archive.inventory import Inventory, Known
@@ -218,7 +218,7 @@ def main(arguments: list[str]) -> int:
         archive_progress.write(spec.path, msgspec.structs.replace(progress, error=str(error)))
         log(ARCHIVER, str(error))
         return 1
-    platform.trim_heap(keep_buffers=True)
+    platform.trim_heap(keep_buffers=True, buffer_bytes=2 * FETCH_BYTES)
     with closing(host), closing(Source(spec)) as source:
         archiver = Archiver(host, source, target, spec.settings.archive_keep_seconds * 1000, progress)
         return run(archiver, finish_requests)

@@ -247,16 +247,18 @@ class Archiver:
     def _catch_up(self, position: Position) -> int:
         """Fetch up to the position, uploading each log that is full. Return the bytes fetched."""
         fetched_bytes, is_gone = 0, False
+        report_at = self._host.monotonic_ms() + PAUSE_MS
         uploads = Uploads(self._writer, self._hashing, self._storing)
         try:
             while self._fetched.last < position.index:
-                entries = self._source.fetch(self._fetched.last + 1, FETCH_BYTES)
+                entries = self._source.fetch(self._fetched.last + 1, FETCH_BYTES, position.index)
                 if not entries:
                     is_gone = entries is None
                     break
                 fetched_bytes += self._take(entries, uploads)
                 self._source.hold_from = self._writer.anchor.first
-                if fetched_bytes > LOG_BYTES and self._fetched.last < position.index:
+                if self._host.monotonic_ms() >= report_at:
+                    report_at = self._host.monotonic_ms() + PAUSE_MS
                     self._report_archived()
         finally:
             uploads.wait()

@@ -43,6 +43,7 @@ class Source:
     def __init__(self, spec: config.ClusterSpec) -> None:
         self.hold_from: Index = 0
         self._request = GREETING
+        self._asked_ahead: tuple[Index, int] | None = None
         self._connect(spec)
 
     def _connect(self, spec: config.ClusterSpec) -> None:
@@ -81,13 +82,18 @@ class Source:
                 position = Position(index=answer.applied_index)
         return position
 
-    def fetch(self, first: Index, bytes_max: int) -> list[Entry] | None:
-        """Return committed entries from `first` on: none if no node gives any just now, or None if they are gone."""
+    def fetch(self, first: Index, bytes_max: int, wanted_until: Index = 0) -> list[Entry] | None:
+        """Return committed entries from `first` on: none if no node gives any just now, or None if they are gone.
+
+        If they end before `wanted_until`, the next ones are asked for at once, so the node works while the caller does.
+        """
         is_gone = is_busy = False
         for nodes in ([self._best], [node for node in self._nodes if node != self._best]):
-            for _, kind, body in self._ask_entries(nodes, first, bytes_max):
+            for node, kind, body in self._ask_entries(nodes, first, bytes_max):
                 entries = _decode_entries(body).entries if kind == wire.RESULT else []
                 if entries:
+                    if node == self._best and entries[-1].index < wanted_until:
+                        self._ask_ahead(entries[-1].index + 1, bytes_max)
                     return entries
                 is_gone |= entries is None
                 is_busy |= kind == wire.BUSY
@@ -98,15 +104,32 @@ class Source:
     def close(self) -> None:
         self._connections.close()
 
-    def _ask_entries(self, nodes: Iterable[str], first: Index, bytes_max: int) -> Iterator[tuple[str, int, bytes]]:
-        return self._ask(nodes, wire.ENTRIES, wire.encode(wire.EntriesRequest(first, bytes_max, self.hold_from)))
+    def _ask_ahead(self, first: Index, bytes_max: int) -> None:
+        if self._send([self._best], wire.ENTRIES, self._entries_request(first, bytes_max)):
+            self._asked_ahead = (first, bytes_max)
+
+    def _ask_entries(self, nodes: list[str], first: Index, bytes_max: int) -> Iterator[tuple[str, int, bytes]]:
+        if self._asked_ahead == (first, bytes_max):
+            self._asked_ahead = None
+            return self._answers({self._best})
+        return self._ask(nodes, wire.ENTRIES, self._entries_request(first, bytes_max))
+
+    def _entries_request(self, first: Index, bytes_max: int) -> bytes:
+        return wire.encode(wire.EntriesRequest(first, bytes_max, self.hold_from))
 
     def _ask(self, nodes: Iterable[str], kind: int, body: bytes) -> Iterator[tuple[str, int, bytes]]:
-        """Send a request to the connected ones of these nodes, and yield (node, kind, body) of each timely answer."""
-        connections = self._connections
-        connections.pump(0)
+        return self._answers(self._send(nodes, kind, body))
+
+    def _send(self, nodes: Iterable[str], kind: int, body: bytes) -> set[str]:
+        """Send a request to the connected ones of these nodes, and return them. Earlier requests are forgotten."""
+        self._connections.pump(0)
         self._request += 1
-        waiting = {node for node in nodes if connections.ask(node, kind, self._request, body)}
+        self._asked_ahead = None
+        return {node for node in nodes if self._connections.ask(node, kind, self._request, body)}
+
+    def _answers(self, waiting: set[str]) -> Iterator[tuple[str, int, bytes]]:
+        """Yield (node, kind, body) of each timely answer to the last request."""
+        connections = self._connections
         give_up = monotonic() + PATIENCE_S
         while waiting and monotonic() < give_up:
             connections.pump(give_up - monotonic())

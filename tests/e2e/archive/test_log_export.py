@@ -31,7 +31,7 @@ def read_log(spec: config.ClusterSpec, first: int) -> bytes | None:
         while not (position := source.position()).term:
             pass
         while first <= position.index:
-            entries = source.fetch(first, SEGMENT_BYTES)
+            entries = source.fetch(first, SEGMENT_BYTES, position.index)
             if entries is None:
                 return None
             assert [entry.index for entry in entries] == list(range(first, first + len(entries)))

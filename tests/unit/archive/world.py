@@ -265,7 +265,7 @@ class World:
             return Position(index=self.cut_off_at)
         return Position(index=len(self.log) - 1, term=self.term, is_settled=True, version=self.version)
 
-    def fetch(self, first, bytes_max):
+    def fetch(self, first, bytes_max, wanted_until=0):
         if self.random.random() < self.fault_rate:
             return []
         if first < self.first_kept:
