@@ -1,6 +1,7 @@
 """Text for people, wherever it is shown.
 
 escaping      users' text, made safe for terminals and pages
+log_records   the same for the messages and tracebacks in a log
 formatting    tables, sizes, counts and durations
 engine_words  Raft's and Paxos's own terms
 notebook      HTML views for notebooks
