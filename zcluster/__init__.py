@@ -82,6 +82,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.services.batching import batched
     from zcluster.services.definition import service
     from zcluster.services.handle import ServiceHandle
+    from zcluster.services.responses import HTTPException, Response
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.progress import progress
     from zcluster.tasks.worker.startup import worker_number
@@ -105,6 +106,7 @@ __all__ = [
     "Error",
     "Executor",
     "FormatTooNew",
+    "HTTPException",
     "InitializerFailed",
     "InvalidInput",
     "Items",
@@ -125,6 +127,7 @@ __all__ = [
     "OverMemory",
     "PathTooLong",
     "QuorumChanged",
+    "Response",
     "ServiceHandle",
     "StorageError",
     "TaskFuture",
@@ -166,11 +169,13 @@ _MODULES = {
     "Change": "zcluster.client.kv.watch",
     "Client": "zcluster.api",
     "Executor": "zcluster.executor",
+    "HTTPException": "zcluster.services.responses",
     "Job": "zcluster.jobs.client.blocking",
     "JobInfo": "zcluster.jobs.model.info",
     "Lease": "zcluster.client.kv.lease",
     "LazyClient": "zcluster.lazy",
     "LocalCluster": "zcluster.admin.local",
+    "Response": "zcluster.services.responses",
     "ServiceHandle": "zcluster.services.handle",
     "TaskFuture": "zcluster.tasks.client.backend",
     "Versioned": "zcluster.machines.kv.operations",

@@ -6,17 +6,24 @@ import asyncio
 import os
 from collections import defaultdict
 from collections.abc import Awaitable
+from contextvars import ContextVar
 from http import HTTPMethod
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zcluster import tracing
 from zcluster.base.histogram import Histogram
+from zcluster.gateway.admission import LOGGER
+from zcluster.gateway.problems import Problem
 from zcluster.platform.clock import monotonic_ns
 from zcluster.system import request_counts
 from zcluster.system.request_counts import RequestCount
+from zcluster.text.log_records import escape_record
+
+if TYPE_CHECKING:
+    from zcluster.tracing.spans import Span
 
 ROUTE: Final = "zcluster.route"
 """The key under which the application notes the path of a request's route in its scope."""
@@ -24,6 +31,9 @@ PUBLISH_S: Final = 0.5
 UNANSWERED: Final = 499
 """Stands for the status of a request whose caller left before the answer, as in nginx."""
 _METHODS: Final = frozenset(method.value for method in HTTPMethod)
+_request_span: Final[ContextVar[Span | None]] = ContextVar("request_span", default=None)
+
+LOGGER.addFilter(escape_record)
 
 
 class RequestMeter:
@@ -59,6 +69,24 @@ def _template(route: str) -> str:
     return route.replace(":path}", "}")
 
 
+def _mount_template(scope: Scope) -> str:
+    """Return the place at which the gateway is mounted. Callers choose it if it has parameters, such as a tenant."""
+    if scope.get("path_params"):
+        return "/{mount}"
+    return str(scope.get("root_path", ""))
+
+
+def note_failure(error: Exception, problem: Problem | None) -> None:
+    """Mark the span of the present request, also if events have begun with 200. An unexpected error has no problem."""
+    span = _request_span.get()
+    if span is None:
+        return
+    if problem is None:
+        span.fail_with(error)
+    elif problem.body.status >= 500:
+        span.fail(str(problem.body.status))
+
+
 async def observe(serve: ASGIApp, meter: RequestMeter | None, scope: Scope, receive: Receive, send: Send) -> None:
     """Serve a request. It is counted when its answer begins, because a stream of events may last for days."""
     began = monotonic_ns()
@@ -78,10 +106,12 @@ async def observe(serve: ASGIApp, meter: RequestMeter | None, scope: Scope, rece
         await serve(scope, receive, send_and_count)
     else:
         with spans.request(method, scope) as span:
+            _request_span.set(span)
             try:
                 await serve(scope, receive, send_and_count)
             finally:
-                route = scope.get("root_path", "") + _template(scope[ROUTE]) if ROUTE in scope else ""
+                _request_span.set(None)
+                route = _mount_template(scope) + _template(scope[ROUTE]) if ROUTE in scope else ""
                 span.set_response(method, route, status)
     if status is None and meter is not None:
         meter.add(method, scope.get(ROUTE, ""), UNANSWERED, monotonic_ns() - began)

@@ -4,32 +4,45 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from enum import Enum, auto
+from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
+from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
 from zcluster import errors
 from zcluster.actors.backend import ActorFuture
 from zcluster.actors.connection import AS_JSON, AS_UPLOAD, CallContext
 from zcluster.actors.items import Items
+from zcluster.base.media_types import parse_content_type, preferred
 from zcluster.gateway import uploads
 from zcluster.gateway.admission import LOGGER
-from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, send_events
-from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route, json_response
+from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, reported, send_events
+from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route, json_response, protected
 from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.values import Arguments, Input
 from zcluster.services.http_calls import (
     JSON_BYTES_MAX,
     TEXT_LENGTH_MAX,
     CallFailed,
+    EncodedResponse,
     Mismatched,
     describe,
     encode_result,
 )
+from zcluster.services.responses import WITHOUT_BODY
 from zcluster.services.routing import RoutedCall
+from zcluster.services.upload_parts import RAW_BODY, needs_decoding
 from zcluster.shipping.payload import RemoteTraceback
 from zcluster.system.module_starts import ModuleStart
+
+FIRST_ITEM_S: Final = 1.0
+"""How long the head of an answer waits for a generator's first item. Callers and proxies must not wait long for it."""
+_NAMED_STATUSES: Final = frozenset(HTTPStatus)
+_CHARSET_LENGTH_MAX: Final = 40
+_CHARSET_IGNORED: Final = b"the service runs on a zcluster that takes all text for UTF-8; deploy it again"
 
 
 class CallQuery(Input):
@@ -57,24 +70,24 @@ async def call(exchange: Exchange) -> Response | None:
             result = await _result(exchange, name, method, arguments)
     else:
         result = await _result(exchange, name, method, await uploads.read_arguments(exchange))
-    if isinstance(result, bytes) and exchange.header(b"accept") == BYTES:
+    if type(result) is EncodedResponse:
+        return _chosen_response(result)
+    if isinstance(result, bytes) and preferred(exchange.header(b"accept"), (JSON, BYTES)) == BYTES:
         return Response(result, media_type=BYTES)
     if not isinstance(result, Items):
         return json_response(Returned(_encodable(result, name, method)))
     try:
-        if exchange.query.collect:
-            async with exchange.waiting():
-                return json_response(Returned(await _collect(exchange, result, name, method)))
-        await send_events(exchange, _events(result, name, method))
+        return await _answer_items(exchange, _Generator(result, name, method))
     finally:
         result.close()
-    return None
 
 
 async def _result(exchange: Exchange, name: str, method: str, arguments: Arguments) -> Any:
     """Make the call, and wait for its result."""
     service = exchange.caller.services.get(name) or exchange.client.service(name).__service__
-    context = CallContext(http=AS_UPLOAD if isinstance(arguments, uploads.Upload) else AS_JSON)
+    context = (
+        _upload_context(exchange, arguments) if isinstance(arguments, uploads.Upload) else CallContext(http=AS_JSON)
+    )
     async with exchange.waiting():
         future = service.call(method, tuple(arguments.args), arguments.kwargs, context)
         try:
@@ -94,7 +107,28 @@ async def _result(exchange: Exchange, name: str, method: str, arguments: Argumen
     result = future.result()
     if isinstance(result, CallFailed):  # a replica on Ray returns it
         raise _problem(result, name, method)
+    if context.charsets and (record := service.route.record) is not None and not record.reads_charsets:
+        exchange.answer_headers.append((b"argument-mismatch", _CHARSET_IGNORED))
     return _report_mismatch(exchange, result)
+
+
+def _upload_context(exchange: Exchange, upload: uploads.Upload) -> CallContext:
+    """Return the context of an upload, with its charsets. Remove a form's field `_charset_` (RFC 7578, section 4.6)."""
+    named = upload.charsets
+    if upload.args:
+        named = {RAW_BODY: [parse_content_type(exchange.header(b"content-type")).charset]}
+    default, *_ = upload.kwargs.pop("_charset_", [""])
+    if not isinstance(default, str) or len(default) > _CHARSET_LENGTH_MAX:
+        raise invalid("the field _charset_ must be the name of a charset, such as UTF-8")
+    charsets = {}
+    for name, labels in named.items():
+        chosen = [label or ("" if name in upload.files else default) for label in labels]
+        if any(chosen) and any(map(needs_decoding, chosen)):
+            charsets[name] = [label if needs_decoding(label) else "" for label in chosen]
+    if not charsets:
+        return CallContext(http=AS_UPLOAD)
+    files = [name for name in charsets if upload.args or name in upload.files]
+    return CallContext(http=AS_UPLOAD, charsets=charsets, files=files)
 
 
 def _report_mismatch(exchange: Exchange, result: Any) -> Any:
@@ -123,40 +157,160 @@ def _wake(done: asyncio.Future[None]) -> None:
         done.set_result(None)
 
 
-async def _events(items: Items[Any], name: str, method: str) -> AsyncGenerator[bytes]:
-    yield b""  # sends the answer's head
-    while True:
-        pause = asyncio.timeout(HEARTBEAT_S)
+# -- generators -------------------------------------------------------------------------------------------------------
+class _Pause(Enum):
+    """Stands in place of an item."""
+
+    NOT_YET = auto()
+    END = auto()
+
+
+class _Generator:
+    """The items of a call, with a look ahead at the first."""
+
+    def __init__(self, items: Items[Any], name: str, method: str) -> None:
+        self.name = name
+        self.method = method
+        self._items = items
+        self._ahead: Any = _Pause.NOT_YET
+        self._failure: Exception | None = None
+
+    async def look_ahead(self, timeout_s: float | None) -> Any:
+        """Return the first item or a _Pause, without taking it. Raise only the problem of an `HTTPException`."""
+        try:
+            self._ahead = await self.take(timeout_s)
+        except _ChosenProblem:
+            raise
+        except Exception as error:
+            self._failure = error
+        return self._ahead
+
+    async def take(self, timeout_s: float | None = None) -> Any:
+        """Return the next item or a _Pause, or raise the generator's error as a problem."""
+        if self._failure is not None:
+            try:
+                raise self._failure
+            finally:
+                self._failure = None  # breaks a cycle with the traceback
+        if self._ahead is not _Pause.NOT_YET:
+            item, self._ahead = self._ahead, _Pause.NOT_YET
+            return item
+        pause = asyncio.timeout(timeout_s)
         try:
             async with pause:
-                item = await anext(items)
+                return await anext(self._items)
         except StopAsyncIteration:
-            break
+            return _Pause.END
         except (Exception, SystemExit, KeyboardInterrupt) as error:
-            if not pause.expired():
-                raise _problem(error, name, method, has_run=True) from None
+            if pause.expired():
+                return _Pause.NOT_YET
+            raise _problem(error, self.name, self.method, has_run=True) from None
+
+
+async def _answer_items(exchange: Exchange, generator: _Generator) -> Response | None:
+    """Answer with a generator's items. The head waits for the first one, which may choose the status."""
+    async with exchange.waiting():
+        first = await generator.look_ahead(None if exchange.query.collect else FIRST_ITEM_S)
+        is_chosen = type(first.value if isinstance(first, Mismatched) else first) is EncodedResponse
+        del first  # it may be large
+        if exchange.query.collect and not is_chosen:
+            return json_response(Returned(await _collect(exchange, generator)))
+    if not is_chosen:
+        await send_events(exchange, _events(generator))
+        return None
+    chosen = _report_mismatch(exchange, await generator.take())
+    if chosen.status_code not in WITHOUT_BODY:
+        await _send_body(exchange, chosen, generator)
+        return None
+    async with exchange.waiting():
+        if await generator.take() is not _Pause.END:
+            raise _misplaced(generator, f"an item after the status {chosen.status_code}, which allows no body")
+    return _chosen_response(chosen)
+
+
+async def _events(generator: _Generator) -> AsyncGenerator[bytes]:
+    yield b""  # sends the answer's head
+    while (item := await generator.take(HEARTBEAT_S)) is not _Pause.END:
+        if item is _Pause.NOT_YET:
             yield HEARTBEAT
-        else:
-            if isinstance(item, Mismatched):  # the headers have been sent
-                yield b": Argument-Mismatch: %b\n" % _warning_line(item)
-                item = item.value
-            yield event(_encodable(item, name, method))
+            continue
+        if isinstance(item, Mismatched):  # the headers have been sent
+            yield b": Argument-Mismatch: %b\n" % _warning_line(item)
+            item = item.value
+        yield event(_json_item(generator, item))
     yield event(None, name="end")
 
 
-async def _collect(exchange: Exchange, items: Items[Any], name: str, method: str) -> msgspec.Raw:
+async def _collect(exchange: Exchange, generator: _Generator) -> msgspec.Raw:
     """Return a generator's items as one list in JSON, for a client that cannot read events."""
     encoded = bytearray()
     while len(encoded) <= JSON_BYTES_MAX:
-        try:
-            item = await anext(items)
-        except StopAsyncIteration:
+        item = await generator.take()
+        if item is _Pause.END:
             return msgspec.Raw(b"[" + encoded.removesuffix(b",") + b"]")
-        except (Exception, SystemExit, KeyboardInterrupt) as error:
-            raise _problem(error, name, method, has_run=True) from None
-        encoded += b"%b," % _encodable(_report_mismatch(exchange, item), name, method)
-    detail = f"the items of {name}.{method} exceed {JSON_BYTES_MAX:,} bytes; read them as events, without ?collect="
+        encoded += b"%b," % _json_item(generator, _report_mismatch(exchange, item))
+    called = f"{generator.name}.{generator.method}"
+    detail = f"the items of {called} exceed {JSON_BYTES_MAX:,} bytes; read them as events, without ?collect="
     raise Problem(400, "TooLarge", detail, "unknown")
+
+
+async def _send_body(exchange: Exchange, chosen: EncodedResponse, generator: _Generator) -> None:
+    """Send a generator's `Response`, and its further items as the rest of the body.
+
+    Raises:
+        ClientDisconnect: Also after an error. Only a connection that breaks off shows that the body is incomplete.
+    """
+    head = protected(_chosen_response(chosen._replace(media_type=chosen.media_type or BYTES)))
+    headers = [header for header in head.raw_headers if header[0] != b"content-length"]
+    headers += [(b"x-accel-buffering", b"no"), *exchange.answer_headers]
+    has_begun = False
+    try:
+        async with exchange.waiting():
+            await exchange.send({"type": "http.response.start", "status": chosen.status_code, "headers": headers})
+            has_begun = True
+            chunk: Any = chosen.body
+            while chunk is not _Pause.END:
+                if not isinstance(chunk, bytes):
+                    raise _misplaced(generator, "a second Response")
+                await exchange.send({"type": "http.response.body", "body": chunk, "more_body": True})
+                chunk = await generator.take()
+            await exchange.send({"type": "http.response.body", "body": b""})
+    except (OSError, ClientDisconnect):
+        raise ClientDisconnect from None
+    except Exception as error:
+        if not has_begun:
+            raise
+        LOGGER.warning("a streamed answer is cut off: %s", reported(error).body.code)
+        raise ClientDisconnect from None
+
+
+def _json_item(generator: _Generator, item: Any) -> msgspec.Raw:
+    if type(item) is EncodedResponse:
+        raise _misplaced(generator, f"a Response too late; make it the first item, within {FIRST_ITEM_S:g} s")
+    return _encodable(item, generator.name, generator.method)
+
+
+def _misplaced(generator: _Generator, what: str) -> Problem:
+    return Problem(502, "WrongType", f"{generator.name}.{generator.method} has yielded {what}", "unknown")
+
+
+# -- results and errors -----------------------------------------------------------------------------------------------
+class _ChosenProblem(Problem):
+    """Reports a method's `HTTPException`, whose status may have no registered name."""
+
+    def __init__(self, failure: CallFailed) -> None:
+        status = failure.status_code
+        named = status if status in _NAMED_STATUSES else status // 100 * 100
+        code = "Refused" if status < 500 else "ServiceFailed"
+        super().__init__(named, code, failure.text or HTTPStatus(named).phrase, "unknown")
+        self.body.status = status
+        self.body.error_type = failure.error_type
+        self.headers.update(failure.headers)
+
+
+def _chosen_response(chosen: EncodedResponse) -> Response:
+    headers = {**chosen.headers, "content-type": chosen.media_type} if chosen.media_type else chosen.headers
+    return Response(chosen.body, chosen.status_code, headers)
 
 
 def _encodable(value: Any, name: str, method: str) -> msgspec.Raw:
@@ -196,6 +350,8 @@ def _problem(
     if isinstance(error, AttributeError) and f"has no method {method!r}" in str(error):
         return _no_method(name, method)
     failure = describe(error)
+    if failure.status_code:
+        return _ChosenProblem(failure)
     text = public_text(failure.text)
     if failure.reason == "refused":
         return Problem(422, "WrongType", f"{name}.{method} was not called: {text}")

@@ -14,6 +14,7 @@ from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs.options import Duration, checked_duration, checked_integer
 from zcluster.services import splitting
+from zcluster.services.responses import HTTPException
 from zcluster.tasks.interrupt import Interrupted
 from zcluster.text.formatting import plural
 
@@ -61,7 +62,8 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
     """Let a method of a service answer several calls at once. Called directly, the method takes lists.
 
     A caller passes one item and gets one result. The method gets a list for each of its parameters, and returns a
-    sequence of as many results, in the same order. If it raises, each item is tried alone.
+    sequence of as many results, in the same order. If it raises, each item is tried alone. An `HTTPException` among
+    the results is raised for that item's caller.
 
     Args:
         size: the most calls in a batch.
@@ -238,7 +240,7 @@ class BatchedMethod:
         if values is not None and len(values) == count:
             if count == 1 and isinstance(returned, tuple):  # the number of columns would not follow the batch's size
                 self._returns_tuple_of_results = True
-            return [Result(value) for value in values]
+            return [Result(error=value) if isinstance(value, HTTPException) else Result(value) for value in values]
         advice = "a batched method must return a list with one result for each item, in their order"
         found = f"an object of type {type(returned).__name__}"
         if values is not None:

@@ -13,7 +13,9 @@ from contextlib import suppress
 from traceback import walk_tb
 from typing import Final, NamedTuple
 
+from zcluster.services.responses import is_refusal
 from zcluster.text.formatting import plural
+from zcluster.text.log_records import escape_record
 
 PERIOD_S: Final = 10.0
 PER_KIND_MAX: Final = 3
@@ -22,6 +24,7 @@ KINDS_MAX: Final = 100
 CAUSES_MAX: Final = 5
 
 LOGGER: Final = logging.getLogger("zcluster.services")
+LOGGER.addFilter(escape_record)
 
 
 class _Kind(NamedTuple):
@@ -41,7 +44,9 @@ class ErrorLog:
         self._timer: threading.Timer | None = None
 
     def report(self, method: str, error: BaseException) -> None:
-        """Log an error with its traceback, or count it as left out."""
+        """Log an error with its traceback, or count it as left out. A refusal is no error."""
+        if is_refusal(error):
+            return
         kind = _Kind(method, type(error).__name__, _lines_of(error))
         with self._lock:
             if self._timer is None:

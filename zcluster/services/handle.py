@@ -14,7 +14,6 @@ from zcluster.jobs.options import Duration, checked_duration, checked_name
 from zcluster.services.backend import ServiceBackend
 from zcluster.services.definition import service_of
 from zcluster.services.routing import Route, process_routes
-from zcluster.services.spans import begin_in_span
 from zcluster.tasks.protocol import Options
 from zcluster.transport import liveness
 
@@ -53,9 +52,9 @@ class ServiceRef:
         spans = tracing.active()
         if spans is None:
             return call.begin()
-        span = spans.call_service(self.name, method)
-        context.trace = span.carrier()
-        return begin_in_span(span, call.begin)
+        from zcluster.services.spans import begin_in_span  # other callers need not load the converters
+
+        return begin_in_span(spans, call)
 
     def __reduce__(self) -> tuple[type[ServiceRef], tuple[Any, ...]]:
         return ServiceRef, (self.backend, self.name, self.timeout_s, self.retries)

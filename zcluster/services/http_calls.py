@@ -1,6 +1,6 @@
 """A call from the gateway, in its replica. Only the replica has the module's classes, so it converts both ways.
 
-    plain values --conversion--> the method --> encoded JSON, bytes, or a `CallFailed`
+    plain values --conversion--> the method --> encoded JSON, bytes, an `EncodedResponse`, or a `CallFailed`
 
     validate=True     `validation` converts the arguments, or rejects the call
     validate=False    JSON is passed untouched
@@ -21,9 +21,10 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from zcluster.actors.connection import AS_UPLOAD
+from zcluster.actors.connection import AS_UPLOAD, CallContext
+from zcluster.base.media_types import codec_of, parse_content_type
 from zcluster.base.signatures import read_signature
-from zcluster.errors import Unpicklable
+from zcluster.errors import Error, Unpicklable
 from zcluster.jobs.model.shell_arguments import ShellArgument, item_converter
 from zcluster.jobs.packing import MARK, fill_defaults, pack_atoms
 from zcluster.jobs.values import PLAIN, Converter, Signature
@@ -31,7 +32,17 @@ from zcluster.platform.clock import monotonic
 from zcluster.services.annotations import find_parameter, resolved_signature
 from zcluster.services.batching import batching_of
 from zcluster.services.error_log import LOGGER
+from zcluster.services.responses import (
+    WITHOUT_BODY,
+    HTTPException,
+    Response,
+    checked_headers,
+    checked_status,
+    is_refusal,
+)
 from zcluster.services.results import JSON_ATOMS, jsonable
+from zcluster.services.upload_parts import RAW_BODY, LabelledParts, is_utf8, number_readings
+from zcluster.services.upload_parts import Part as Part  # noqa: PLC0414
 from zcluster.services.upload_paths import has_path, is_path, may_fill_path
 from zcluster.services.validation import Check, Misfit, RejectedCall, Validation, Validator
 
@@ -45,10 +56,10 @@ CHOOSE_VALIDATION: Final = (
 _CONVERTED: Final = "gets JSON converted to the annotated types"
 _UNCONVERTED: Final = "is called with unconverted JSON"
 _NO_PATH: Final = "an upload cannot fill a path or an open file. To take a file's content, annotate it as bytes"
+_NOT_UTF8: Final = "; it is not UTF-8. If it is text, name its charset in its Content-Type"
 _BOOLEANS: Final[Mapping[Part, bool]] = {"on": True, "True": True, "1": True, "off": False, "False": False, "0": False}
 """Besides JSON's words. A checkbox sends "on", and the library requests sends "True"."""
 
-Part = str | bytes
 Reason = Literal["refused", "bad_input", "error", "unsendable"]
 
 
@@ -57,7 +68,14 @@ class CallFailed(Exception):
 
     Attributes:
         reason: "refused" if the method was not called, and "unsendable" if its result has no form in JSON.
+        full_type: the error's class with its module, for spans.
+        status_code, headers: those of an `HTTPException`. Other errors have the status 0.
     """
+
+    # These are no arguments, so that an older gateway can unpickle the failure. An older replica does not send them.
+    full_type = ""
+    status_code = 0
+    headers: Mapping[str, str] = {}
 
     def __init__(self, reason: Reason, error_type: str, text: str) -> None:
         super().__init__(reason, error_type, text)
@@ -67,6 +85,21 @@ class CallFailed(Exception):
 
     def __str__(self) -> str:
         return self.text
+
+    def replace(self, reason: Reason, text: str) -> CallFailed:
+        """Return a copy with another reason and text, and without causes."""
+        copy = CallFailed(reason, self.error_type, text)
+        vars(copy).update(full_type=self.full_type, status_code=self.status_code, headers=self.headers)
+        return copy
+
+
+class EncodedResponse(NamedTuple):
+    """A `Response` as it is sent. An older gateway cannot unpickle it, and so reports an error."""
+
+    status_code: int
+    headers: dict[str, str]
+    media_type: str
+    body: bytes
 
 
 class Mismatched(NamedTuple):
@@ -79,16 +112,29 @@ class Mismatched(NamedTuple):
 def describe(error: BaseException) -> CallFailed:
     """Describe the exception of a method."""
     if isinstance(error, CallFailed):
-        return CallFailed(error.reason, error.error_type, error.text)  # without its causes
+        return error.replace(error.reason, error.text)
     if isinstance(error, RejectedCall):
         return CallFailed("refused", "", error.detail[:TEXT_LENGTH_MAX])
-    error_type = type(error).__name__
+    if isinstance(error, HTTPException):
+        with suppress(AttributeError, Error):  # a subclass may have left out or spoiled the attributes
+            status_code = checked_status(error.status_code, 400)
+            headers = checked_headers(error.headers)
+            failure = _failure("bad_input" if status_code < 500 else "error", error, f"{error.detail}")
+            failure.status_code, failure.headers = status_code, headers
+            return failure
     text = ""
     with suppress(Exception):  # `__str__` is users' code
-        text = str(error)[:TEXT_LENGTH_MAX].partition("\n")[0]
+        text = str(error).partition("\n")[0]
     if isinstance(error, TypeError | ValueError) and not isinstance(error, Unpicklable):
-        return CallFailed("bad_input", error_type, text)
-    return CallFailed("error", error_type, text)
+        return _failure("bad_input", error, text)
+    return _failure("error", error, text)
+
+
+def _failure(reason: Reason, error: BaseException, text: str) -> CallFailed:
+    kind = type(error)
+    failure = CallFailed(reason, kind.__name__, text[:TEXT_LENGTH_MAX])
+    failure.full_type = f"{kind.__module__}.{kind.__qualname__}"
+    return failure
 
 
 def encode_result(value: Any) -> msgspec.Raw:
@@ -96,7 +142,45 @@ def encode_result(value: Any) -> msgspec.Raw:
     try:
         return msgspec.Raw(msgspec.json.encode(jsonable(value)))
     except Exception as error:  # also from the value's own serializers
-        raise CallFailed("unsendable", type(error).__name__, describe(error).text) from error
+        raise _failure("unsendable", error, describe(error).text) from error
+
+
+def encode_chunk(value: Any, media_type: str) -> bytes:
+    """Return the part of a body for a generator's item: bytes, text in the body's charset, or else a line of JSON."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    if not isinstance(value, str):
+        return b"%b\n" % encode_result(value)
+    try:
+        return value.encode(codec_of(parse_content_type(media_type).charset))
+    except (LookupError, UnicodeError) as error:
+        raise _failure("unsendable", error, f"its text cannot be encoded for {media_type}") from error
+
+
+def encode_response(response: Response) -> EncodedResponse:
+    """Encode a response, or raise CallFailed."""
+    content = response.content
+    try:
+        headers = checked_headers(response.headers)  # the method may have changed them
+    except Error as error:
+        raise _failure("unsendable", error, str(error)) from error
+    media_type = str.__str__(response.media_type or "")
+    is_empty = content is None or response.status_code in WITHOUT_BODY
+    is_bytes = isinstance(content, bytes | bytearray | memoryview)
+    if isinstance(content, str):
+        media_type = media_type or "text/plain"
+    parsed = parse_content_type(media_type)
+    if parsed.media_type.startswith("text/") and not parsed.charset and not is_bytes:
+        media_type += "; charset=utf-8"
+    if is_empty:
+        body = b""
+    elif is_bytes or isinstance(content, str):
+        body = encode_chunk(content, media_type)
+        media_type = media_type or "application/octet-stream"
+    else:
+        body = bytes(encode_result(content))
+        media_type = media_type or "application/json"
+    return EncodedResponse(int(response.status_code), headers, media_type, body)
 
 
 def sendable(value: Any) -> Any:
@@ -105,6 +189,8 @@ def sendable(value: Any) -> Any:
         return value
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
+    if isinstance(value, Response):
+        return encode_response(value)
     return encode_result(value)
 
 
@@ -212,8 +298,10 @@ class HttpCall:
 
     mismatch = ""
     failure: CallFailed | None = None
+    _response: EncodedResponse | None = None  # the one with which a generator has begun
 
-    def __init__(self, parameters: Parameters, encoding: str) -> None:
+    def __init__(self, parameters: Parameters, encoding: str, context: CallContext | None = None) -> None:
+        self._context = context
         self._parameters = parameters
         self._encoding = encoding
         self._converted: list[int | str] = []
@@ -224,6 +312,8 @@ class HttpCall:
         """Return the arguments for the method, or raise RejectedCall."""
         parameters = self._parameters
         if self._encoding == AS_UPLOAD:
+            args = [self._labelled(RAW_BODY, parts) for parts in args]
+            kwargs = {name: self._labelled(name, parts) for name, parts in kwargs.items()}
             if parameters.validation is Validation.ON:
                 return parameters.validator.arguments(args, kwargs, self._validate_parts, blank=[""])
             kwargs = {name: parts for name, parts in kwargs.items() if not self._is_left_blank(name, parts)}
@@ -237,17 +327,22 @@ class HttpCall:
 
     def answer(self, value: Any) -> Any:
         """Return a result or a generator's item for the gateway, or raise CallFailed."""
+        if self._response is not None and not isinstance(value, Response):
+            return encode_chunk(value, self._response.media_type)
+        answer = sendable(value)
+        if type(answer) is EncodedResponse:
+            self._response = answer
         if not self.mismatch or self._has_sent_mismatch:
-            return sendable(value)
+            return answer
         self._has_sent_mismatch = True
-        return Mismatched(sendable(value), self.mismatch)
+        return Mismatched(answer, self.mismatch)
 
     def fail(self, error: BaseException) -> CallFailed:
         """Describe the call's exception, and what the conversion of its arguments may have to do with it."""
         failure = describe(error)
         reason, text = failure.reason, failure.text
         is_about_types = isinstance(error, AttributeError | TypeError)
-        if self.mismatch:
+        if self.mismatch and not failure.status_code:
             text += f"; {self.mismatch}"
             if is_about_types:
                 reason = "bad_input"
@@ -259,7 +354,7 @@ class HttpCall:
                 f"if it expects plain JSON in {names}, set validate=False in @zcluster.service",
             )
             text += f"; if the method expects plain JSON in {labels}, annotate that as dict, list or str, or not at all"
-        self.failure = CallFailed(reason, failure.error_type, text)
+        self.failure = failure.replace(reason, text)
         return self.failure
 
     def loggable(self, error: BaseException) -> BaseException:
@@ -267,7 +362,7 @@ class HttpCall:
 
         A method may itself reject the JSON that did not fit, as with `model_validate`. Such a message quotes the JSON.
         """
-        if not self._mismatched or self.failure is None or self.failure.reason != "bad_input":
+        if not self._mismatched or self.failure is None or self.failure.reason != "bad_input" or is_refusal(error):
             return error
         names = self._parameters.declared_names(self._mismatched)
         message = f"{type(error).__name__} after invalid JSON for {names}; only the caller gets its message"
@@ -310,6 +405,12 @@ class HttpCall:
         return fill_defaults(converted)
 
     # -- uploads ------------------------------------------------------------------------------------------------------
+    def _labelled(self, name: str, parts: list[Part]) -> list[Part]:
+        context = self._context
+        if context is None or context.charsets is None or name not in context.charsets:
+            return parts
+        return LabelledParts(parts, context.charsets[name], name in (context.files or ()))
+
     def _is_left_blank(self, name: str, parts: list[Part]) -> bool:
         """Return whether a field is empty although its annotation takes no empty text. Browsers send such fields."""
         if parts != [""]:
@@ -334,13 +435,18 @@ class HttpCall:
                 raise Misfit(_one_line(error)) from None
             return reading if parameters.validation is Validation.OFF else fill_defaults(converted)
 
+        declared = parameters.declared(parameter)
         try:
-            return self._first_fitting(parameters.declared(parameter), parts, _readings(parts), convert)
+            if isinstance(parts, LabelledParts):
+                parts = parts.for_annotation(Any if declared is None else declared.annotation)
+            return self._first_fitting(declared, parts, _readings(parts), convert)
         except Misfit as misfit:
             detail = f"{parameters.label(parameter)} does not match its annotation: {misfit}"
         raise RejectedCall(f"invalid: {parameters.declared_names([parameter])}", detail)  # without the Misfit
 
     def _validate_parts(self, check: Check, declared: inspect.Parameter, parts: list[Part]) -> Any:
+        if isinstance(parts, LabelledParts):
+            parts = parts.for_annotation(declared.annotation)
         readings = _readings(parts, with_strings=False, with_booleans=not check.parses_text)
         return self._first_fitting(declared, parts, readings, check.convert)
 
@@ -367,6 +473,8 @@ class HttpCall:
             except Misfit as misfit:
                 if not reason or type(reading) is dict:  # the error about an object names its field
                     reason = str(misfit)
+        if reason != _NO_PATH and not all(map(is_utf8, parts)):
+            reason += _NOT_UTF8
         raise Misfit(reason)
 
 
@@ -419,13 +527,19 @@ def _readings(parts: list[Part], *, with_strings: bool = True, with_booleans: bo
         with_strings: also read a part as a string of JSON, which drops its quotes.
         with_booleans: also read a part as a bool, which pydantic would take for a number too.
 
-    >>> list(_readings(["7"]))
-    ['7', b'7', 7, ['7'], [b'7'], [7]]
+    >>> list(_readings(["true"]))
+    ['true', b'true', True, ['true'], [b'true'], [True]]
+    >>> list(_readings(["07"]))
+    ['07', b'07', ['07'], [b'07'], 7, [7]]
     """
     if len(parts) == 1:
         for (value,) in _list_readings(parts, with_strings, with_booleans):
             yield value
     yield from _list_readings(parts, with_strings, with_booleans)
+    for numbers in number_readings(parts):
+        if len(numbers) == 1:
+            yield numbers[0]
+        yield numbers
 
 
 def _list_readings(parts: list[Part], with_strings: bool, with_booleans: bool) -> Iterator[list[Any]]:

@@ -399,6 +399,7 @@ class Keeper(Part):
             replicas=tuple(replica.reference.address for replica in ready),
             problem="" if ready else problem,
             serves_own=self._is_draining and not self._is_finished,
+            reads_charsets=True,
         )
         figures = ServiceFigures(
             keeper=self._id,

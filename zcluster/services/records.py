@@ -60,6 +60,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
         rank: higher than that of every record which existed when the keeper took over.
         replicas: the addresses of those that take calls.
         problem: why the latest replica could not start, until one has.
+        reads_charsets: false for older replicas, which take all uploaded text for UTF-8.
     """
 
     name: str
@@ -72,6 +73,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     replicas: tuple[str, ...] = ()
     problem: str = ""
     serves_own: bool = False
+    reads_charsets: bool = False
 
     def is_own(self, program: str) -> bool:
         """Return whether it serves a caller because that is a replica of the same release."""

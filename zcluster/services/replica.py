@@ -47,6 +47,7 @@ from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
 from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
 from zcluster.services.http_calls import CallFailed, HttpCall, Parameters, validate_other_call
+from zcluster.services.responses import is_refusal
 from zcluster.services.spans import ReplicaSpans
 from zcluster.services.surrounding import Methods
 from zcluster.services.validation import RejectedCall, Validation
@@ -89,6 +90,7 @@ class ReplicaServer(Server):
         self._parameters: dict[str, Parameters] = {}
         self._http_calls: dict[IncomingCall, HttpCall] = {}
         self._rejections: dict[IncomingCall, WrongType] = {}  # for callers other than the gateway
+        self._refused: set[IncomingCall] = set()  # by their methods, which is no error
         self._batched: dict[str, BatchedMethod] = {}
         self._batches: dict[str, list[IncomingCall]] = {}  # the running one of each method
         self._retried_at: dict[str, int] = {}  # when an item of each batched method was last tried alone
@@ -187,13 +189,14 @@ class ReplicaServer(Server):
         arrived_at = self._accepted.pop(call, None)
         slot, begun_at = self._begun.pop(call, (0, 0))
         if arrived_at is not None:  # before the answer, so that the caller's next call sees the new load
-            self._count(call.request, outcome, arrived_at, begun_at)
+            self._count(call, outcome, arrived_at, begun_at)
             self._words[LOAD] = self._meter.load
         if begun_at:
             self._words[PROGRESS] = arrived_at or 0
             if self._is_queue_waiting:
                 self._look_again()
         self._show_if_free()
+        self._refused.discard(call)
         http_call = self._http_calls.pop(call, None)
         if http_call is not None and http_call.failure is not None:  # the meter has had the real exception
             outcome = failed_call(http_call.failure)
@@ -205,14 +208,16 @@ class ReplicaServer(Server):
         elif slot:
             self._free_slots.append(slot)
 
-    def _count(self, request: Request, outcome: Outcome, arrived_at: int, begun_at: int) -> None:
+    def _count(self, call: IncomingCall, outcome: Outcome, arrived_at: int, begun_at: int) -> None:
         if outcome is _HANDED_BACK:
             self._meter.handed_back()
             return
+        request = call.request
         submitted_at = arrived_at  # an older caller does not tell
         if request.context is not None and 0 < request.context.submitted_at_ns < arrived_at:
             submitted_at = request.context.submitted_at_ns
-        self._meter.answered(request.method, submitted_at, begun_at, outcome.data if outcome.status == RAISED else None)
+        has_failed = outcome.status == RAISED and call not in self._refused
+        self._meter.answered(request.method, submitted_at, begun_at, outcome.data if has_failed else None)
 
     def _report_unread(self, call: IncomingCall, failure: bytes) -> None:
         """Do nothing, because `_raised` has logged the error."""
@@ -327,7 +332,7 @@ class ReplicaServer(Server):
         args, kwargs = super()._load_arguments(call)
         context = call.request.context
         if context is not None and context.http:
-            http_call = self._http_calls[call] = HttpCall(self._parameters[call.request.method], context.http)
+            http_call = self._http_calls[call] = HttpCall(self._parameters[call.request.method], context.http, context)
             return http_call.arguments(args, kwargs)
         if self._validation is Validation.ON:
             return validate_other_call(self._parameters[call.request.method], args, kwargs, context is not None)
@@ -362,6 +367,8 @@ class ReplicaServer(Server):
     def _raised(self, call: IncomingCall, error: BaseException) -> Outcome:
         if self._spans is not None:
             self._spans.fail(call, error)
+        if is_refusal(error):
+            self._refused.add(call)
         if http_call := self._http_calls.get(call):
             http_call.fail(error)
             error = http_call.loggable(error)

@@ -53,7 +53,8 @@ def _unwrap(value: Any) -> Any:
             return value.model_dump(mode="json")
     with suppress(TypeError):
         return decode_plain(pack(value))
-    raise TypeError(f"a {type(value).__name__} has no form in JSON")
+    advice = "; to choose the status, return a zcluster.Response" if hasattr(value, "status_code") else ""
+    raise TypeError(f"a {type(value).__name__} has no form in JSON{advice}")
 
 
 def _key_text(key: Any) -> str:

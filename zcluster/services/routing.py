@@ -279,6 +279,8 @@ class Route:
                 while waiting and (target := self._choose(method)) is not None:
                     self.waiting_count -= 1
                     self._send(waiting.popitem(last=False)[0], target)
+                if not waiting and method not in self.interface.windows:
+                    del self._waiting[method]
         finally:
             self._is_sending = False
 
@@ -300,6 +302,8 @@ class Route:
         assert target is not None
         target.unanswered -= 1
         del target.sent[call.method][call]
+        if call.method not in self.interface.windows and not target.sent[call.method]:
+            del target.sent[call.method]  # callers can invent any number of names
         call.is_recalled = False
 
     def _start_rebalancing(self) -> None:

@@ -2,33 +2,57 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from zcluster.actors.backend import ActorFuture
+from zcluster.services.http_calls import CallFailed, describe
+from zcluster.services.responses import HTTPException
+from zcluster.services.validation import RejectedCall
 from zcluster.tasks.client.task_future import peek_error
 
 if TYPE_CHECKING:
     from zcluster.actors.server import IncomingCall
+    from zcluster.services.routing import RoutedCall
     from zcluster.tracing.spans import Span, Spans
 
 
-def begin_in_span(span: Span, begin: Callable[[], ActorFuture[Any]]) -> ActorFuture[Any]:
+def begin_in_span(spans: Spans, call: RoutedCall) -> ActorFuture[Any]:
     """Begin a call, and end the caller's span when the call is done."""
+    route, method = call.route, call.method
+    was_known = method in route.interface.windows
+    span = spans.call_service(route.name, method, is_known=was_known)
+    assert call.context is not None
+    call.context.trace = span.carrier()
 
     def end(error: BaseException | None) -> None:
+        if not was_known:  # the first call is made before the service's record has been read
+            span.name_call(route.name, method, is_known=method in route.interface.windows)
         if error is not None:
-            span.fail_with(error)
+            _note_error(span, error)
         span.end()
 
     try:
-        future = begin()
+        future = call.begin()
     except BaseException as error:
         end(error)
         raise
     future.add_done_callback(lambda _: end(peek_error(future)))
     return future
+
+
+def _note_error(span: Span, error: BaseException) -> None:
+    """Mark a span with the type that the method has raised. A refused call gets its status, and has not failed."""
+    failure = describe(error) if isinstance(error, CallFailed | HTTPException | RejectedCall) else None
+    if failure is not None and failure.reason == "refused":
+        span.set_call_status(422)
+    elif failure is not None and 400 <= failure.status_code < 500:
+        span.set_call_status(failure.status_code)
+    elif isinstance(error, CallFailed):
+        span.fail(error.full_type or error.error_type)
+    else:
+        span.fail_with(error)
 
 
 class ReplicaSpans:
@@ -56,7 +80,7 @@ class ReplicaSpans:
 
     def fail(self, call: IncomingCall, error: BaseException) -> None:
         if call in self._open:
-            self._open[call].fail_with(error)
+            _note_error(self._open[call], error)
 
     def end(self, call: IncomingCall) -> None:
         if call in self._open:

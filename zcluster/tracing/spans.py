@@ -26,6 +26,7 @@ SYSTEM: Final = "zcluster"
 CARRIER_BYTES_MAX: Final = 512
 """A job's record holds its carrier. A larger one loses its baggage, and then its `tracestate`."""
 OTHER: Final = "_OTHER"
+ORIGINAL_LENGTH_MAX: Final = 400
 _FRAME: Final = re.compile(r'^  File "[^"\n]+", line \d+, in \S+$', re.MULTILINE)
 _SERVING: Final = context.create_key("zcluster request")
 _decode_carrier: Final = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -38,6 +39,7 @@ class Span:
 
     def __init__(self, span: Any, parent: Context) -> None:
         self._span = span
+        self._has_failed = False
         self._context = trace.set_span_in_context(span, parent)
 
     def __enter__(self) -> Span:
@@ -69,6 +71,7 @@ class Span:
     def fail(self, error_type: str, traceback_text: str = "") -> None:
         """Mark the span as failed. Of a traceback, only the places are kept."""
         error_type = error_type.removeprefix("builtins.")
+        self._has_failed = True
         self._span.set_attribute("error.type", error_type)
         self._span.set_status(trace.StatusCode.ERROR)
         frames = _FRAME.findall(traceback_text)
@@ -84,14 +87,25 @@ class Span:
     def set_job_outcome(self, outcome: str) -> None:
         self._span.set_attribute("zcluster.job.outcome", outcome)
 
+    def name_call(self, service: str, method: str, *, is_known: bool) -> None:
+        """Name the span of a call whose method was not known at its start."""
+        if is_known:
+            self._span.update_name(f"{service}/{method}")
+            self._span.set_attribute("rpc.method", f"{service}/{method}")
+        else:
+            self._span.set_attribute("rpc.method_original", f"{service}/{method}"[:ORIGINAL_LENGTH_MAX])
+
+    def set_call_status(self, status_code: int) -> None:
+        self._span.set_attribute("rpc.status_code", str(status_code))
+
     def set_response(self, method: str, route: str, status: int | None) -> None:
         """Describe the answer to a request. `route` is empty if none has matched; `status` is None if none was sent."""
         if route:
-            self._span.update_name(f"{method} {route}")
+            self._span.update_name(f"{_name_of_request(method)} {route}")
             self._span.set_attribute("http.route", route)
         if status is not None:
             self._span.set_attribute("http.response.status_code", status)
-            if status >= 500:
+            if status >= 500 and not self._has_failed:
                 self.fail(str(status))
 
     def end(self) -> None:
@@ -132,13 +146,19 @@ class Spans:
         }
         if method == OTHER:
             attributes["http.request.method_original"] = scope["method"]
-        span = self._tracer.start_span("HTTP" if method == OTHER else method, parent, kind, attributes)
+        span = self._tracer.start_span(_name_of_request(method), parent, kind, attributes)
         return Span(span, context.set_value(_SERVING, span, parent))
 
-    def create_job(self, queue: str, function: str, job_id: str) -> bytes:
-        """Record the creation of a job, and return the carrier for its runs."""
+    def create_job(self, queue: str, function: str, job_id: str, *, is_declared: bool = True) -> bytes:
+        """Record the creation of a job, and return the carrier for its runs.
+
+        Args:
+            is_declared: some module has the function. The gateway's callers can invent any number of other names.
+        """
+        is_invented = not is_declared and context.get_value(_SERVING) is not None
+        name = "create" if is_invented else f"create {function}"
         attributes = _job_attributes("create", queue, function, job_id)
-        span = self._start(f"create {function}", SpanKind.PRODUCER, context.get_current(), attributes)
+        span = self._start(name, SpanKind.PRODUCER, context.get_current(), attributes)
         span.end()
         return span.carrier()
 
@@ -167,7 +187,11 @@ class Spans:
         attributes = {"zcluster.step.name": name, "code.function.name": _name_of(function)}
         return self._start(f"step {name}", SpanKind.INTERNAL, context.get_current(), attributes)
 
-    def call_service(self, service: str, method: str) -> Span:
+    def call_service(self, service: str, method: str, *, is_known: bool) -> Span:
+        """Start a caller's span. Those of unknown methods share one name, because callers can invent any number."""
+        if not is_known:
+            attributes = {"rpc.system.name": SYSTEM, "rpc.method": OTHER}
+            return self._start(SYSTEM, SpanKind.CLIENT, context.get_current(), attributes)
         return self._start_rpc(f"{service}/{method}", SpanKind.CLIENT, context.get_current())
 
     def serve_call(self, service: str, method: str, carrier: bytes) -> Span:
@@ -190,6 +214,10 @@ def choose(own_provider: TracerProvider | None) -> Spans | None:
     if not isinstance(provider, TracerProvider):
         provider = own_provider
     return None if provider is None else _spans_of(provider)
+
+
+def _name_of_request(method: str) -> str:
+    return "HTTP" if method == OTHER else method
 
 
 def _job_attributes(operation: str, queue: str, function: str, job_id: str) -> Attributes:

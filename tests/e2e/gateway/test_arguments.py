@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import http.client
 import os
 import pickle
 import re
@@ -23,6 +24,7 @@ from tests.polling import until
 from zcluster.admin.deploy import deploy
 from zcluster.gateway import app
 from zcluster.jobs.model.shell_arguments import ShellArgument
+from zcluster.services.records import FIGURES, ServiceFigures, decode_all
 
 pytestmark = needs_gateway
 LIMIT = 5 << 20
@@ -226,3 +228,121 @@ def test_the_uploads_of_the_manual(call, tmp_path):
     environment = {**os.environ, **variables, "no_proxy": "*"}
     output = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, env=environment, timeout=120)
     assert output == b'{"result":[%d,1]}{"result":[%d,3]}' % (zlib.crc32(PICTURE), zlib.crc32(PICTURE))
+
+
+# -- chosen answers ---------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("service", ["Album", "AsyncAlbum"])
+@pytest.mark.parametrize("method", ["one", "batch", "items?collect=true"])
+def test_each_kind_of_method_chooses_its_answer_or_refuses(call, service, method):
+    path = f"/services/{service}/{method}"
+    answer = call("POST", path, {"args": ["tea"]})
+    assert (answer.status, answer.body, answer.headers["location"]) == (201, b"tea", "tea")
+    assert answer.headers["content-type"] == "text/csv; charset=utf-8"
+    assert answer.headers["x-content-type-options"] == "nosniff"
+    answer = call("POST", path, {"args": ["nothing"]})
+    assert (answer.problem, answer.json["detail"]) == ((404, "Refused"), "no nothing in /photos")
+    assert answer.headers["x-reason"] == "missing"
+    answer = call("POST", path, {"args": ["tea\r\nSet-Cookie: a=b"]})
+    assert (answer.status, answer.headers["set-cookie"]) == (422, None)
+
+
+def test_a_refusal_is_neither_logged_nor_counted_as_an_error(cluster, client, call):
+    assert call("POST", "/services/Album/refuse", {"args": [499]}).problem == (499, "Refused")
+    with pytest.raises(zcluster.HTTPException) as refused:
+        client.service("Album").refuse(409).result()
+    assert refused.value.status_code == 409
+    assert call("POST", "/services/Album/refuse", {"args": [503]}).problem == (503, "ServiceFailed")
+
+    def counts():
+        figures = decode_all(client.kv.list(FIGURES).values(), ServiceFigures)
+        methods = [one.methods["refuse"] for one in figures if "refuse" in one.methods]
+        return [(method.counts.calls, method.counts.errors) for method in methods]
+
+    def log():
+        return "".join(file.read_text() for file in Path(cluster.directory, "logs").glob("*.log"))
+
+    until(lambda: counts() == [(3, 1)] and "HTTPException: 503" in log())
+    assert log().count("Album.refuse() raised") == 1
+
+
+def test_a_python_caller_gets_the_response(client):
+    assert client.service("Album").one("tea").result() == zcluster.Response("tea", 201, {"Location": "tea"}, "text/csv")
+
+
+@pytest.mark.parametrize("status", [202, 204, 304])
+def test_an_answer_may_have_no_body(call, status):
+    answer = call("POST", "/services/Album/answer", {"kwargs": {"status_code": status}})
+    assert (answer.status, answer.body, answer.headers["content-type"]) == (status, b"", None)
+    assert answer.headers["content-length"] == ("0" if status == 202 else None)
+
+
+def test_a_generator_continues_the_body_of_its_response(call):
+    def stream(*items):
+        return call("POST", "/services/Album/stream?collect=true", {"args": items})
+
+    answer = stream({"content": "é,", "media_type": "text/csv; charset=latin-1"}, "è\n", [1])
+    assert answer.body == b"\xe9,\xe8\n[1]\n"
+    assert stream({"status_code": 204}).status == 204
+    assert stream({"status_code": 204}, "more").problem == (502, "WrongType")
+    assert stream("first", {"status_code": 201}).problem == (502, "WrongType")
+    for spoiler in ("fail", {}):
+        with pytest.raises(http.client.IncompleteRead):
+            stream({"content": "a"}, spoiler)
+
+
+def test_events_wait_for_a_refusal_but_other_errors_remain_events(client, call, monkeypatch):
+    monkeypatch.setattr("zcluster.gateway.services.FIRST_ITEM_S", 3600)
+
+    async def post(path, *args):
+        headers = {"authorization": f"Bearer {call.token}"}
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(gateway), headers=headers) as session:
+            return await session.post(f"http://gateway/v1/services/{path}", json={"args": args})
+
+    async def check():
+        for service in ("Album", "AsyncAlbum"):
+            assert (await post(f"{service}/items", "nothing")).status_code == 404
+            assert (await post(f"{service}/items", "tea")).status_code == 201
+        failed = await post("Album/stream", "fail")
+        assert (failed.status_code, failed.text.splitlines()[0]) == (200, "event: error")
+
+    gateway = app(client)
+    asyncio.run(check())
+
+
+def test_a_slow_generator_gets_its_head_first_and_refuses_in_an_event(call, tmp_path):
+    with call.events("/services/Album/slow", {"args": [str(tmp_path / "go")]}, "POST") as events:
+        (tmp_path / "go").touch()
+        (event,) = events
+    assert (event.name, event.data["status"], event.data["code"]) == ("error", 404, "Refused")
+
+
+# -- Accept and charsets ----------------------------------------------------------------------------------------------
+@pytest.mark.parametrize(
+    ("accept", "is_raw"),
+    [
+        (f"application/json;q=0.5, {BYTES.upper()}", True),
+        (f"{BYTES}, */*", True),
+        (f"{BYTES};q=0, */*", False),
+        (f"{BYTES}, application/json", False),
+        ("text/html", False),
+    ],
+)
+def test_bytes_are_sent_raw_if_the_caller_prefers_that(call, accept, is_raw):
+    answer = call("POST", "/services/Vision/mirror", b"aet", content_type=BYTES, accept=accept)
+    assert answer.body == (b"tea" if is_raw else b'{"result":"tea"}')
+
+
+def test_the_charset_of_a_body_a_part_or_a_form_reaches_the_replica(call):
+    def caption(*parts):
+        request = httpx.Request("POST", "/", files=parts)
+        return call("POST", "/services/Album/caption", request.read(), content_type=request.headers["content-type"])
+
+    wide = "text/csv; charset=UTF-16LE"
+    answers = [
+        call("POST", "/services/Album/caption", "é".encode("utf-16-le"), content_type=wide),
+        caption(("text", ("a.csv", "é".encode("utf-16-le"), wide))),
+        caption(("text", (None, b"\xe9", "text/plain; charset=ISO-8859-1"))),
+        caption(("_charset_", (None, "windows-1252")), ("text", (None, b"\xe9"))),
+    ]
+    assert [(one.json, one.headers["argument-mismatch"]) for one in answers] == [({"result": "é"}, None)] * 4
+    assert call("POST", "/services/Vision/mirror", b"\xe9\0", content_type=wide, accept=BYTES).body == b"\0\xe9"

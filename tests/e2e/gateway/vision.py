@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import zlib
 from dataclasses import dataclass
 from datetime import date
@@ -124,3 +125,61 @@ class StrictVision(AsyncVision):
 class PlainVision:
     def one(self, box: Box):
         return repr(box)
+
+
+class Missing(zcluster.HTTPException):
+    def __init__(self, *, name):
+        super().__init__(404, f"no {name} in /photos", {"X-Reason": "missing"})
+
+
+def chosen(name):
+    if name == "nothing":
+        raise Missing(name=name)
+    return zcluster.Response(name, 201, {"Location": name}, "text/csv")
+
+
+@zcluster.service
+class Album:
+    def one(self, name):
+        return chosen(name)
+
+    @zcluster.batched
+    def batch(self, names):
+        return [chosen(name) for name in names]
+
+    def items(self, name):
+        yield chosen(name)
+
+    def answer(self, **options):
+        return zcluster.Response(**options)
+
+    def refuse(self, status):
+        raise zcluster.HTTPException(status)
+
+    def stream(self, *items):
+        for item in items:
+            if item == "fail":
+                raise LensBroken
+            yield zcluster.Response(**item) if isinstance(item, dict) else item
+
+    def slow(self, path: str):
+        while not Path(path).exists():
+            time.sleep(0.01)
+        raise Missing(name="film")
+        yield
+
+    def caption(self, text: str):
+        return text
+
+
+@zcluster.service
+class AsyncAlbum:
+    async def one(self, name):
+        return chosen(name)
+
+    @zcluster.batched
+    async def batch(self, names):
+        return [chosen(name) for name in names]
+
+    async def items(self, name):
+        yield chosen(name)

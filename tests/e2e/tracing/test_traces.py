@@ -133,8 +133,41 @@ def test_a_failed_call_through_the_gateway_fails_its_spans(collector, call):
     call("POST", "/services/Model/predict", {"args": ["x"]}, traceparent=f"00-{trace}-{PARENT}-01")
     expected = [
         "POST /v1/services/{name}/{method} [server]",  # by the conventions, a 4xx is no error of the server
-        "  Model/predict [client] zcluster.services.http_calls.CallFailed",
+        "  Model/predict [client] ValueError",
         "    Model/predict [server] ValueError",
+    ]
+    collector.expect(trace, PARENT, expected)
+
+
+def test_a_refusal_fails_no_span_and_invented_names_name_none(collector, call):
+    trace = os.urandom(16).hex()
+    parent = f"00-{trace}-{PARENT}-01"
+    call("POST", "/services/Model/refuse", traceparent=parent)
+    call("POST", "/services/Model/invented", traceparent=parent)
+    job = call("POST", "/jobs", {"function": "invented:job"}, traceparent=parent)
+    call("DELETE", f"/jobs/{job.json['id']}")
+    expected = [
+        "POST /v1/services/{name}/{method} [server]",
+        "  Model/refuse [client]",
+        "    Model/refuse [server]",
+        "POST /v1/services/{name}/{method} [server]",
+        "  zcluster [client] AttributeError",
+        "POST /v1/jobs [server]",
+        "  create [producer]",
+    ]
+    collector.expect(trace, PARENT, expected)
+    (unknown,) = collector.named("zcluster")
+    assert (unknown.attributes["rpc.method"], unknown.attributes["rpc.method_original"]) == ("_OTHER", "Model/invented")
+    assert [span.attributes["rpc.status_code"] for span in collector.named("Model/refuse")] == ["403", "403"]
+
+
+def test_events_that_end_in_a_failure_fail_the_requests_span(collector, call):
+    trace = os.urandom(16).hex()
+    assert call("POST", "/services/Model/broken", traceparent=f"00-{trace}-{PARENT}-01").status == 200
+    expected = [
+        "POST /v1/services/{name}/{method} [server] 502",
+        "  Model/broken [client]",
+        "    Model/broken [server] TypeError",
     ]
     collector.expect(trace, PARENT, expected)
 

@@ -30,6 +30,13 @@ class Model:
         yield "one"
         raise KeyError("two")
 
+    def refuse(self):
+        raise zcluster.HTTPException(403)
+
+    def broken(self):
+        yield "one"
+        yield object()
+
     @zcluster.batched(size=2, wait=60)
     def double(self, numbers):
         return [2 * number for number in numbers]

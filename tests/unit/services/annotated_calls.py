@@ -147,9 +147,9 @@ class Receiver:
         instance = type("Shop", (), {"take": method})()
         self.parameters = Parameters(instance, "take", None if validate is None else Validation(validate))
 
-    def __call__(self, args=(), kwargs=None, encoding=AS_JSON):
+    def __call__(self, args=(), kwargs=None, encoding=AS_JSON, context=None):
         """Return the value that each parameter gets, or raise RejectedCall."""
-        args, kwargs = HttpCall(self.parameters, encoding).arguments(args, kwargs or {})
+        args, kwargs = HttpCall(self.parameters, encoding, context).arguments(args, kwargs or {})
         bound = inspect.signature(self._method).bind(None, *args, **kwargs)
         bound.apply_defaults()
         return {name: value for name, value in bound.arguments.items() if name != "self"}

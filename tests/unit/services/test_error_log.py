@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -59,3 +60,35 @@ def test_the_count_comes_without_a_further_error(
     monkeypatch.setattr(error_log, "PER_KIND_MAX", 0)
     log.report("quote", KeyError())
     until(lambda: "1 more time;" in caplog.text)
+
+
+FORGED = "tea\n2030-01-02T03:04:05.678 ERROR forged\rERROR forged\x1b[2J\u2028ERROR forged"
+
+
+def with_note() -> Exception:
+    error = KeyError()
+    error.add_note(FORGED)
+    return error
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        ValueError(FORGED),
+        ValueError(f"Traceback (most recent call last):\n{FORGED}"),
+        SyntaxError(FORGED, (FORGED, 1, 1, FORGED)),
+        ExceptionGroup(FORGED, [ValueError(FORGED)]),
+        with_note(),
+    ],
+    ids=["message", "remote", "syntax", "group", "note"],
+)
+def test_a_callers_text_begins_no_line(log: ErrorLog, caplog: pytest.LogCaptureFixture, cause: Exception) -> None:
+    error = RuntimeError(FORGED)
+    error.__cause__ = cause
+    log.report("quote", error)
+    error_log.LOGGER.warning("about %s", FORGED)
+    text = "\n".join(map(logging.Formatter().format, caplog.records))
+    assert not [line for line in text.splitlines() if line.startswith(("2030", "ERROR"))]
+    assert "\x1b" not in text
+    assert r"RuntimeError: tea\n2030" in text
+    assert caplog.records[0].exc_info[1] is error
