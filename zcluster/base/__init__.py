@@ -9,6 +9,7 @@ signatures   the signatures of users' functions
 raising      exceptions that leave no reference cycles
 backoff      the pause before another attempt
 problems     the codes of problems and fixes, and their sentences
+media_types  the HTTP headers Accept and Content-Type, and charsets
 histogram    durations in fixed buckets
 owned_files  descriptions of the files that a replicated service owns
 internals    members of public classes that `help()` and the reference omit

@@ -9,13 +9,14 @@ any number of gateways can serve one cluster, and a killed one loses nothing.
     openapi            the OpenAPI document, made from the routes
     keys, streams,     the routes
     jobs, services
-    uploads, forms     the body of a service's call, and the bound on the memory of uploads
+    uploads, forms     the body of a service's call
     transactions       writes to keys and streams, and the prediction of their results for receipts
     operations         the conditions and operations of one such write
     batches            one transaction for concurrent puts and appends
     receipts           the stored answers that make `Idempotency-Key` work
     receipt_format     their bytes; needs no extra
-    budget             the room that receipts may take
+    budget             the room that receipts may take in the store, and requests in memory
+    sending            large answers, at their reader's pace
     refusals           answers that come before the end of their request's body
     stopping           notices the stop of a uvicorn server
     events             server-sent events

@@ -21,12 +21,13 @@ from zcluster.base.raising import drop_tracebacks
 from zcluster.config import make_settings
 from zcluster.gateway import jobs, keys, openapi, services, streams
 from zcluster.gateway.admission import Admission
-from zcluster.gateway.budget import Budget
+from zcluster.gateway.budget import SMALL_BYTES, Budget
 from zcluster.gateway.events import reported
 from zcluster.gateway.exchange import Exchange, Route, decode_name, json_response, protected, read_headers, read_query
 from zcluster.gateway.observing import ROUTE, RequestMeter, observe
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.refusals import Inbox, refuse_early
+from zcluster.gateway.sending import send_in_pieces
 
 ROUTES: Final = (*keys.ROUTES, *services.ROUTES, *streams.ROUTES, *jobs.ROUTES)
 HEALTH_S: Final = 2.0
@@ -101,10 +102,10 @@ class Gateway:
         exchange.route_name = route.method + route.path
         exchange.names = {name: decode_name(text) for name, text in names.items()}
         exchange.query = read_query(scope["query_string"], route.query)
-        response = await route.handle(exchange)
-        if response is not None:
-            response.raw_headers += exchange.answer_headers
-        return response
+        try:
+            return await _handle(route, exchange)
+        finally:
+            exchange.drop_body()
 
     async def _answer_public(self, scope: Scope, method: str, path: str) -> Response:
         if method != "GET":
@@ -113,6 +114,27 @@ class Gateway:
             return json_response(openapi.document(ROUTES, scope.get("root_path", "")))
         await self._client.aio.kv.revision(timeout=HEALTH_S)
         return json_response({"healthy": True})
+
+
+async def _handle(route: Route, exchange: Exchange) -> Response | None:
+    """Run a route. Return its answer if that is small, and otherwise send it."""
+    response = await route.handle(exchange)
+    if response is None:
+        return None
+    size_bytes = len(response.body)
+    if size_bytes > SMALL_BYTES and exchange.scope["method"] == "GET" and not exchange.holding.try_grow(size_bytes):
+        del response  # a read can wait without its answer, and be made again
+        await exchange.holding.grow(size_bytes)
+        response = await route.handle(exchange)
+        assert response is not None
+    response.raw_headers += exchange.answer_headers
+    if len(response.body) <= SMALL_BYTES:
+        return response
+    if exchange.scope["method"] == "HEAD":
+        response.body = b""
+        return response
+    await send_in_pieces(exchange, protected(response))
+    return None
 
 
 def _own_path(scope: Scope) -> str:

@@ -1,7 +1,7 @@
 """Server-sent events.
 
 A source yields chunks of whole events. The next chunk is requested only when the server has taken the last one, so a
-reader that stalls holds one chunk here, and whatever its source has fetched ahead.
+reader that stalls holds one chunk here, and whatever its source has fetched ahead. Both count against the budget.
 
 Positions and heartbeats are blocks without data, which the standard tells a reader to skip. Libraries differ:
 
@@ -23,10 +23,12 @@ from typing import Any, Final
 import msgspec
 from starlette.requests import ClientDisconnect
 
+from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS
 from zcluster.base.raising import drop_tracebacks
 from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.exchange import EVENTS, Exchange
 from zcluster.gateway.problems import Problem, problem_of
+from zcluster.gateway.sending import send_piece
 from zcluster.platform.clock import monotonic
 
 HEARTBEAT_S: Final = 20.0
@@ -67,11 +69,15 @@ def position(event_id: int | str) -> bytes:
     return f"id: {event_id}\n".encode() + _POSITION
 
 
-async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None:
+async def send_events(exchange: Exchange, source: AsyncGenerator[bytes], ahead_bytes: int | None = None) -> None:
     """Answer with the chunks of a source.
 
     An error before the first chunk is raised, and so becomes the answer. A later one becomes a last event, `error`.
+
+    Args:
+        ahead_bytes: The most that the source fetches ahead without counting it. None stands for a generator's lead.
     """
+    exchange.drop_body()
     has_begun = False
     farewell = b""
     is_event_source = exchange.header(b"pragma") == "no-cache"
@@ -79,13 +85,15 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None
         async with exchange.waiting(), aclosing(source):
             async for chunk in source:
                 if not has_begun:
-                    await exchange.send({"type": "http.response.start", "status": 200, "headers": list(_HEADERS)})
+                    headers = [*_HEADERS, *exchange.answer_headers]
+                    await exchange.send({"type": "http.response.start", "status": 200, "headers": headers})
                     has_begun = True
                 if exchange.scope["method"] == "HEAD":
                     break
                 if is_event_source:
                     chunk = chunk.replace(_POSITION, _POSITION_WITH_DATA)
-                await _send_chunk(exchange, chunk, is_last=False)
+                await _send_chunk(exchange, chunk, ahead_bytes)
+                del chunk  # the source may be idle for long
                 await asyncio.sleep(0)  # a source that is always ready must not starve other requests
     except ClientDisconnect:
         raise
@@ -93,16 +101,18 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None
         if not has_begun:
             raise
         farewell = event(reported(error).body, name="error")
-    with suppress(TimeoutError):
+    with suppress(OSError):  # the time has passed, or the connection is closed
         async with asyncio.timeout(FAREWELL_S):
-            await _send_chunk(exchange, farewell, is_last=True)
+            await exchange.send({"type": "http.response.body", "body": farewell})
 
 
-async def _send_chunk(exchange: Exchange, chunk: bytes, *, is_last: bool) -> None:
-    try:
-        await exchange.send({"type": "http.response.body", "body": chunk, "more_body": not is_last})
-    except OSError:  # how servers report a closed connection from ASGI 2.4 on
-        raise ClientDisconnect from None
+async def _send_chunk(exchange: Exchange, chunk: bytes, ahead_bytes: int | None) -> None:
+    if ahead_bytes is None:
+        ahead_bytes = min(AHEAD_ITEMS * len(chunk), AHEAD_BYTES)
+    counted_bytes = exchange.holding.size_bytes
+    exchange.holding.hold(counted_bytes + 2 * len(chunk) + ahead_bytes)  # the server has a copy
+    await send_piece(exchange, chunk)
+    exchange.holding.hold(counted_bytes)
 
 
 def reported(error: Exception) -> Problem:

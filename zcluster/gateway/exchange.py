@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
+import io
 import re
 import sys
 from collections.abc import Awaitable, Callable, Mapping
+from functools import cache
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
+import msgspec.inspect
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
 from zcluster.api import AsyncClient
+from zcluster.base.media_types import decode_text, parse_content_type
 from zcluster.gateway.admission import Caller, unauthorized
+from zcluster.gateway.budget import Holding
 from zcluster.gateway.problems import Problem, invalid
-from zcluster.gateway.values import DEPTH_MAX, Input
+from zcluster.gateway.values import DEPTH_MAX, Input, decoded_bytes
 from zcluster.services.http_calls import JSON_BYTES_MAX
 
 T = TypeVar("T")
@@ -27,6 +33,8 @@ EVENTS: Final = "text/event-stream"
 FORM: Final = "multipart/form-data"
 BODY_S: Final = 30.0
 """The longest pause within a request's body."""
+READ_AHEAD_BYTES: Final = 256 << 10
+"""About as much of a body as a server buffers until the application takes it."""
 HAS_ARRIVED: Final = "zcluster.has_arrived"
 """Our server adds this key to a scope once the whole request is there, which saves its reader the cost of a timer."""
 WAITS_MAX: Final = 2_000
@@ -35,6 +43,8 @@ LISTEN_AFTER_S: Final = 0.05
 """A wait notices a disconnect only after this time, which saves quick calls the cost of a task."""
 
 _STRAY_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
+_NUMBER: Final = re.compile(r" *(?:\+|(-))?(?=\.?[0-9])0*+([0-9]*+)(?:\.([0-9]*+))?([eE][-+]?[0-9]+)? *")
+_TRANSFORMATIONS: Final = frozenset({b"content-encoding", b"content-range", b"transfer-encoding"})
 _ONLY_ONCE: Final = frozenset({b"authorization", b"idempotency-key", b"last-event-id", b"content-type"})
 _SAFETY: Final = (
     (b"cache-control", b"no-store"),
@@ -74,6 +84,7 @@ class Exchange:
         names: The decoded parameters of the path.
         query: An instance of the route's `query`.
         body: The body, once it has been read.
+        holding: Counts the request's memory.
         answer_headers: Further headers for a successful answer.
     """
 
@@ -96,6 +107,7 @@ class Exchange:
         self.names: dict[str, str] = {}
         self.query: Any = None
         self.body = b""
+        self.holding = Holding(caller.budget.memory, caller.name)
         self.answer_headers: list[tuple[bytes, bytes]] = []
         self._has_waited = False
 
@@ -123,34 +135,64 @@ class Exchange:
         """Read the whole body.
 
         Raises:
-            Problem: It is too large, compressed, or too slow, or the token was removed meanwhile.
+            Problem: It is too large, compressed, partial or too slow, it gets no room, or the token was removed.
             ClientDisconnect: It is incomplete.
         """
-        if self._headers.get(b"content-encoding", b"identity").lower() != b"identity":
-            raise Problem(415, "NotSupported", "send the body without a Content-Encoding")
-        if (self.announced_bytes() or 0) > bytes_max:
+        if not _TRANSFORMATIONS.isdisjoint(self._headers):
+            self._check_untransformed()
+        announced = self.announced_bytes()
+        if (announced or 0) > bytes_max:
             raise _too_large(bytes_max)
-        body = bytearray()
-        while True:
+        body = io.BytesIO()  # its value needs no copy
+        has_more = True
+        while has_more:
             message = await (self._receive() if HAS_ARRIVED in self.scope else self._receive_in_time())
             if message["type"] == "http.disconnect":
                 raise ClientDisconnect
-            body += message.get("body", b"")
-            if len(body) > bytes_max:
+            has_more = message.get("more_body", False)
+            part_bytes = body.write(message.pop("body", b""))
+            size_bytes = body.tell()
+            if size_bytes > bytes_max:
                 raise _too_large(bytes_max)
-            if not message.get("more_body"):
-                break
+            expected_bytes = (announced or bytes_max) if has_more else size_bytes
+            if not self.holding.try_grow(size_bytes, expected_bytes):
+                uncounted_bytes = part_bytes + min(READ_AHEAD_BYTES, expected_bytes - size_bytes)
+                await self.holding.grow(size_bytes, expected_bytes, uncounted_bytes=uncounted_bytes)
+            if has_more:
+                self.holding.note_moved(part_bytes)
+        self.holding.hold(size_bytes)
         if self.caller.is_removed:
             raise unauthorized()
-        self.body = bytes(body)
+        self.body = body.getvalue()
         return self.body
+
+    def _check_untransformed(self) -> None:
+        """Refuse a body that is only a part or an encoding of its content."""
+        if b"content-range" in self._headers:  # RFC 9110, section 14.5
+            raise invalid("the gateway takes no part of a body; send all of it, without a Content-Range")
+        if self._codings(b"content-encoding"):
+            problem = Problem(415, "NotSupported", "send the body without a Content-Encoding")
+            problem.headers["accept-encoding"] = "identity"
+            raise problem
+        if self._codings(b"transfer-encoding") - {"chunked"}:  # RFC 9112, section 6.1
+            raise Problem(501, "NotSupported", "the only Transfer-Encoding that the gateway takes is chunked")
+
+    def _codings(self, name: bytes) -> set[str]:
+        return {coding.strip() for coding in (self.header(name) or "").lower().split(",")} - {"", "identity"}
 
     async def _receive_in_time(self) -> Message:
         try:
-            async with asyncio.timeout(BODY_S):
-                return await self._receive()
+            return await self.holding.transfer(self._receive(), BODY_S)
         except TimeoutError:
-            raise Problem(408, "Timeout", f"no part of the body has arrived for {BODY_S:g} s") from None
+            detail = f"no part of the body has arrived for {BODY_S:g} s"
+            if self.holding.is_evicted:
+                detail = "the body has arrived too slowly while other requests waited for its memory; try again"
+            raise Problem(408, "Timeout", detail) from None
+
+    def drop_body(self, kept_bytes: int = 0) -> None:
+        """Free the body. From now on, the request counts with the size of what it keeps."""
+        self.body = b""
+        self.holding.hold(kept_bytes)
 
     def may_exceed(self, bytes_max: int) -> bool:
         """Return whether the body may be larger than this. Only then is it worth a look whether a limit was raised."""
@@ -159,9 +201,20 @@ class Exchange:
 
     async def read_json(self, kind: type[T], *, default: bytes = b"") -> T:
         """Read the body as JSON of this type, whatever its Content-Type. `default` replaces an empty body."""
-        body = await self.read_body(JSON_BYTES_MAX)
+        await self.read_body(JSON_BYTES_MAX)
+        return await self.decode_json(kind, default=default)
+
+    async def decode_json(self, kind: type[T], *, default: bytes = b"") -> T:
+        """Like `read_json`, for a body that has been read. First wait for the room that the result takes."""
+        text = self.body or default
+        if not text.isascii() or b"\0" in text or b"\x1b" in text:  # else it means the same in every charset
+            text = _as_utf8(text, self.header(b"content-type"))
+        size_bytes = len(self.body) + decoded_bytes(text)
+        if not self.holding.try_grow(size_bytes):
+            uncounted_bytes = max(0, len(text) - self.holding.size_bytes)
+            await self.holding.grow(size_bytes, uncounted_bytes=uncounted_bytes)
         try:
-            return msgspec.json.decode(body or default, type=kind)
+            return msgspec.json.decode(text, type=kind)
         except RecursionError:
             raise invalid(f"the body is nested more than {DEPTH_MAX} levels deep") from None
         except (msgspec.MsgspecError, ValueError) as error:
@@ -232,6 +285,28 @@ class Wait:
             self._scope.reschedule(0)
 
 
+def _as_utf8(body: bytes, content_type: str | None) -> bytes:
+    """Return JSON in UTF-8, without a byte order mark.
+
+    A type of JSON defines no charset (RFC 8259, section 11). There, the label counts only if the body is not UTF-8.
+    """
+    media_type, charset = parse_content_type(content_type)
+    unlabelled = body.removeprefix(codecs.BOM_UTF8)
+    if charset in ("", "utf-8"):
+        return unlabelled
+    is_utf8 = b"\0" not in body and b"\x1b" not in body and body.decode(errors="ignore").encode() == body
+    if is_utf8 and media_type.endswith("json"):
+        return unlabelled
+    try:
+        return decode_text(body, charset).encode()
+    except (LookupError, UnicodeError) as error:
+        if is_utf8:
+            return unlabelled
+        if isinstance(error, LookupError):
+            raise Problem(415, "NotSupported", str(error)) from None
+        raise invalid(f"the body is not text in its charset, {charset}") from None
+
+
 def _too_large(bytes_max: int) -> Problem:
     return Problem(413, "TooLarge", f"the body of this request may have at most {bytes_max:,} bytes")
 
@@ -285,9 +360,33 @@ def read_query(query_string: bytes, kind: type[T]) -> T:
         fields = dict(pairs)
         if len(fields) < len(pairs):
             raise ValueError("a parameter is repeated")
+        for name in _non_text_fields(kind).intersection(fields):
+            fields[name] = _json_number(fields[name])
         return msgspec.convert(fields, kind, strict=False)
     except (msgspec.MsgspecError, ValueError) as error:
         raise invalid(f"the query is invalid: {error}") from None
+
+
+@cache
+def _non_text_fields(kind: Any) -> frozenset[str]:
+    def takes_text(part: Any) -> bool:
+        return isinstance(part, msgspec.inspect.StrType) or any(map(takes_text, getattr(part, "types", ())))
+
+    struct: Any = msgspec.inspect.type_info(kind)
+    return frozenset(field.name for field in struct.fields if not takes_text(field.type))
+
+
+def _json_number(text: str) -> str:
+    """Return a number as JSON writes it, and other text as it is. In a query, a plus sign arrives as a space.
+
+    >>> [_json_number(text) for text in ("007", " 5", "-.5", "5.", "0", "1_0")]
+    ['7', '5', '-0.5', '5', '0', '1_0']
+    """
+    match = _NUMBER.fullmatch(text)
+    if match is None:
+        return text
+    sign, whole, fraction, exponent = match.groups("")
+    return f"{sign}{whole or 0}.{fraction}".removesuffix(".") + exponent
 
 
 class BytesResponse(Response):

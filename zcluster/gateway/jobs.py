@@ -186,6 +186,7 @@ async def get_job(exchange: Exchange) -> Response:
     info = None
     if exchange.query.wait:
         deadline = single_job.deadline_after(exchange.query.wait)
+        exchange.query.wait = 0  # a read whose answer finds no room is made again
         async with exchange.waiting():
             with suppress(Timeout):
                 info = await run_async(kv, single_job.wait(job, deadline), deadline)

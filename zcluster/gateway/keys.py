@@ -240,7 +240,7 @@ async def watch(exchange: Exchange) -> None:
         since = int(match[1])
         seen = int(match[2] or 0)
     source = _changes(exchange.client.kv, exchange.caller.readable, prefix, since, seen, exchange.query.limit)
-    await send_events(exchange, source)
+    await send_events(exchange, source, ahead_bytes=2 * PAGE_BYTES)  # a watch has one answer open, and awaits the next
 
 
 class _ChangeEvents:

@@ -57,6 +57,8 @@ def _operation(route: Route, schemas: dict[str, Any]) -> dict[str, Any]:
     responses = {str(route.status): success, "default": _problem(schemas)}
     if route.method == "GET" and "If-None-Match" in route.headers:
         responses["304"] = {"description": "Not Modified"}
+    if route.path.startswith("/v1/services/"):
+        success["description"] += ". A method that returns a zcluster.Response chooses the status and the media type"
     operation = {
         "operationId": route.handle.__name__,
         "summary": inspect.getdoc(route.handle) or "",

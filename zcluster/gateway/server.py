@@ -23,10 +23,14 @@ from zcluster.gateway.exchange import HAS_ARRIVED
 from zcluster.gateway.observing import RequestMeter
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.refusals import PAUSE_S
+from zcluster.gateway.sending import ABORT
 from zcluster.system import deployments
 from zcluster.transport.limits import raise_open_files
 
 HEAD_BYTES_MAX: Final = 64 << 10
+HEADERS_MAX: Final = 1_000
+PARSE_BYTES: Final = 8 << 10
+"""The parser gets this much at a time, and stops while requests wait behind an unanswered one."""
 HEAD_S: Final = 30.0
 IDLE_S: Final = 120
 """Longer than proxies and most clients keep an idle connection, so that they close it first and lose no request."""
@@ -39,6 +43,9 @@ class _JoiningTransport:
     """Joins the writes of one turn of the event loop.
 
     uvicorn writes an answer's head and body separately, which costs two system calls and wakes the caller twice.
+
+    Attributes:
+        unparsed: Data that has been read too early. Nothing more is read until it has been parsed.
     """
 
     def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
@@ -46,6 +53,8 @@ class _JoiningTransport:
         self._loop = loop
         self._parts: list[bytes] = []
         self.is_closing = transport.is_closing
+        self.abort = transport.abort
+        self.unparsed = b""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
@@ -58,6 +67,10 @@ class _JoiningTransport:
     def writelines(self, parts: Iterable[bytes]) -> None:
         for data in parts:
             self.write(data)
+
+    def resume_reading(self) -> None:
+        if not self.unparsed and not self.is_closing():
+            self._transport.resume_reading()
 
     def write_eof(self) -> None:
         self._flush()
@@ -74,17 +87,18 @@ class _JoiningTransport:
 
 
 class _Connection(HttpToolsProtocol):
-    """Bounds the size and duration of a request's head, and serves a request that offers an upgrade.
+    """Bounds a request's head and the requests that are sent ahead, and serves a request that offers an upgrade.
 
     Java's client and `curl --http2` offer HTTP/2 in this way. The parser would drop the body of such a request.
     """
 
+    _joining: _JoiningTransport
     _head_bytes = 0
     _is_refused = False
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: Any) -> None:
-        transport = _JoiningTransport(transport, self.loop)
+        transport = self._joining = _JoiningTransport(transport, self.loop)
         super().connection_made(transport)
         self._deadline = self.loop.call_later(HEAD_S, transport.close)
 
@@ -93,8 +107,24 @@ class _Connection(HttpToolsProtocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        if self._is_refused:
-            return
+        for offset in range(0, len(data), PARSE_BYTES):
+            if self._is_refused or self.transport.is_closing():
+                return
+            if self.pipeline:  # a parsed request takes a hundred times its size
+                self._joining.unparsed += data[offset:]
+                self.transport.pause_reading()
+                return
+            self._parse(data[offset : offset + PARSE_BYTES])
+
+    def on_response_complete(self) -> None:
+        super().on_response_complete()
+        if self._joining.unparsed and not self.pipeline:
+            data, self._joining.unparsed = self._joining.unparsed, b""
+            self.data_received(data)
+            if not self.flow.read_paused:
+                self.transport.resume_reading()
+
+    def _parse(self, data: bytes) -> None:
         self._unset_keepalive_if_required()
         self._head_bytes += len(data)
         try:
@@ -105,19 +135,25 @@ class _Connection(HttpToolsProtocol):
                 self.parser = httptools.HttpRequestParser(self)
                 self.parser.feed_data(head + data[upgrade.args[0] :])
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-            if self._head_bytes <= HEAD_BYTES_MAX:
+            if not self._is_head_too_large():
                 self._refuse(Problem(400, "InvalidInput", "this is not a valid request of HTTP/1.1"))
                 return
-        if self._head_bytes > HEAD_BYTES_MAX:
-            self._refuse(Problem(431, "TooLarge", f"a request's head may have at most {HEAD_BYTES_MAX:,} bytes"))
-        elif self._head_bytes and self._deadline is None:
+        if self._is_head_too_large():
+            detail = f"a request's head may have at most {HEAD_BYTES_MAX:,} bytes and {HEADERS_MAX:,} fields"
+            self._refuse(Problem(431, "TooLarge", detail))
+        elif self._head_bytes and self._deadline is None and not self.pipeline:
             self._deadline = self.loop.call_later(HEAD_S, self.transport.close)
 
+    def _is_head_too_large(self) -> bool:
+        return self._head_bytes > HEAD_BYTES_MAX or len(self.headers or ()) > HEADERS_MAX
+
     def on_headers_complete(self) -> None:
-        if self._head_bytes > HEAD_BYTES_MAX and len(self._head_without_upgrade()) > HEAD_BYTES_MAX:
+        is_too_long = self._head_bytes > HEAD_BYTES_MAX and len(self._head_without_upgrade()) > HEAD_BYTES_MAX
+        if is_too_long or len(self.headers) > HEADERS_MAX:
             raise ValueError("the head is too large")  # stops the parser
         self._note_progress()
         if not self.parser.should_upgrade():
+            cast("Scope", self.scope)[ABORT] = self._joining.abort
             super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:

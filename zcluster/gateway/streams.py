@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -14,9 +14,11 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from starlette.responses import Response
 
+from zcluster.base.media_types import acceptance
 from zcluster.coordination.steps import POLL_S, is_outage
 from zcluster.errors import Error
 from zcluster.gateway import batches, receipts, transactions
+from zcluster.gateway.budget import Holding
 from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
 from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
@@ -30,6 +32,8 @@ from zcluster.streams.handle import WAIT_S
 from zcluster.streams.records import NO_STREAM, Page, Record
 
 RECORDS: Final = "application/vnd.zcluster.records+json"
+_RECORD_BYTES: Final = 200
+"""The memory of a record's objects."""
 _OFFSET: Final = re.compile(r"-1|[0-9]{1,18}")
 
 
@@ -135,7 +139,7 @@ async def read_records(exchange: Exchange) -> Response | None:
     exchange.caller.require_read(f"streams/{name}")
     stream = exchange.client.stream(name)
     query: ReadQuery = exchange.query
-    follows = EVENTS in (exchange.header(b"accept") or "").lower()
+    follows = _wants_events(exchange.header(b"accept"))
     last_id = exchange.header(b"last-event-id")
     start: int | None
     if follows and last_id:
@@ -147,36 +151,61 @@ async def read_records(exchange: Exchange) -> Response | None:
     else:
         start = query.start
     if follows:
-        await send_events(exchange, _follow(stream, start, query.stream_id, query.limit))
+        await send_events(exchange, _follow(exchange.holding, stream, start, query.stream_id, query.limit), 0)
         return None
     page = await stream.fetch(start, stream_id=query.stream_id)
     records = [_stored(record) for record in page.records[: query.limit or 1_000]]
     return json_response(RecordPage(records, page.start + len(records), page.end, page.stream_id))
 
 
+def _wants_events(accept: str | None) -> bool:
+    """Return whether a caller prefers events to a page. At equal weights, it does if it names them."""
+    events = acceptance(accept, EVENTS)
+    page = acceptance(accept, JSON)
+    return events.weight > page.weight or (events.weight == page.weight > 0 and events.precision == 2)
+
+
 def _stored(record: Record) -> StoredRecord:
     return StoredRecord(record.offset, record.key, record.time, **value_fields(record.value))
 
 
-async def _follow(stream: AsyncStream, start: int | None, stream_id: int, limit: int | None) -> AsyncGenerator[bytes]:
+async def _fetch_counted(holding: Holding, fetch: Callable[[], Awaitable[Page]]) -> Page:
+    """Fetch a page, and count its memory. Without room, wait without the page, and fetch it again."""
+    page = await fetch()
+    size_bytes = sum(_RECORD_BYTES + len(record.key or "") + len(record.value) for record in page.records)
+    if not holding.try_grow(size_bytes):
+        del page
+        await holding.grow(size_bytes)
+        page = await fetch()
+    return page
+
+
+def _chunks(records: list[Record]) -> Iterator[bytes]:
+    chunk = bytearray()
+    for record in records:
+        chunk += event(_stored(record), event_id=record.offset)
+        if len(chunk) >= CHUNK_BYTES or record is records[-1]:
+            yield bytes(chunk)
+            chunk.clear()
+
+
+async def _follow(
+    holding: Holding, stream: AsyncStream, start: int | None, stream_id: int, limit: int | None
+) -> AsyncGenerator[bytes]:
     """Yield the records from `start` on, also through outages."""
-    page = await stream.fetch(start, stream_id=stream_id)
+    page = await _fetch_counted(holding, partial(stream.fetch, start, stream_id=stream_id))
     yield position(page.start - 1)
     remaining = limit
     while True:
-        chunk = bytearray()
-        for record in page.records[:remaining]:
-            chunk += event(_stored(record), event_id=record.offset)
-            if len(chunk) >= CHUNK_BYTES:
-                yield bytes(chunk)
-                chunk.clear()
-        if chunk:
-            yield bytes(chunk)
+        for chunk in _chunks(page.records[:remaining]):
+            yield chunk
+            del chunk  # the stream may be idle for long
         if remaining is not None:
             remaining -= len(page.records)
             if remaining <= 0:
                 return
         page = page._replace(start=page.start + len(page.records), records=[])
+        holding.hold(0)
         heartbeat_at = next_heartbeat()
         notice: _Notice | None = None
         while not page.records:
@@ -188,7 +217,8 @@ async def _follow(stream: AsyncStream, start: int | None, stream_id: int, limit:
                 continue
             notice = None
             try:
-                page = await stream.fetch(page.start, stream_id=page.stream_id, wait=WAIT_S)
+                fetch = partial(stream.fetch, page.start, stream_id=page.stream_id, wait=WAIT_S)
+                page = await _fetch_counted(holding, fetch)
             except Error as error:
                 if not is_outage(error):
                     raise

@@ -12,9 +12,12 @@ from zcluster.gateway.problems import invalid
 from zcluster.jobs.packing import MARK
 from zcluster.services.results import JSON_ATOMS, jsonable
 
-__all__ = ["DEPTH_MAX", "Arguments", "Input", "WithValue", "check_plain", "jsonable", "value_fields"]
+__all__ = ["DEPTH_MAX", "Arguments", "Input", "WithValue", "check_plain", "decoded_bytes", "jsonable", "value_fields"]
 
 DEPTH_MAX: Final = 64
+_OBJECT_BYTES: Final = {b"[": 96, b"{": 200, b",": 40, b":": 48, b'"': 28}
+"""About the most memory that each of these marks stands for in decoded JSON."""
+_SHORT_BYTES: Final = 512
 
 
 class Input(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -59,6 +62,14 @@ def value_fields(value: bytes | None) -> dict[str, Any]:
         return {"value": value.decode()}
     except UnicodeDecodeError:
         return {"value_base64": base64.b64encode(value).decode()}
+
+
+def decoded_bytes(text: bytes) -> int:
+    """Estimate the memory that JSON takes once it is decoded, without decoding it. Marks in strings count too."""
+    if len(text) <= _SHORT_BYTES:
+        return 100 * len(text)
+    width = 1 if text.isascii() and b"\\u" not in text else 4  # one wide character widens its whole string
+    return width * len(text) + sum(size_bytes * text.count(mark) for mark, size_bytes in _OBJECT_BYTES.items())
 
 
 def check_plain(*values: Any) -> None:
