@@ -105,7 +105,8 @@ class Gateway:
         try:
             return await _handle(route, exchange)
         finally:
-            exchange.drop_body()
+            if exchange.holding.size_bytes:
+                exchange.drop_body()
 
     async def _answer_public(self, scope: Scope, method: str, path: str) -> Response:
         if method != "GET":

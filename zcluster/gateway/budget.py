@@ -354,15 +354,19 @@ class Memory:
         if size_bytes > max(promised_bytes, holding.size_bytes):
             budget_bytes = self._budget_bytes()
             if not self.held.fits(name, size_bytes - holding.size_bytes, budget_bytes):
-                if name in self._queues and not has_turn:
-                    return False
-                # A token's only promise may exceed its share, or the largest JSON would never be decoded.
-                is_only = self.promised.by_token[name] == promised_bytes and self.promised.total <= budget_bytes
-                if not is_only and not self.promised.fits(name, expected_bytes - promised_bytes, budget_bytes):
+                is_behind = name in self._queues and not has_turn
+                if is_behind or not self._can_promise(holding, expected_bytes, budget_bytes):
                     return False
                 promised_bytes = expected_bytes
         self.record(holding, size_bytes, promised_bytes)
         return True
+
+    def _can_promise(self, holding: Holding, expected_bytes: int, budget_bytes: int) -> bool:
+        """While half of a token's share is free, one promise may exceed it. Else the densest JSON would never fit."""
+        share_bytes = self.promised.share(holding.token_name, budget_bytes)
+        others_bytes = self.promised.by_token[holding.token_name] - holding.promised_bytes
+        is_half_free = 2 * others_bytes <= share_bytes and self.promised.total <= budget_bytes
+        return is_half_free or others_bytes + expected_bytes <= share_bytes
 
     async def wait(self, holding: Holding, size_bytes: int, expected_bytes: int, queued_bytes: int) -> None:
         """Queue until a holding has grown, or raise a Problem."""
@@ -443,7 +447,7 @@ class Memory:
             holding.hold(holding.size_bytes)
         slow_bytes = sum(holding.size_bytes for holding in slow)
         for holding in slow:
-            if name not in self._queues or 4 * slow_bytes <= self.held.share(name, budget_bytes):
+            if name not in self._queues or 4 * slow_bytes <= self.promised.share(name, budget_bytes):
                 return  # the slow requests are not the cause
             slow_bytes -= holding.size_bytes
             self._evict(holding)

@@ -23,12 +23,12 @@ from typing import Any, Final
 import msgspec
 from starlette.requests import ClientDisconnect
 
-from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS
 from zcluster.base.raising import drop_tracebacks
 from zcluster.gateway.admission import LOGGER
+from zcluster.gateway.budget import SMALL_BYTES
 from zcluster.gateway.exchange import EVENTS, Exchange
 from zcluster.gateway.problems import Problem, problem_of
-from zcluster.gateway.sending import send_piece
+from zcluster.gateway.sending import send_counted, send_message, send_piece
 from zcluster.platform.clock import monotonic
 
 HEARTBEAT_S: Final = 20.0
@@ -75,10 +75,11 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes], ahead_b
     An error before the first chunk is raised, and so becomes the answer. A later one becomes a last event, `error`.
 
     Args:
-        ahead_bytes: The most that the source fetches ahead without counting it. None stands for a generator's lead.
+        ahead_bytes: As in `send_counted`.
     """
     exchange.drop_body()
     has_begun = False
+    sent_bytes = 0
     farewell = b""
     is_event_source = exchange.header(b"pragma") == "no-cache"
     try:
@@ -86,13 +87,17 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes], ahead_b
             async for chunk in source:
                 if not has_begun:
                     headers = [*_HEADERS, *exchange.answer_headers]
-                    await exchange.send({"type": "http.response.start", "status": 200, "headers": headers})
+                    await send_message(exchange, {"type": "http.response.start", "status": 200, "headers": headers})
                     has_begun = True
                 if exchange.scope["method"] == "HEAD":
                     break
                 if is_event_source:
                     chunk = chunk.replace(_POSITION, _POSITION_WITH_DATA)
-                await _send_chunk(exchange, chunk, ahead_bytes)
+                sent_bytes += len(chunk)
+                if sent_bytes <= SMALL_BYTES:  # the server buffers this much, so heartbeats need no counting
+                    await send_piece(exchange, chunk)
+                else:
+                    await send_counted(exchange, chunk, ahead_bytes)
                 del chunk  # the source may be idle for long
                 await asyncio.sleep(0)  # a source that is always ready must not starve other requests
     except ClientDisconnect:
@@ -104,15 +109,6 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes], ahead_b
     with suppress(OSError):  # the time has passed, or the connection is closed
         async with asyncio.timeout(FAREWELL_S):
             await exchange.send({"type": "http.response.body", "body": farewell})
-
-
-async def _send_chunk(exchange: Exchange, chunk: bytes, ahead_bytes: int | None) -> None:
-    if ahead_bytes is None:
-        ahead_bytes = min(AHEAD_ITEMS * len(chunk), AHEAD_BYTES)
-    counted_bytes = exchange.holding.size_bytes
-    exchange.holding.hold(counted_bytes + 2 * len(chunk) + ahead_bytes)  # the server has a copy
-    await send_piece(exchange, chunk)
-    exchange.holding.hold(counted_bytes)
 
 
 def reported(error: Exception) -> Problem:

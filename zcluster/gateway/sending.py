@@ -12,6 +12,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Message
 
+from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS
 from zcluster.gateway.budget import SMALL_BYTES
 from zcluster.gateway.exchange import Exchange
 
@@ -29,22 +30,37 @@ async def send_in_pieces(exchange: Exchange, response: Response) -> None:
     body = response.body
     exchange.drop_body(len(body))
     start = {"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers}
-    await _send(exchange, start)
+    await send_message(exchange, start)
     for offset in range(0, len(body), PIECE_BYTES):
         await send_piece(exchange, bytes(body[offset : offset + PIECE_BYTES]))
-    await _send(exchange, {"type": "http.response.body", "body": b""})
+    await send_message(exchange, {"type": "http.response.body", "body": b""})
+
+
+async def send_counted(exchange: Exchange, chunk: bytes, ahead_bytes: int | None = None) -> None:
+    """Send a chunk of an endless answer, and count it while the reader holds it up.
+
+    Args:
+        ahead_bytes: The most that its source fetches ahead without counting it. None stands for a generator's lead.
+    """
+    if ahead_bytes is None:
+        ahead_bytes = min(AHEAD_ITEMS * len(chunk), AHEAD_BYTES)
+    counted_bytes = exchange.holding.size_bytes
+    exchange.holding.hold(counted_bytes + 2 * len(chunk) + ahead_bytes)  # the server has a copy
+    await send_piece(exchange, chunk)
+    exchange.holding.hold(counted_bytes)
 
 
 async def send_piece(exchange: Exchange, piece: bytes) -> None:
     """Send a part of an answer's body. Unless it is small, wait until it has left the server's buffer."""
-    await _send(exchange, {"type": "http.response.body", "body": piece, "more_body": True})
+    await send_message(exchange, {"type": "http.response.body", "body": piece, "more_body": True})
     if len(piece) > SMALL_BYTES:
         await asyncio.sleep(0)  # our server writes at the end of the loop's turn
-        await _send(exchange, {"type": "http.response.body", "body": b"", "more_body": True})
+        await send_message(exchange, {"type": "http.response.body", "body": b"", "more_body": True})
     exchange.holding.note_moved(len(piece))
 
 
-async def _send(exchange: Exchange, message: Message) -> None:
+async def send_message(exchange: Exchange, message: Message) -> None:
+    """Pass a message to the server, or raise ClientDisconnect if the reader has left or was evicted."""
     holding = exchange.holding
     holding.is_sending = True
     try:

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 import httptools
 import uvicorn
 from starlette.types import Scope
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from zcluster import tracing
 from zcluster.api import Client
@@ -93,6 +93,7 @@ class _Connection(HttpToolsProtocol):
     """
 
     _joining: _JoiningTransport
+    _running: RequestResponseCycle | None = None  # the running request, if later ones have been parsed
     _head_bytes = 0
     _is_refused = False
     _deadline: asyncio.TimerHandle | None = None
@@ -104,6 +105,9 @@ class _Connection(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._note_progress()
+        if self._running is not None:  # uvicorn tells only the last request
+            self._running.disconnected = True
+            self._running.message_event.set()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -117,6 +121,7 @@ class _Connection(HttpToolsProtocol):
             self._parse(data[offset : offset + PARSE_BYTES])
 
     def on_response_complete(self) -> None:
+        self._running = self.pipeline[-1][0] if self.pipeline else None
         super().on_response_complete()
         if self._joining.unparsed and not self.pipeline:
             data, self._joining.unparsed = self._joining.unparsed, b""
@@ -154,6 +159,8 @@ class _Connection(HttpToolsProtocol):
         self._note_progress()
         if not self.parser.should_upgrade():
             cast("Scope", self.scope)[ABORT] = self._joining.abort
+            if self.cycle is not None and not self.cycle.response_complete and not self.pipeline:
+                self._running = self.cycle
             super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:

@@ -14,6 +14,8 @@ from contextlib import asynccontextmanager
 from importlib.util import find_spec
 from typing import Final
 
+from msgspec import field
+
 from zcluster.gateway.exchange import BYTES, FORM, JSON, Exchange
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.values import Arguments, check_plain
@@ -32,8 +34,8 @@ class Upload(Arguments):
         files: the names in a form that have a file.
     """
 
-    charsets: dict[str, list[str]] = {}
-    files: set[str] = set()
+    charsets: dict[str, list[str]] = field(default_factory=dict)
+    files: set[str] = field(default_factory=set)
 
 
 def is_upload(exchange: Exchange) -> bool:

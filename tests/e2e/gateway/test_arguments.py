@@ -175,6 +175,7 @@ def test_the_fields_of_a_form_follow_the_annotations(call, pictures):
 
 def test_bad_uploads_are_refused_before_the_call(call):
     whole = form(picture=PICTURE)
+    unchosen = whole["body"].partition(PICTURE)[0].replace(b"a.png", b"") + b"\r\n"
     for status, request in [
         (422, form(picture=PICTURE, top="many")),
         (422, form(picture=[PICTURE, PICTURE])),
@@ -183,6 +184,7 @@ def test_bad_uploads_are_refused_before_the_call(call):
         (400, {**whole, "content_type": "multipart/form-data"}),
         (400, {"body": PICTURE}),
         (413, form(picture=["x"] * 1_001)),
+        (413, {**whole, "body": unchosen * 1_000 + whole["body"]}),
         (413, {"body": bytes(LIMIT + 1), "content_type": BYTES}),
     ]:
         answer = call("POST", LABEL, **request)

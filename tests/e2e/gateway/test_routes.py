@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gzip
+import json
 import os
 import re
 import shutil
@@ -476,3 +478,91 @@ def test_schemathesis_finds_no_answer_that_the_document_lacks(client, port, tmp_
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Tested: 13" in done.stdout, done.stdout
+
+
+# -- HTTP as specified -------------------------------------------------------------------------------------------------
+def raw_head(call, line, *fields):
+    lines = [f"{line} HTTP/1.1", "host: gateway", f"authorization: Bearer {call.token}", *fields, "", ""]
+    return "\r\n".join(lines).encode()
+
+
+def test_a_part_or_an_encoding_is_never_taken_for_the_content(call):
+    call("PUT", "/kv/whole", b"green tea")
+    put = {"then": [{"op": "put", "key": "whole", "value": "pea"}]}
+    for method, path, body in [
+        ("PUT", "/kv/whole", b"pea"),
+        ("POST", "/transactions", put),
+        ("POST", "/streams/whole", b"pea"),
+        ("POST", "/jobs", {"function": "deployed:echo", "args": [1]}),
+        ("POST", "/services/Tools/odd_values", {}),
+    ]:
+        assert call(method, path, body, content_range="bytes 6-8/9").problem == (400, "InvalidInput")
+        answer = call(method, path, body, content_encoding="identity, gzip")
+        assert (answer.status, answer.headers["accept-encoding"]) == (415, "identity")
+    packed = gzip.compress(b"pea")
+    request = raw_head(call, "PUT /v1/kv/whole", "transfer-encoding: gzip, chunked", "connection: close")
+    assert exchange_bytes(call.port, request + b"%x\r\n%b\r\n0\r\n\r\n" % (len(packed), packed))[9:12] == b"501"
+    assert call("GET", "/kv/whole").body == b"green tea"
+    assert call("PUT", "/kv/whole", b"pea", content_encoding="Identity").status == 200
+
+
+@pytest.mark.parametrize(
+    ("encoding", "content_type", "status"),
+    [
+        ("latin-1", "text/plain; charset=ISO-8859-1", 200),
+        ("latin-1", 'application/json; charset="windows-1252"', 200),
+        ("utf-16-le", "application/json; charset=utf-16le", 200),
+        ("utf-8-sig", "application/json", 200),
+        ("utf-8", "application/json; charset=ISO-8859-1", 200),
+        ("utf-8", "text/plain; charset=us-ascii", 200),
+        ("latin-1", "application/json", 400),
+        ("latin-1", "application/json; charset=us-ascii", 400),
+        ("latin-1", "application/json; charset=tea", 415),
+    ],
+)
+def test_json_is_read_in_its_charset_and_a_value_stays_bytes(call, encoding, content_type, status):
+    body = json.dumps({"then": [{"op": "put", "key": "drink", "value": "thé"}]}, ensure_ascii=False).encode(encoding)
+    call("PUT", "/kv/drink", body, content_type=content_type)
+    assert call("POST", "/transactions", body, content_type=content_type).status == status
+    assert call("GET", "/kv/drink").body == ("thé".encode() if status == 200 else body)
+
+
+def test_accept_chooses_between_a_page_and_events_by_weight(call):
+    call("POST", "/streams/weighed", b"tea")
+    for accept, expected in [
+        ("*/*", "application/json"),
+        ("text/event-stream;q=0", "application/json"),
+        ("text/event-stream;q=0.5, application/json", "application/json"),
+        ("application/json, Text/Event-Stream", "text/event-stream"),
+        ("application/json;q=0.1, text/*", "text/event-stream"),
+    ]:
+        assert call("GET", "/streams/weighed?limit=1", accept=accept).headers["content-type"] == expected
+
+
+def test_a_query_takes_numbers_as_people_type_them_and_leaves_text_alone(call):
+    for _ in range(3):
+        call("POST", "/streams/typed?key=007", b"tea")
+    for number in ("02", "+2", "%2B2", "2.", "2.0"):
+        records = call("GET", f"/streams/typed?start=00&limit={number}").json["records"]
+        assert [record["key"] for record in records] == ["007", "007"]
+    assert call("PUT", "/kv/typed?ttl=.5", b"tea").status == 200
+    for number in ("1,5", "1_0", "nan", ".", "", "-.5", "%2B-1"):
+        assert call("PUT", f"/kv/typed?ttl={number}", b"tea").status == 400
+
+
+def test_requests_that_are_sent_ahead_are_all_answered_in_order(call):
+    requests = b""
+    for number in range(100):
+        value = b"<%d>" % number + bytes(number * 1_000)
+        requests += raw_head(call, "PUT /v1/kv/ahead", f"content-length: {len(value)}") + value
+        requests += raw_head(call, "HEAD /v1/kv/ahead")
+    answers = exchange_bytes(call.port, requests + raw_head(call, "GET /v1/kv/ahead", "connection: close"))
+    lengths = re.findall(rb"content-length: (\d+)\r\ncontent-type: application/octet-stream", answers)
+    assert [int(length) // 1_000 for length in lengths] == [*range(100), 99]
+    assert answers.endswith(value)
+
+
+def test_a_head_has_a_bounded_number_of_fields(call):
+    for count, status in [(997, b"404"), (998, b"431")]:
+        request = raw_head(call, "GET /v1/kv/absent", "connection: close", *["a: b"] * count)
+        assert exchange_bytes(call.port, request)[9:12] == status
