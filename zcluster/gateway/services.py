@@ -22,6 +22,7 @@ from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, reported, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route, json_response, protected
 from zcluster.gateway.problems import Problem, invalid, public_text
+from zcluster.gateway.sending import send_counted, send_message
 from zcluster.gateway.values import Arguments, Input
 from zcluster.services.http_calls import (
     JSON_BYTES_MAX,
@@ -90,6 +91,7 @@ async def _result(exchange: Exchange, name: str, method: str, arguments: Argumen
     )
     async with exchange.waiting():
         future = service.call(method, tuple(arguments.args), arguments.kwargs, context)
+        uploads.note_sent(exchange, arguments)
         try:
             await _until_done(future)
         except BaseException:
@@ -209,6 +211,7 @@ class _Generator:
 
 async def _answer_items(exchange: Exchange, generator: _Generator) -> Response | None:
     """Answer with a generator's items. The head waits for the first one, which may choose the status."""
+    exchange.drop_body()
     async with exchange.waiting():
         first = await generator.look_ahead(None if exchange.query.collect else FIRST_ITEM_S)
         is_chosen = type(first.value if isinstance(first, Mismatched) else first) is EncodedResponse
@@ -243,13 +246,18 @@ async def _events(generator: _Generator) -> AsyncGenerator[bytes]:
 
 async def _collect(exchange: Exchange, generator: _Generator) -> msgspec.Raw:
     """Return a generator's items as one list in JSON, for a client that cannot read events."""
+    called = f"{generator.name}.{generator.method}"
     encoded = bytearray()
     while len(encoded) <= JSON_BYTES_MAX:
         item = await generator.take()
         if item is _Pause.END:
             return msgspec.Raw(b"[" + encoded.removesuffix(b",") + b"]")
         encoded += b"%b," % _json_item(generator, _report_mismatch(exchange, item))
-    called = f"{generator.name}.{generator.method}"
+        try:
+            await exchange.holding.grow(len(encoded), JSON_BYTES_MAX)
+        except Problem:
+            detail = f"other requests fill the gateway's memory; read {called} as events, without ?collect="
+            raise Problem(504, "Unknown", detail, "unknown") from None
     detail = f"the items of {called} exceed {JSON_BYTES_MAX:,} bytes; read them as events, without ?collect="
     raise Problem(400, "TooLarge", detail, "unknown")
 
@@ -266,17 +274,19 @@ async def _send_body(exchange: Exchange, chosen: EncodedResponse, generator: _Ge
     has_begun = False
     try:
         async with exchange.waiting():
-            await exchange.send({"type": "http.response.start", "status": chosen.status_code, "headers": headers})
+            start = {"type": "http.response.start", "status": chosen.status_code, "headers": headers}
+            await send_message(exchange, start)
             has_begun = True
             chunk: Any = chosen.body
             while chunk is not _Pause.END:
                 if not isinstance(chunk, bytes):
                     raise _misplaced(generator, "a second Response")
-                await exchange.send({"type": "http.response.body", "body": chunk, "more_body": True})
+                await send_counted(exchange, chunk)
+                del chunk  # the generator may be idle for long
                 chunk = await generator.take()
-            await exchange.send({"type": "http.response.body", "body": b""})
-    except (OSError, ClientDisconnect):
-        raise ClientDisconnect from None
+            await send_message(exchange, {"type": "http.response.body", "body": b""})
+    except ClientDisconnect:
+        raise
     except Exception as error:
         if not has_begun:
             raise

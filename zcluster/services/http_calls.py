@@ -49,6 +49,7 @@ from zcluster.services.validation import Check, Misfit, RejectedCall, Validation
 TEXT_LENGTH_MAX: Final = 1_000
 JSON_BYTES_MAX: Final = 4 << 20
 """Decoded JSON can take many times its size in memory."""
+DEPTH_MAX: Final = 64
 WARNING_PERIOD_S: Final = 60.0
 CHOOSE_VALIDATION: Final = (
     "In @zcluster.service, set validate=True to reject JSON that does not fit, or validate=False to get it untouched"
@@ -307,6 +308,7 @@ class HttpCall:
         self._converted: list[int | str] = []
         self._mismatched: list[int | str] = []
         self._has_sent_mismatch = False
+        self._json_bytes = 0  # of the parts of an upload that have become objects or lists
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the arguments for the method, or raise RejectedCall."""
@@ -463,12 +465,18 @@ class HttpCall:
         is_guarded = parameters.validation is not None or bytes in map(type, parts)
         reason = ""
         for reading in readings:
+            json_bytes = self._json_bytes + _json_bytes(parts, reading)
+            if json_bytes > JSON_BYTES_MAX:
+                raise Misfit(f"the JSON in a form may have at most {JSON_BYTES_MAX:,} bytes in all")
+            if _is_too_deep(reading):
+                raise Misfit(f"its JSON is nested more than {DEPTH_MAX} levels deep")
             try:
                 if is_guarded and parameters.may_fill_path(declared, reading):
                     raise Misfit(_NO_PATH)
                 converted = convert(reading)
                 if is_guarded and is_path(converted):
                     raise Misfit(_NO_PATH)
+                self._json_bytes = json_bytes
                 return converted
             except Misfit as misfit:
                 if not reason or type(reading) is dict:  # the error about an object names its field
@@ -518,6 +526,23 @@ def _is_json(value: Any) -> bool:
     if type(value) is list:
         return JSON_ATOMS.issuperset(map(type, value)) or all(map(_is_json, value))
     return type(value) in JSON_ATOMS
+
+
+def _json_bytes(parts: list[Part], reading: Any) -> int:
+    """Return the size of the parts if this reading has decoded objects or lists from them, and otherwise 0."""
+    if type(reading) is list and len(reading) == len(parts) and not {dict, list} & set(map(type, reading)):
+        return 0
+    return sum(map(len, parts)) if type(reading) in (dict, list) else 0
+
+
+def _is_too_deep(value: Any) -> bool:
+    level = [value]
+    for _ in range(DEPTH_MAX + 1):
+        containers = [one.values() if type(one) is dict else one for one in level if type(one) in (dict, list)]
+        if not containers:
+            return False
+        level = [inner for container in containers for inner in container]
+    return True
 
 
 def _readings(parts: list[Part], *, with_strings: bool = True, with_booleans: bool = True) -> Iterator[Any]:

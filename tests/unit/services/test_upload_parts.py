@@ -10,6 +10,7 @@ import pytest
 
 from tests.unit.services.annotated_calls import Receiver, method_with, parameter
 from zcluster.actors.connection import AS_UPLOAD, CallContext
+from zcluster.services.http_calls import JSON_BYTES_MAX
 from zcluster.services.upload_parts import needs_decoding
 from zcluster.services.validation import RejectedCall
 
@@ -64,3 +65,22 @@ def test_a_file_with_a_charset_fills_no_path(validate):
     for annotation, content in [(Path, b"/a"), (Source, b'{"title": "", "path": "/a"}')]:
         with pytest.raises(RejectedCall):
             received(validate, annotation, content, charset="latin1", is_file=True)
+
+
+def test_the_limits_of_json_hold_inside_a_form(validate):
+    def nested(depth):
+        return "[" * depth + "]" * depth
+
+    take = Receiver(method_with(parameter("first", dict), parameter("second", dict)), validate)
+
+    def send(first, second="{}"):
+        return take([], {"first": [first], "second": [second]}, AS_UPLOAD)
+
+    half = "{}" + " " * (JSON_BYTES_MAX // 2 - 2)
+    assert send(half, half) == {"first": {}, "second": {}}
+    assert send(f'{{"a": {nested(63)}}}')
+    assert received(validate, str, nested(65)) == nested(65)
+    for arguments, reason in [((half, half + " "), "in all"), ((f'{{"a": {nested(64)}}}',), "64 levels")]:
+        with pytest.raises(RejectedCall) as rejected:
+            send(*arguments)
+        assert reason in rejected.value.detail
