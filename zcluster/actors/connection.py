@@ -75,11 +75,15 @@ class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
         submitted_at_ns: when the call was made and had its inputs, on the monotonic clock; 0 if that is not known.
         http: AS_JSON or AS_UPLOAD in a call of the gateway, and else empty; see `services.http_calls`.
         trace: the carrier of the caller's span; see `zcluster.tracing`.
+        charsets: for the arguments of an upload that are not in UTF-8, the charset of each part.
+        files: those of these arguments that have a file; see `services.upload_parts`.
     """
 
     submitted_at_ns: int = 0
     http: str = ""
     trace: bytes = b""
+    charsets: dict[str, list[str]] | None = None
+    files: list[str] | None = None
 
 
 class Request(Message, tag=1, omit_defaults=True):

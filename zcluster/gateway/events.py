@@ -27,6 +27,7 @@ from zcluster.base.raising import drop_tracebacks
 from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.budget import SMALL_BYTES
 from zcluster.gateway.exchange import EVENTS, Exchange
+from zcluster.gateway.observing import note_failure
 from zcluster.gateway.problems import Problem, problem_of
 from zcluster.gateway.sending import send_counted, send_message, send_piece
 from zcluster.platform.clock import monotonic
@@ -117,6 +118,7 @@ def reported(error: Exception) -> Problem:
     The error loses its traceback, whose frames hold the request's body and may refer to the error in a cycle.
     """
     problem = problem_of(error)
+    note_failure(error, problem)
     if problem is None:
         LOGGER.error("a request has failed", exc_info=error)
         problem = Problem(500, "Error", "the request has failed; the gateway's log has the reason", "unknown")

@@ -10,11 +10,11 @@ from msgspec import UNSET, UnsetType, field
 
 from zcluster.gateway.problems import invalid
 from zcluster.jobs.packing import MARK
+from zcluster.services.http_calls import DEPTH_MAX
 from zcluster.services.results import JSON_ATOMS, jsonable
 
 __all__ = ["DEPTH_MAX", "Arguments", "Input", "WithValue", "check_plain", "decoded_bytes", "jsonable", "value_fields"]
 
-DEPTH_MAX: Final = 64
 _OBJECT_BYTES: Final = {b"[": 96, b"{": 200, b",": 40, b":": 48, b'"': 28}
 """About the most memory that each of these marks stands for in decoded JSON."""
 _SHORT_BYTES: Final = 512

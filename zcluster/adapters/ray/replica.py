@@ -30,6 +30,7 @@ from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batch
 from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
 from zcluster.services.http_calls import HttpCall, Parameters, validate_other_call
+from zcluster.services.responses import is_refusal
 from zcluster.services.surrounding import Methods
 from zcluster.services.validation import RejectedCall, Validation
 from zcluster.shipping.calls import run_coroutine
@@ -131,7 +132,7 @@ class RayReplica:
             if method not in self._methods:
                 raise no_such_method(self._name, method, self._methods)
             if context.http:
-                http_call = HttpCall(self._parameters[method], context.http)
+                http_call = HttpCall(self._parameters[method], context.http, context)
                 args, kwargs = http_call.arguments(args, kwargs)
             elif self._validation is Validation.ON:
                 args, kwargs = validate_other_call(self._parameters[method], args, kwargs, has_context=bool(encoded))
@@ -143,7 +144,8 @@ class RayReplica:
             if http_call is not None:
                 http_call.fail(error)
                 logged = http_call.loggable(error)
-            self._meter.answered(method, context.submitted_at_ns, accepted.begun_at_ns, dump_exception(logged))
+            failure = None if is_refusal(error) else dump_exception(logged)
+            self._meter.answered(method, context.submitted_at_ns, accepted.begun_at_ns, failure)
             if method in self._methods:
                 self._error_log.report(method, logged)
             if http_call is not None:

@@ -175,6 +175,7 @@ class Template:
         self.signature = UNTYPED if isinstance(function, JobSpec) else signature_of(function)
         self.result_signature = None if self.signature is UNTYPED or chosen.id or chosen.unique else self.signature
         self._options = chosen
+        self._is_declared = is_declared
         self._keys = QueueKeys(self.queue)
         self._value_bytes_max = value_bytes_max
         self.record = JobRecord(
@@ -241,7 +242,8 @@ class Template:
         if parent is not None:
             record = replace(record, parent=parent)
         if (spans := tracing.active()) is not None:
-            record = replace(record, trace=spans.create_job(self.queue, record.function, job_id))
+            carrier = spans.create_job(self.queue, record.function, job_id, is_declared=self._is_declared)
+            record = replace(record, trace=carrier)
         others: tuple[tuple[str, bytes], ...] = ()
         if len(arguments) > INLINE_BYTES_MAX:
             check_size(arguments, f"the arguments of {record.function} have", self._value_bytes_max)

@@ -23,11 +23,14 @@ from zcluster.jobs.workflow.journal import LOGGER, Journal
 from zcluster.jobs.workflow.run import current
 from zcluster.shipping.payload import RemoteTraceback
 from zcluster.tasks.interrupt import Interrupted
+from zcluster.text.log_records import escape_record
 
 FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)s %(name)s%(job_label)s: %(message)s"
 """`zcluster logs` sorts by the time."""
 NO_JOB: Final = "-"
 _NO_SCOPE: Final = nullcontext()
+
+LOGGER.addFilter(escape_record)
 
 
 class JobFilter(logging.Filter):
