@@ -1,0 +1,72 @@
+"""Send a large answer, which counts against the budget until its reader has taken it.
+
+A server buffers whatever it is given, but lets the next `send` wait until that buffer is nearly empty.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from starlette.requests import ClientDisconnect
+from starlette.responses import Response
+from starlette.types import Message
+
+from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS
+from zcluster.gateway.budget import SMALL_BYTES
+from zcluster.gateway.exchange import Exchange
+
+ABORT: Final = "zcluster.abort"
+"""Under this key of a scope, our server offers a function that closes the connection and discards its buffer."""
+PIECE_BYTES: Final = 256 << 10
+
+
+async def send_in_pieces(exchange: Exchange, response: Response) -> None:
+    """Send an answer as fast as its reader takes it.
+
+    Raises:
+        ClientDisconnect: The reader has left, or was too slow.
+    """
+    body = response.body
+    exchange.drop_body(len(body))
+    start = {"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers}
+    await send_message(exchange, start)
+    for offset in range(0, len(body), PIECE_BYTES):
+        await send_piece(exchange, bytes(body[offset : offset + PIECE_BYTES]))
+    await send_message(exchange, {"type": "http.response.body", "body": b""})
+
+
+async def send_counted(exchange: Exchange, chunk: bytes, ahead_bytes: int | None = None) -> None:
+    """Send a chunk of an endless answer, and count it while the reader holds it up.
+
+    Args:
+        ahead_bytes: The most that its source fetches ahead without counting it. None stands for a generator's lead.
+    """
+    if ahead_bytes is None:
+        ahead_bytes = min(AHEAD_ITEMS * len(chunk), AHEAD_BYTES)
+    counted_bytes = exchange.holding.size_bytes
+    exchange.holding.hold(counted_bytes + 2 * len(chunk) + ahead_bytes)  # the server has a copy
+    await send_piece(exchange, chunk)
+    exchange.holding.hold(counted_bytes)
+
+
+async def send_piece(exchange: Exchange, piece: bytes) -> None:
+    """Send a part of an answer's body. Unless it is small, wait until it has left the server's buffer."""
+    await send_message(exchange, {"type": "http.response.body", "body": piece, "more_body": True})
+    if len(piece) > SMALL_BYTES:
+        await asyncio.sleep(0)  # our server writes at the end of the loop's turn
+        await send_message(exchange, {"type": "http.response.body", "body": b"", "more_body": True})
+    exchange.holding.note_moved(len(piece))
+
+
+async def send_message(exchange: Exchange, message: Message) -> None:
+    """Pass a message to the server, or raise ClientDisconnect if the reader has left or was evicted."""
+    holding = exchange.holding
+    holding.is_sending = True
+    try:
+        await (holding.transfer(exchange.send(message)) if holding.size_bytes else exchange.send(message))
+    except OSError:  # an eviction's TimeoutError, or how servers report a closed connection from ASGI 2.4 on
+        if ABORT in exchange.scope:
+            exchange.scope[ABORT]()
+            await asyncio.sleep(0)  # uvicorn logs an error unless it has noticed
+        raise ClientDisconnect from None
