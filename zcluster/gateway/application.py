@@ -103,7 +103,19 @@ class Gateway:
         exchange.names = {name: decode_name(text) for name, text in names.items()}
         exchange.query = read_query(scope["query_string"], route.query)
         try:
-            return await _handle(route, exchange)
+            response = await route.handle(exchange)
+            size_bytes = 0 if response is None else len(response.body)
+            if size_bytes > SMALL_BYTES and scope["method"] == "GET" and not exchange.holding.try_grow(size_bytes):
+                del response  # a read can wait without its answer, and be made again
+                await exchange.holding.grow(size_bytes)
+                response = await route.handle(exchange)
+            if response is None:
+                return None
+            response.raw_headers += exchange.answer_headers
+            if size_bytes <= SMALL_BYTES:
+                return response
+            await send_in_pieces(exchange, protected(response))
+            return None
         finally:
             if exchange.holding.size_bytes:
                 exchange.drop_body()
@@ -115,27 +127,6 @@ class Gateway:
             return json_response(openapi.document(ROUTES, scope.get("root_path", "")))
         await self._client.aio.kv.revision(timeout=HEALTH_S)
         return json_response({"healthy": True})
-
-
-async def _handle(route: Route, exchange: Exchange) -> Response | None:
-    """Run a route. Return its answer if that is small, and otherwise send it."""
-    response = await route.handle(exchange)
-    if response is None:
-        return None
-    size_bytes = len(response.body)
-    if size_bytes > SMALL_BYTES and exchange.scope["method"] == "GET" and not exchange.holding.try_grow(size_bytes):
-        del response  # a read can wait without its answer, and be made again
-        await exchange.holding.grow(size_bytes)
-        response = await route.handle(exchange)
-        assert response is not None
-    response.raw_headers += exchange.answer_headers
-    if len(response.body) <= SMALL_BYTES:
-        return response
-    if exchange.scope["method"] == "HEAD":
-        response.body = b""
-        return response
-    await send_in_pieces(exchange, protected(response))
-    return None
 
 
 def _own_path(scope: Scope) -> str:

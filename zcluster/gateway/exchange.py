@@ -21,7 +21,7 @@ from starlette.types import Message, Receive, Scope, Send
 from zcluster.api import AsyncClient
 from zcluster.base.media_types import decode_text, parse_content_type
 from zcluster.gateway.admission import Caller, unauthorized
-from zcluster.gateway.budget import Holding
+from zcluster.gateway.budget import SMALL_BYTES, Holding
 from zcluster.gateway.problems import Problem, invalid
 from zcluster.gateway.values import DEPTH_MAX, Input, decoded_bytes
 from zcluster.services.http_calls import JSON_BYTES_MAX
@@ -143,28 +143,32 @@ class Exchange:
         announced = self.announced_bytes()
         if (announced or 0) > bytes_max:
             raise _too_large(bytes_max)
+        message = await (self._receive() if HAS_ARRIVED in self.scope else self._receive_in_time())
+        body: bytes | None = message.get("body")
+        if body is None or message.get("more_body") or len(body) > min(bytes_max, SMALL_BYTES):
+            del body
+            body = await self._read_counted(message, bytes_max, announced or bytes_max)
+        if self.caller.is_removed:
+            raise unauthorized()
+        self.body = body
+        return body
+
+    async def _read_counted(self, message: Message, bytes_max: int, expected_bytes: int) -> bytes:
+        """Read a body from its first message on, and count each part that arrives."""
         body = io.BytesIO()  # its value needs no copy
-        has_more = True
-        while has_more:
-            message = await (self._receive() if HAS_ARRIVED in self.scope else self._receive_in_time())
-            if message["type"] == "http.disconnect":
-                raise ClientDisconnect
-            has_more = message.get("more_body", False)
+        while message["type"] != "http.disconnect":
             part_bytes = body.write(message.pop("body", b""))
             size_bytes = body.tell()
             if size_bytes > bytes_max:
                 raise _too_large(bytes_max)
-            expected_bytes = (announced or bytes_max) if has_more else size_bytes
-            if not self.holding.try_grow(size_bytes, expected_bytes):
-                uncounted_bytes = part_bytes + min(READ_AHEAD_BYTES, expected_bytes - size_bytes)
-                await self.holding.grow(size_bytes, expected_bytes, uncounted_bytes=uncounted_bytes)
-            if has_more:
-                self.holding.note_moved(part_bytes)
-        self.holding.hold(size_bytes)
-        if self.caller.is_removed:
-            raise unauthorized()
-        self.body = body.getvalue()
-        return self.body
+            if not message.get("more_body"):
+                await self.holding.grow(size_bytes, uncounted_bytes=part_bytes)
+                self.holding.hold(size_bytes)
+                return body.getvalue()
+            await self.holding.grow(size_bytes, expected_bytes, uncounted_bytes=part_bytes + READ_AHEAD_BYTES)
+            self.holding.note_moved(part_bytes)
+            message = await self._receive_in_time()
+        raise ClientDisconnect
 
     def _check_untransformed(self) -> None:
         """Refuse a body that is only a part or an encoding of its content."""

@@ -27,6 +27,8 @@ async def send_in_pieces(exchange: Exchange, response: Response) -> None:
     Raises:
         ClientDisconnect: The reader has left, or was too slow.
     """
+    if exchange.scope["method"] == "HEAD":
+        response.body = b""
     body = response.body
     exchange.drop_body(len(body))
     start = {"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers}

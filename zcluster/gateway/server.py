@@ -111,6 +111,9 @@ class _Connection(HttpToolsProtocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
+        if len(data) <= PARSE_BYTES and not self.pipeline and not self._is_refused:
+            self._parse(data)
+            return
         for offset in range(0, len(data), PARSE_BYTES):
             if self._is_refused or self.transport.is_closing():
                 return
@@ -143,10 +146,12 @@ class _Connection(HttpToolsProtocol):
             if not self._is_head_too_large():
                 self._refuse(Problem(400, "InvalidInput", "this is not a valid request of HTTP/1.1"))
                 return
+        if not self._head_bytes:
+            return
         if self._is_head_too_large():
             detail = f"a request's head may have at most {HEAD_BYTES_MAX:,} bytes and {HEADERS_MAX:,} fields"
             self._refuse(Problem(431, "TooLarge", detail))
-        elif self._head_bytes and self._deadline is None and not self.pipeline:
+        elif self._deadline is None and not self.pipeline:
             self._deadline = self.loop.call_later(HEAD_S, self.transport.close)
 
     def _is_head_too_large(self) -> bool:
