@@ -15,7 +15,7 @@ any number of gateways can serve one cluster, and a killed one loses nothing.
     batches            one transaction for concurrent puts and appends
     receipts           the stored answers that make `Idempotency-Key` work
     receipt_format     their bytes; needs no extra
-    budget             the room that receipts may take in the store, and requests in memory
+    budget, memory     the room that receipts may take in the store, and requests in memory
     sending            large answers, at their reader's pace
     refusals           answers that come before the end of their request's body
     stopping           notices the stop of a uvicorn server

@@ -21,9 +21,10 @@ from zcluster.base.raising import drop_tracebacks
 from zcluster.config import make_settings
 from zcluster.gateway import jobs, keys, openapi, services, streams
 from zcluster.gateway.admission import Admission
-from zcluster.gateway.budget import SMALL_BYTES, Budget
+from zcluster.gateway.budget import Budget
 from zcluster.gateway.events import reported
 from zcluster.gateway.exchange import Exchange, Route, decode_name, json_response, protected, read_headers, read_query
+from zcluster.gateway.memory import SMALL_BYTES
 from zcluster.gateway.observing import ROUTE, RequestMeter, observe
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.refusals import Inbox, refuse_early

@@ -1,31 +1,20 @@
-"""The room that callers may take: in the store for receipts, and in the gateway's memory.
+"""The budget of the receipts, which all gateways of a store share.
+
+A gateway reserves room in the ledger (`system.receipt_ledger`) before it stores receipts, and reserves ahead for a busy
+token. So a write rarely touches the ledger, and a gateway that dies leaves too much counted, never too little.
 
 A token gets only a share of the room that the other tokens leave, so it cannot lock them out.
-
-All gateways of a store share the room for receipts. A gateway reserves room in the ledger (`system.receipt_ledger`)
-before it stores receipts, and reserves ahead for a busy token. So a write rarely touches the ledger, and a gateway that
-dies leaves too much counted, never too little.
-
-Each request has a `Holding`, which counts its bytes in memory: the body so far, its decoded form, and then the answer.
-
-    it grows --> the token's share has room ------------------------------------> go on
-                 otherwise: queue, while TCP holds the sender back --> a promise --> go on to its expected size
-
-Half-arrived bodies can fill the share. Promises come from a second pool, so those bodies still finish in turn. While
-requests queue, slow senders and readers lose their promises, and then their requests.
 """
 
 from __future__ import annotations
 
 import asyncio
-import bisect
 import math
 import time
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -33,14 +22,13 @@ from zcluster.api import AsyncClient
 from zcluster.config import Settings, load_spec
 from zcluster.coordination.steps import CALL_S
 from zcluster.errors import Error, LimitReached, Timeout, Unknown
-from zcluster.gateway.problems import Problem
+from zcluster.gateway.memory import BODIES_MAX, Memory
 from zcluster.platform.clock import monotonic
 from zcluster.services.http_calls import JSON_BYTES_MAX
 from zcluster.system import receipt_ledger
 from zcluster.system.ask import ask_status
 from zcluster.system.settings_watch import SettingsWatch
 
-T = TypeVar("T")
 SHARE: Final = 0.9
 SHARE_FOR_DELETES: Final = 0.95
 PERIODS: Final = 24
@@ -51,22 +39,6 @@ BURST_S: Final = 1.0
 REFUSAL_S: Final = 1.0
 """A token's refusal is repeated for this long without a look at the ledger."""
 STATUS_S: Final = 2.0
-
-BODIES_MAX: Final = 8
-"""The budget of memory holds this many bodies of the largest size."""
-SMALL_BYTES: Final = 64 << 10
-"""A request that holds no more is not counted, and so never waits."""
-QUEUED_BYTES: Final = 16 << 10
-"""The memory of a queued request's own objects."""
-ROOM_S: Final = 30.0
-OVERTAKING_S: Final = 10.0
-"""In the queue, a request overtakes those of the largest size that came up to this much earlier."""
-STEPS: Final = 64
-SLOW_S: Final = 3.0
-"""A sender or reader is slow if it takes this long to move one of STEPS parts of its request's memory."""
-OVERDRAWN_SLOW_S: Final = 0.25
-"""Replaces SLOW_S while unread answers exceed the budget. Those of writes and calls cannot wait for room."""
-CHECK_S: Final = 0.1
 
 
 class Terms(NamedTuple):
@@ -210,251 +182,3 @@ def _used_up() -> LimitReached:
         "this token has no room for the receipt of another Idempotency-Key, so nothing was changed. Room returns as "
         "receipts expire. The cluster's owner can raise receipts_bytes_max, or lower receipt_seconds for new receipts"
     )
-
-
-# -- memory -----------------------------------------------------------------------------------------------------------
-class _Pool:
-    """Bytes by token."""
-
-    def __init__(self) -> None:
-        self.by_token: Counter[str] = Counter()
-        self.total = 0
-
-    def add(self, token_name: str, size_bytes: int) -> None:
-        self.total += size_bytes
-        self.by_token[token_name] += size_bytes
-        if not self.by_token[token_name]:
-            del self.by_token[token_name]
-
-    def share(self, token_name: str, budget_bytes: int) -> int:
-        """Return half of what the other tokens leave of a budget."""
-        return max(0, budget_bytes - self.total + self.by_token[token_name]) // 2
-
-    def fits(self, token_name: str, more_bytes: int, budget_bytes: int) -> bool:
-        return self.by_token[token_name] + more_bytes <= self.share(token_name, budget_bytes)
-
-
-class _Waiter(NamedTuple):
-    """A queued request. `queued_bytes` is the memory that its holding does not count yet."""
-
-    turn: float
-    holding: Holding
-    size_bytes: int
-    expected_bytes: int
-    queued_bytes: int
-    is_granted: asyncio.Future[bool]
-
-
-class Holding:
-    """One request's part of the memory. `hold(0)` gives it back.
-
-    Attributes:
-        promised_bytes: It may grow to this size without waiting.
-        turn: Its place in the queue, once it has had to wait.
-        is_sending: Its transfers are those of an answer.
-        is_evicted: It was too slow, and its request must end.
-    """
-
-    size_bytes = 0
-    promised_bytes = 0
-    turn: float | None = None
-    is_sending = False
-    is_evicted = False
-    _moved_bytes = 0
-    _step_s = 0.0
-    _transfer_began = 0.0
-
-    def __init__(self, memory: Memory, token_name: str) -> None:
-        self._memory = memory
-        self.token_name = token_name
-
-    def hold(self, size_bytes: int) -> None:
-        """Count this many bytes from now on, even if they do not fit. The rest of a promise lapses."""
-        if size_bytes <= SMALL_BYTES:
-            size_bytes = 0
-        if size_bytes or self.size_bytes:
-            self._memory.record(self, size_bytes, min(self.promised_bytes, size_bytes))
-            self._memory.admit_waiters()
-
-    def try_grow(self, size_bytes: int, expected_bytes: int = 0) -> bool:
-        """Grow to this size if there is room now. `expected_bytes` is the most that a body can still reach."""
-        return size_bytes <= SMALL_BYTES or self._memory.try_grow(self, size_bytes, max(size_bytes, expected_bytes))
-
-    async def grow(self, size_bytes: int, expected_bytes: int = 0, *, uncounted_bytes: int = 0) -> None:
-        """Like `try_grow`, but wait for room. The request keeps `uncounted_bytes` in memory meanwhile.
-
-        Raises:
-            Problem: No room came in time, or too many requests wait.
-        """
-        if not self.try_grow(size_bytes, expected_bytes):
-            await self._memory.wait(self, size_bytes, max(size_bytes, expected_bytes), QUEUED_BYTES + uncounted_bytes)
-
-    async def transfer(self, step: Awaitable[T], timeout_s: float | None = None) -> T:
-        """Wait for the caller to send or to read.
-
-        Raises:
-            TimeoutError: The time has passed, or the holding `is_evicted`.
-        """
-        self._transfer_began = monotonic()
-        try:
-            async with asyncio.timeout(timeout_s) as scope:
-                if self.size_bytes:
-                    self._memory.transfers[self] = scope
-                result = await step
-        finally:
-            self._memory.transfers.pop(self, None)
-            self._step_s += monotonic() - self._transfer_began
-        if self.is_evicted:
-            raise TimeoutError
-        return result
-
-    def note_moved(self, size_bytes: int) -> None:
-        """Note that the caller has sent or read these bytes."""
-        self._moved_bytes += size_bytes
-        if self._moved_bytes * STEPS >= max(self.size_bytes, self.promised_bytes):
-            self._moved_bytes = 0
-            self._step_s = 0.0
-
-    def is_slow(self, slow_s: float) -> bool:
-        """Return whether the current step has taken this long. Only the time within transfers counts."""
-        return self._step_s + monotonic() - self._transfer_began >= slow_s
-
-
-class Memory:
-    """The holdings of one event loop.
-
-    Attributes:
-        held: The sizes of the holdings. Without a promise, they grow only within the budget.
-        promised: Their promises, which have a budget of the same size.
-        queued: The further memory of queued requests, which has twice that.
-        transfers: The counted holdings that wait for their callers, each with the scope that can end that wait.
-    """
-
-    def __init__(self, budget_bytes: Callable[[], int]) -> None:
-        self._budget_bytes = budget_bytes
-        self.held = _Pool()
-        self.promised = _Pool()
-        self.queued = _Pool()
-        self.transfers: dict[Holding, asyncio.Timeout] = {}
-        self._queues: dict[str, list[_Waiter]] = {}
-        self._timer: asyncio.TimerHandle | None = None
-
-    def record(self, holding: Holding, size_bytes: int, promised_bytes: int) -> None:
-        """Set a holding's size and promise."""
-        self.held.add(holding.token_name, size_bytes - holding.size_bytes)
-        self.promised.add(holding.token_name, promised_bytes - holding.promised_bytes)
-        holding.size_bytes = size_bytes
-        holding.promised_bytes = promised_bytes
-        self._check_later()
-
-    def try_grow(self, holding: Holding, size_bytes: int, expected_bytes: int, *, has_turn: bool = False) -> bool:
-        """Let a holding grow within its promise, within its token's share, or with a new promise."""
-        name = holding.token_name
-        promised_bytes = holding.promised_bytes
-        if size_bytes > max(promised_bytes, holding.size_bytes):
-            budget_bytes = self._budget_bytes()
-            if not self.held.fits(name, size_bytes - holding.size_bytes, budget_bytes):
-                is_behind = name in self._queues and not has_turn
-                if is_behind or not self._can_promise(holding, expected_bytes, budget_bytes):
-                    return False
-                promised_bytes = expected_bytes
-        self.record(holding, size_bytes, promised_bytes)
-        return True
-
-    def _can_promise(self, holding: Holding, expected_bytes: int, budget_bytes: int) -> bool:
-        """While half of a token's share is free, one promise may exceed it. Else the densest JSON would never fit."""
-        share_bytes = self.promised.share(holding.token_name, budget_bytes)
-        others_bytes = self.promised.by_token[holding.token_name] - holding.promised_bytes
-        is_half_free = 2 * others_bytes <= share_bytes and self.promised.total <= budget_bytes
-        return is_half_free or others_bytes + expected_bytes <= share_bytes
-
-    async def wait(self, holding: Holding, size_bytes: int, expected_bytes: int, queued_bytes: int) -> None:
-        """Queue until a holding has grown, or raise a Problem."""
-        name = holding.token_name
-        budget_bytes = self._budget_bytes()
-        if holding.promised_bytes:  # no waiter keeps a promise, so no two wait for each other
-            holding.turn = -math.inf
-            self.record(holding, holding.size_bytes, 0)
-        elif holding.turn is None:
-            holding.turn = monotonic() + OVERTAKING_S * min(1, expected_bytes * BODIES_MAX / budget_bytes)
-        is_granted = asyncio.get_running_loop().create_future()
-        waiter = _Waiter(holding.turn, holding, size_bytes, expected_bytes, queued_bytes, is_granted)
-        bisect.insort(self._queues.setdefault(name, []), waiter, key=lambda waiter: waiter.turn)
-        self.queued.add(name, queued_bytes)
-        self.admit_waiters()
-        while len(self._queues.get(name, ())) > 1 and not self.queued.fits(name, 0, 2 * budget_bytes):
-            self._dismiss(self._queues[name][-1], is_granted=False)
-        self._check_later()
-        try:
-            await asyncio.wait([is_granted], timeout=ROOM_S)
-        finally:
-            if not is_granted.done():
-                self._dismiss(waiter, is_granted=False)
-                self.admit_waiters()
-        if not is_granted.result():
-            raise Problem(429, "Busy", "other requests fill the gateway's memory; nothing was changed, try again")
-
-    def admit_waiters(self) -> None:
-        """Let each token's first waiters go on, as far as there is room."""
-        for queue in list(self._queues.values()):
-            while queue and self.try_grow(
-                queue[0].holding, queue[0].size_bytes, queue[0].expected_bytes, has_turn=True
-            ):
-                self._dismiss(queue[0], is_granted=True)
-
-    def _dismiss(self, waiter: _Waiter, *, is_granted: bool) -> None:
-        name = waiter.holding.token_name
-        self._queues[name].remove(waiter)
-        if not self._queues[name]:
-            del self._queues[name]
-        self.queued.add(name, -waiter.queued_bytes)
-        waiter.is_granted.set_result(is_granted)
-
-    def _check_later(self) -> None:
-        if self._timer is None and (self._queues or self.held.total > BODIES_MAX * JSON_BYTES_MAX):
-            self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check)
-
-    def _check(self) -> None:
-        """Take memory from slow callers, if others need it."""
-        self._timer = None
-        self._check_later()
-        budget_bytes = self._budget_bytes()
-        self._cut_unread_answers(budget_bytes)
-        self.admit_waiters()  # the setting may have changed
-        for name in list(self._queues):
-            self._make_room(name, budget_bytes)
-
-    def _slow(self, slow_s: float) -> list[Holding]:
-        """Return the holdings whose callers are slow, the largest first."""
-        slow = [holding for holding in self.transfers if holding.is_slow(slow_s)]
-        return sorted(slow, key=lambda holding: -holding.size_bytes)
-
-    def _cut_unread_answers(self, budget_bytes: int) -> None:
-        unread = _Pool()
-        for holding in self.transfers:
-            if holding.is_sending:
-                unread.add(holding.token_name, holding.size_bytes)
-        for holding in self._slow(OVERDRAWN_SLOW_S):
-            if holding.is_sending and not unread.fits(holding.token_name, 0, 2 * budget_bytes):
-                unread.add(holding.token_name, -holding.size_bytes)
-                self._evict(holding)
-
-    def _make_room(self, name: str, budget_bytes: int) -> None:
-        """Serve a token's queue at the cost of its slow requests, and of those of tokens that hold more."""
-        held = self.held.by_token
-        slow = [holding for holding in self._slow(SLOW_S) if held[holding.token_name] >= held[name]]
-        for holding in slow:
-            holding.hold(holding.size_bytes)
-        slow_bytes = sum(holding.size_bytes for holding in slow)
-        for holding in slow:
-            if name not in self._queues or 4 * slow_bytes <= self.promised.share(name, budget_bytes):
-                return  # the slow requests are not the cause
-            slow_bytes -= holding.size_bytes
-            self._evict(holding)
-
-    def _evict(self, holding: Holding) -> None:
-        holding.is_evicted = True
-        scope = self.transfers.pop(holding)
-        if not scope.expired():
-            scope.reschedule(0)
-        holding.hold(0)

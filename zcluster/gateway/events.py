@@ -25,8 +25,8 @@ from starlette.requests import ClientDisconnect
 
 from zcluster.base.raising import drop_tracebacks
 from zcluster.gateway.admission import LOGGER
-from zcluster.gateway.budget import SMALL_BYTES
 from zcluster.gateway.exchange import EVENTS, Exchange
+from zcluster.gateway.memory import SMALL_BYTES
 from zcluster.gateway.observing import note_failure
 from zcluster.gateway.problems import Problem, problem_of
 from zcluster.gateway.sending import send_counted, send_message, send_piece

@@ -7,9 +7,9 @@ import codecs
 import io
 import re
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from functools import cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
@@ -21,7 +21,7 @@ from starlette.types import Message, Receive, Scope, Send
 from zcluster.api import AsyncClient
 from zcluster.base.media_types import decode_text, parse_content_type
 from zcluster.gateway.admission import Caller, unauthorized
-from zcluster.gateway.budget import SMALL_BYTES, Holding
+from zcluster.gateway.memory import SMALL_BYTES, Holding
 from zcluster.gateway.problems import Problem, invalid
 from zcluster.gateway.values import DEPTH_MAX, Input, decoded_bytes
 from zcluster.services.http_calls import JSON_BYTES_MAX
@@ -364,7 +364,7 @@ def read_query(query_string: bytes, kind: type[T]) -> T:
         fields = dict(pairs)
         if len(fields) < len(pairs):
             raise ValueError("a parameter is repeated")
-        for name in _non_text_fields(kind).intersection(fields):
+        for name in _non_text_fields(cast("Hashable", kind)).intersection(fields):
             fields[name] = _json_number(fields[name])
         return msgspec.convert(fields, kind, strict=False)
     except (msgspec.MsgspecError, ValueError) as error:

@@ -13,8 +13,8 @@ from starlette.responses import Response
 from starlette.types import Message
 
 from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS
-from zcluster.gateway.budget import SMALL_BYTES
 from zcluster.gateway.exchange import Exchange
+from zcluster.gateway.memory import SMALL_BYTES
 
 ABORT: Final = "zcluster.abort"
 """Under this key of a scope, our server offers a function that closes the connection and discards its buffer."""

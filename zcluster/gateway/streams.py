@@ -18,9 +18,9 @@ from zcluster.base.media_types import acceptance
 from zcluster.coordination.steps import POLL_S, is_outage
 from zcluster.errors import Error
 from zcluster.gateway import batches, receipts, transactions
-from zcluster.gateway.budget import Holding
 from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
+from zcluster.gateway.memory import Holding
 from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
 from zcluster.gateway.problems import invalid
 from zcluster.gateway.transactions import Plan

@@ -21,9 +21,9 @@ VALUE = b"v" * 900_000
 GATEWAY = """
 import sys
 import zcluster
-from zcluster.gateway import budget, server
+from zcluster.gateway import memory, server
 
-budget.SLOW_S = 0.5
+memory.SLOW_S = 0.5
 listener = server.listen("127.0.0.1", 0)
 with zcluster.connect(sys.argv[1]) as client:
     server.serve(client, listener, lambda: print(listener.getsockname()[1], flush=True), upload_bytes_max=4 << 20)

@@ -12,8 +12,8 @@ import pytest
 
 pytest.importorskip("starlette")
 
-from zcluster.gateway import budget
-from zcluster.gateway.budget import Holding, Memory
+from zcluster.gateway import memory as limits
+from zcluster.gateway.memory import Holding, Memory
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.values import decoded_bytes
 
@@ -81,14 +81,14 @@ def test_only_arrived_bytes_count():
 
 
 def test_a_full_share_stops_neither_small_requests_nor_other_tokens(monkeypatch):
-    monkeypatch.setattr(budget, "ROOM_S", 0)
+    monkeypatch.setattr(limits, "ROOM_S", 0)
 
     async def scenario(memory):
         busy = await occupy(memory, 8)
         with pytest.raises(Problem) as refusal:
             await occupy(memory, 1)
         assert (refusal.value.body.status, refusal.value.body.outcome) == (429, "not_applied")
-        assert Holding(memory, "web").try_grow(budget.SMALL_BYTES)
+        assert Holding(memory, "web").try_grow(limits.SMALL_BYTES)
         release(busy + await occupy(memory, 2, "other"))
 
     run(scenario)
@@ -109,7 +109,7 @@ def test_a_request_larger_than_the_budget_gets_its_turn():
 
 
 def test_a_full_queue_refuses_its_last_and_a_smaller_request_overtakes(monkeypatch):
-    monkeypatch.setattr(budget, "OVERTAKING_S", 3600)
+    monkeypatch.setattr(limits, "OVERTAKING_S", 3600)
 
     async def scenario(memory):
         busy = await occupy(memory, 8)
@@ -131,12 +131,12 @@ def test_a_full_queue_refuses_its_last_and_a_smaller_request_overtakes(monkeypat
 
 
 def test_slow_callers_yield_only_as_much_as_waiting_requests_need(monkeypatch):
-    monkeypatch.setattr(budget, "SLOW_S", 0)
+    monkeypatch.setattr(limits, "SLOW_S", 0)
 
     async def scenario(memory):
         slow = await occupy(memory, 8) + await occupy(memory, 1, "modest")
         transfers = [asyncio.create_task(stall(holding)) for holding in slow]
-        await asyncio.sleep(2 * budget.CHECK_S)
+        await asyncio.sleep(2 * limits.CHECK_S)
         assert not any(holding.is_evicted for holding in slow)
         release(await occupy(memory, 1))
         assert (slow[-1].is_evicted, 0 < sum(holding.is_evicted for holding in slow) < 8) == (False, True)
