@@ -74,16 +74,18 @@ def _normal(address: str) -> str:
 
 
 def check_writer(writer: Writer, histories: Sequence[History], warn: Tell) -> list[str]:
-    """Return the problem of a running cluster whose writes do not arrive in `histories`. Warn of a stopped one."""
+    """Return the problem of a running cluster whose writes do not arrive in `histories`. Warn of other ones."""
     cluster = writer.cluster
     status = cluster.describe().archive if writer.is_current and cluster.running else None
     if not cluster.running:
         if writer.is_current and (incomplete := archive_control.describe_incomplete(cluster.spec)):
             warn(incomplete)
         return []
+    if status is None and (other := cluster.spec.settings.archive):
+        warn(f"cluster {cluster.name!r} no longer writes to this archive, but to {other}")
+        return []
     if status is None:
-        other = cluster.spec.settings.archive
-        reason: str | None = f"its archive is now {other}" if other else "its archive is switched off"
+        reason: str | None = "its archive is switched off"
     else:
         reason = failure_of(status) or _absence_from(histories, writer.progress)
     if reason is None:

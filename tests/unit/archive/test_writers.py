@@ -42,3 +42,16 @@ def test_each_way_of_not_being_archived_is_a_problem(tmp_path, status, progress,
     writer = Writer(cluster, True, replace(report, **progress))
     problems = check_writer(writer, read_histories(archive.target), pytest.fail)
     assert [reason in problem for problem in problems] == ([True] if reason else [])
+
+
+def test_an_archive_that_was_moved_is_a_warning_and_one_that_was_switched_off_is_a_problem(tmp_path):
+    def check(setting):
+        spec = SimpleNamespace(settings=SimpleNamespace(archive=setting))
+        cluster = SimpleNamespace(name="shop", directory=tmp_path, running=True, spec=spec)
+        warnings = []
+        return check_writer(Writer(cluster, False, ArchiveProgress(target="/old")), [], warnings.append), warnings
+
+    assert check("/new") == ([], ["cluster 'shop' no longer writes to this archive, but to /new"])
+    (problem,), warnings = check("")
+    assert "switched off" in problem
+    assert not warnings
