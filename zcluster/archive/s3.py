@@ -212,6 +212,7 @@ class S3Target:
         self.address = address.removesuffix("/")
         self.server = Server.of(self._variables)
         self._patience_s = patience_s
+        self._random = random.Random()
         self._has_answered = False
         self._sends_checksums = False
         self._options = {"allow_http": True, "timeout": timedelta(seconds=REQUEST_S), **_authorities(self._variables)}
@@ -262,7 +263,8 @@ class S3Target:
                 if not failure.is_transient or (left_s <= 0 and not is_impatient):
                     raise
             if attempt:
-                time.sleep(max(0, min(left_s, backoff(PAUSE_S, attempt - 1, PAUSE_S_MAX) * random.uniform(0.5, 1))))
+                pause_s = backoff(PAUSE_S, attempt - 1, PAUSE_S_MAX) * self._random.uniform(0.5, 1)
+                time.sleep(max(0, min(left_s, pause_s)))
         self._has_answered = True
         return answer
 

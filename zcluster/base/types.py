@@ -89,8 +89,8 @@ class WriteBatch(msgspec.Struct, frozen=True):
     `seq` grows by one a batch; the store acknowledges "all up to seq". `snapshot`: a received checkpoint, already
     complete in a file beside the others, takes the place of the log up to its index (of the whole log where the
     entry at that index is absent or has another epoch). `sound`: what an earlier power cut may have taken from the log
-    is here again (Paxos; Raft's log shows it by its epochs). `chosen`: up to here the log, with these entries, holds
-    what will never change (Paxos; 0: nothing new to say).
+    is here again (Paxos; Raft's log shows it by its epochs). `chosen`: the slots up to here are chosen, and the log
+    holds their values unless a checkpoint skipped them (Paxos; 0: nothing new to say).
     """
 
     seq: int

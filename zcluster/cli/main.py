@@ -73,7 +73,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "lock": Place("lock", "lock", "Run a command while holding a lock"),
         "checkpoint": Place("checkpoint", "checkpoint", "Write a checkpoint on every node"),
         "backup": Place("backup", "backup", "Save all keys to a file, without downtime"),
-        "restore": Place("restore", "restore", "Create a new cluster from a backup or an archive"),
+        "restore": Place("restore", "restore", "Restore a cluster, or some keys, from a backup or an archive"),
         "archive": Place("archive", "archive", "Show which times an archive can restore"),
         "recover": Place("recover", "recover", "Rebuild a cluster from one node after losing the majority"),
     },

@@ -37,7 +37,7 @@ class Response:
 
     Raises:
         InvalidInput: The status, a header or the media type is not valid, or the status allows no content.
-        WrongType: An argument has the wrong type.
+        WrongType: The status is no int, or a header or the media type is no str.
     """
 
     content: Any = None
@@ -67,7 +67,7 @@ class HTTPException(Error):
 
     Raises:
         InvalidInput: The status or a header is not valid.
-        WrongType: An argument has the wrong type.
+        WrongType: The status is no int, or the detail or a header is no str.
     """
 
     exit_code = 10
