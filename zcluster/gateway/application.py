@@ -24,9 +24,11 @@ from zcluster.gateway.admission import Admission
 from zcluster.gateway.budget import Budget
 from zcluster.gateway.events import reported
 from zcluster.gateway.exchange import Exchange, Route, decode_name, json_response, protected, read_headers, read_query
+from zcluster.gateway.memory import SMALL_BYTES
 from zcluster.gateway.observing import ROUTE, RequestMeter, observe
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.refusals import Inbox, refuse_early
+from zcluster.gateway.sending import send_in_pieces
 
 ROUTES: Final = (*keys.ROUTES, *services.ROUTES, *streams.ROUTES, *jobs.ROUTES)
 HEALTH_S: Final = 2.0
@@ -101,10 +103,23 @@ class Gateway:
         exchange.route_name = route.method + route.path
         exchange.names = {name: decode_name(text) for name, text in names.items()}
         exchange.query = read_query(scope["query_string"], route.query)
-        response = await route.handle(exchange)
-        if response is not None:
+        try:
+            response = await route.handle(exchange)
+            size_bytes = 0 if response is None else len(response.body)
+            if size_bytes > SMALL_BYTES and scope["method"] == "GET" and not exchange.holding.try_grow(size_bytes):
+                del response  # a read can wait without its answer, and be made again
+                await exchange.holding.grow(size_bytes)
+                response = await route.handle(exchange)
+            if response is None:
+                return None
             response.raw_headers += exchange.answer_headers
-        return response
+            if size_bytes <= SMALL_BYTES:
+                return response
+            await send_in_pieces(exchange, protected(response))
+            return None
+        finally:
+            if exchange.holding.size_bytes:
+                exchange.drop_body()
 
     async def _answer_public(self, scope: Scope, method: str, path: str) -> Response:
         if method != "GET":

@@ -22,7 +22,9 @@ from zcluster.api import AsyncClient
 from zcluster.config import Settings, load_spec
 from zcluster.coordination.steps import CALL_S
 from zcluster.errors import Error, LimitReached, Timeout, Unknown
+from zcluster.gateway.memory import BODIES_MAX, Memory
 from zcluster.platform.clock import monotonic
+from zcluster.services.http_calls import JSON_BYTES_MAX
 from zcluster.system import receipt_ledger
 from zcluster.system.ask import ask_status
 from zcluster.system.settings_watch import SettingsWatch
@@ -40,7 +42,7 @@ STATUS_S: Final = 2.0
 
 
 class Terms(NamedTuple):
-    """The settings that limit a gateway's receipts and uploads."""
+    """The settings that limit a gateway's receipts, uploads and memory."""
 
     receipts_bytes_max: int
     receipt_seconds: int
@@ -49,6 +51,10 @@ class Terms(NamedTuple):
     @property
     def period_s(self) -> int:
         return math.ceil(self.receipt_seconds / PERIODS)
+
+    @property
+    def memory_bytes(self) -> int:
+        return BODIES_MAX * max(self.upload_bytes_max, JSON_BYTES_MAX)
 
 
 @dataclass
@@ -82,6 +88,7 @@ class Budget:
         self._allowances: defaultdict[tuple[str, float], Allowance] = defaultdict(Allowance)
         self._reserving = asyncio.Lock()
         self._responsive_node = ""
+        self.memory = Memory(lambda: self.terms().memory_bytes)
 
     def terms(self) -> Terms:
         """Return the current settings. The requests of one turn of the event loop share a look at their file."""

@@ -1,7 +1,7 @@
 """Server-sent events.
 
 A source yields chunks of whole events. The next chunk is requested only when the server has taken the last one, so a
-reader that stalls holds one chunk here, and whatever its source has fetched ahead.
+reader that stalls holds one chunk here, and whatever its source has fetched ahead. Both count against the budget.
 
 Positions and heartbeats are blocks without data, which the standard tells a reader to skip. Libraries differ:
 
@@ -26,7 +26,10 @@ from starlette.requests import ClientDisconnect
 from zcluster.base.raising import drop_tracebacks
 from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.exchange import EVENTS, Exchange
+from zcluster.gateway.memory import SMALL_BYTES
+from zcluster.gateway.observing import note_failure
 from zcluster.gateway.problems import Problem, problem_of
+from zcluster.gateway.sending import send_counted, send_message, send_piece
 from zcluster.platform.clock import monotonic
 
 HEARTBEAT_S: Final = 20.0
@@ -67,25 +70,36 @@ def position(event_id: int | str) -> bytes:
     return f"id: {event_id}\n".encode() + _POSITION
 
 
-async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None:
+async def send_events(exchange: Exchange, source: AsyncGenerator[bytes], ahead_bytes: int | None = None) -> None:
     """Answer with the chunks of a source.
 
     An error before the first chunk is raised, and so becomes the answer. A later one becomes a last event, `error`.
+
+    Args:
+        ahead_bytes: As in `send_counted`.
     """
+    exchange.drop_body()
     has_begun = False
+    sent_bytes = 0
     farewell = b""
     is_event_source = exchange.header(b"pragma") == "no-cache"
     try:
         async with exchange.waiting(), aclosing(source):
             async for chunk in source:
                 if not has_begun:
-                    await exchange.send({"type": "http.response.start", "status": 200, "headers": list(_HEADERS)})
+                    headers = [*_HEADERS, *exchange.answer_headers]
+                    await send_message(exchange, {"type": "http.response.start", "status": 200, "headers": headers})
                     has_begun = True
                 if exchange.scope["method"] == "HEAD":
                     break
                 if is_event_source:
                     chunk = chunk.replace(_POSITION, _POSITION_WITH_DATA)
-                await _send_chunk(exchange, chunk, is_last=False)
+                sent_bytes += len(chunk)
+                if sent_bytes <= SMALL_BYTES:  # the server buffers this much, so heartbeats need no counting
+                    await send_piece(exchange, chunk)
+                else:
+                    await send_counted(exchange, chunk, ahead_bytes)
+                del chunk  # the source may be idle for long
                 await asyncio.sleep(0)  # a source that is always ready must not starve other requests
     except ClientDisconnect:
         raise
@@ -93,16 +107,9 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None
         if not has_begun:
             raise
         farewell = event(reported(error).body, name="error")
-    with suppress(TimeoutError):
+    with suppress(OSError):  # the time has passed, or the connection is closed
         async with asyncio.timeout(FAREWELL_S):
-            await _send_chunk(exchange, farewell, is_last=True)
-
-
-async def _send_chunk(exchange: Exchange, chunk: bytes, *, is_last: bool) -> None:
-    try:
-        await exchange.send({"type": "http.response.body", "body": chunk, "more_body": not is_last})
-    except OSError:  # how servers report a closed connection from ASGI 2.4 on
-        raise ClientDisconnect from None
+            await exchange.send({"type": "http.response.body", "body": farewell})
 
 
 def reported(error: Exception) -> Problem:
@@ -111,6 +118,7 @@ def reported(error: Exception) -> Problem:
     The error loses its traceback, whose frames hold the request's body and may refer to the error in a cycle.
     """
     problem = problem_of(error)
+    note_failure(error, problem)
     if problem is None:
         LOGGER.error("a request has failed", exc_info=error)
         problem = Problem(500, "Error", "the request has failed; the gateway's log has the reason", "unknown")
