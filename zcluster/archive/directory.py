@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from zcluster.archive.format import Listed
 from zcluster.errors import Conflict, StorageError
 from zcluster.storage.backup_file import new_file, remove_leftovers
 from zcluster.storage.disk import PosixDisk
@@ -55,6 +56,15 @@ class DirectoryTarget:
         with self._translating("list", folder), suppress(FileNotFoundError, NotADirectoryError):
             return [name for name in self._disk.listdir(self._root / folder) if not name.startswith(".")]
         return []
+
+    def objects(self, folder: str, after: str = "") -> dict[str, Listed]:
+        found = {}
+        for name in self.children(folder):
+            if name > after:
+                with self._translating("list", folder), suppress(FileNotFoundError):
+                    status = (self._root / folder / name).stat()
+                    found[name] = Listed(status.st_size, str(status.st_mtime_ns))
+        return found
 
     def delete(self, name: str) -> None:
         with self._translating("delete", name), suppress(FileNotFoundError):

@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import asdict, replace
 
+from zcluster.archive.format import Listed
 from zcluster.archive.s3_failures import Failure
 from zcluster.base.backoff import backoff
 from zcluster.errors import InvalidInput, StorageError
@@ -310,6 +311,17 @@ class S3Target:
             listed = self._send(lambda store: store.list_with_delimiter(folder or None))
         names = [*listed["common_prefixes"], *(found["path"] for found in listed["objects"])]
         return sorted(name.rpartition("/")[2] for name in names if name != folder)
+
+    def objects(self, folder: str, after: str = "") -> dict[str, Listed]:
+        offset = f"{folder}/{after}" if after else None
+        with self._translating("list", folder):
+            listed = self._send(lambda store: store.list(folder, offset=offset).collect())
+        named = {found["path"].removeprefix(f"{folder}/"): found for found in listed}
+        return {
+            name: Listed(found["size"], found["e_tag"] or found["last_modified"].isoformat())
+            for name, found in named.items()
+            if name > after and "/" not in name
+        }
 
     def delete(self, name: str) -> None:
         with self._translating("delete", name), suppress(FileNotFoundError):

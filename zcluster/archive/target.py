@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from zcluster.archive.directory import DirectoryTarget
+from zcluster.archive.format import Listed
 from zcluster.archive.s3 import S3Target
 
 
@@ -33,6 +34,9 @@ class Target(Protocol):
 
     def children(self, folder: str = "") -> list[str]:
         """Return the last parts of the names of the objects and folders directly in `folder`, sorted."""
+
+    def objects(self, folder: str, after: str = "") -> dict[str, Listed]:
+        """Describe the objects directly in `folder`, by the last parts of their names, which sort behind `after`."""
 
     def delete(self, name: str) -> None:
         """Remove an object, if it exists."""

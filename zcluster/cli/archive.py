@@ -14,6 +14,7 @@ from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
+    from zcluster.admin.archive_writers import Writer
     from zcluster.archive.history import History
     from zcluster.archive.target import Target
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 @verb("archive")
 @click.argument("address", metavar="[ARCHIVE]", required=False)
 @click.option("--verify", "replays", is_flag=True, help="Replay all logs, and compare the results with the bases.")
+@click.option("--new-base", is_flag=True, help="Have the running cluster store a base now, and wait for it.")
 @click.option("--archive-env-file", "env_file", metavar="FILE", help="Take the AWS_* variables from FILE.")
 @click.option("--changes", "prefix", metavar="PREFIX", help="List every change of the keys with this prefix.")
 @click.option("--since", metavar="TIME", help="With --changes: from this time on, as 2027-01-05T14:00 or the age 2h.")
@@ -28,13 +30,20 @@ if TYPE_CHECKING:
 @click.option("--history", metavar="ID", help="With --changes: only in this history.")
 @pass_app
 def archive(
-    app: App, /, address: str | None, replays: bool, env_file: str | None, prefix: str | None, **limits: str | None
+    app: App,
+    /,
+    address: str | None,
+    replays: bool,
+    new_base: bool,
+    env_file: str | None,
+    prefix: str | None,
+    **limits: str | None,
 ) -> None:
     """Show which times can be restored from ARCHIVE: a directory or s3://BUCKET/PREFIX (default: the cluster's own).
 
     The list comes from the archive's table of contents. Only --verify finds every missing or damaged object (exit 8).
     It also fails if a cluster of this archive runs on this machine, and its writes do not arrive there.
-    The archive is only read, and no cluster needs to run.
+    It tells that cluster of any damage, which leads to a new base. Only --new-base needs a running cluster.
 
     --changes replays the log, and lists when keys were put, deleted or expired. To undo a change, give its index minus
     one to `restore ARCHIVE --index N --keys PREFIX`.
@@ -45,6 +54,11 @@ def archive(
         raise click.UsageError(f"--{given[0]} needs --changes PREFIX")
     if prefix is not None and replays:
         raise click.UsageError("give either --changes or --verify")
+    if new_base:
+        if address is not None or replays or prefix is not None or env_file is not None:
+            raise click.UsageError("--new-base takes no ARCHIVE and no other option; choose the cluster with -c")
+        _take_base(app)
+        return
     if address:
         target = open_named(address, env_file, app.name)
     elif address is None and (spec := app.cluster().spec).settings.archive:
@@ -57,6 +71,24 @@ def archive(
         from zcluster.cli.archive_changes import show_changes
 
         show_changes(app, target, prefix, **limits)
+
+
+def _take_base(app: App) -> None:
+    from zcluster.admin.archive_base import take_base
+
+    base = take_base(app.cluster(), progress=progress_lines(app))
+    app.emit({"archive": base.target, "history": base.history, "index": base.index})
+    app.show(escape(f"Stored a base at entry {base.index:,} in {base.target}."))
+
+
+def _report_damage(app: App, writers: list[Writer], history: History, problem: str) -> None:
+    from zcluster import config
+    from zcluster.admin.archive_base import report_damage
+
+    for cluster in (writer.cluster for writer in writers if writer.is_current):
+        if report_damage(cluster, history.name, problem):
+            start = "" if cluster.running else f", once you start it: {config.command(cluster.directory)} up"
+            app.warn(f"cluster {cluster.name!r} will take a new base, and mark the lost times as a gap{start}")
 
 
 def _describe(app: App, target: Target, replays: bool) -> None:
@@ -84,6 +116,8 @@ def _describe(app: App, target: Target, replays: bool) -> None:
         _show(app, history)
         histories.append(history)
         problems += its_problems
+        if its_problems:
+            _report_damage(app, writers, history, its_problems[0])
     if replays and not any(history.ranges() for history in histories):
         problems.append(f"{target.address} has no base, so nothing can be restored")
     for writer in writers:
@@ -100,6 +134,8 @@ def _describe(app: App, target: Target, replays: bool) -> None:
 
 
 def _show(app: App, history: History) -> None:
+    from zcluster.archive.history import time_text
+
     objects = f"{plural(len(history.head.bases), 'base')}, {plural(len(history.logs), 'log')}"
     app.show(escape(f"{history.title}: {objects}"))
     chain = None
@@ -108,6 +144,8 @@ def _show(app: App, history: History) -> None:
             app.show("  (the clock was set back)" if span.chain == chain else "  (a gap)")
         app.show(f"  {span}")
         chain = span.chain
+    for loss in history.head.losses:
+        app.show(escape(f"  a known loss, found at {time_text(loss.found_ms)}: {loss.reason}"))
     if unusable := history.without_base():
         app.warn(unusable)
 
@@ -130,4 +168,5 @@ def _fields(history: History) -> dict[str, Any]:
         "bases": len(history.head.bases),
         "logs": len(history.logs),
         "ranges": ranges,
+        "losses": [{"time": time_text(loss.found_ms), "reason": loss.reason} for loss in history.head.losses],
     }

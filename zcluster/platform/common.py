@@ -288,11 +288,12 @@ def free_mappings() -> int | None:
         return None
 
 
-def trim_heap(*, keep_buffers: bool = False) -> None:
+def trim_heap(*, keep_buffers: bool = False, buffer_bytes: int = 4 << 20) -> None:
     """Give free memory back to the system, if the C library is glibc.
 
     Args:
         keep_buffers: from now on keep large buffers, which glibc would give back and fetch again page by page.
+        buffer_bytes: the size up to which they are kept.
     """
     trim_threshold, mmap_threshold = -1, -3
     with suppress(ImportError, OSError, AttributeError):  # no ctypes, or another C library
@@ -301,5 +302,5 @@ def trim_heap(*, keep_buffers: bool = False) -> None:
         library = ctypes.CDLL(None)
         library.malloc_trim(0)
         if keep_buffers:
-            library.mallopt(mmap_threshold, 4 << 20)
-            library.mallopt(trim_threshold, 16 << 20)
+            library.mallopt(mmap_threshold, buffer_bytes)
+            library.mallopt(trim_threshold, 4 * buffer_bytes)

@@ -16,6 +16,7 @@ import pytest
 import zcluster
 from tests.reference_page import SLOW_FIELDS, Fields
 from tests.unit.archive.recorder import Recorder
+from zcluster.archive.format import Loss
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +46,8 @@ checkpoint
 verify
 backup a.zb
 -c copy restore a.zb -n 1
+-c copy config set archive own
+-c copy archive --new-base
 -c copy down --purge
 archive archive --verify
 archive --changes last archive
@@ -198,6 +201,7 @@ def test_the_reference_has_every_field_and_no_other(tmp_path: Path) -> None:
     archive = Recorder(tmp_path / "archive")
     archive.base()
     archive.work()
+    archive.update(losses=(Loss(index=1, found_ms=archive.now_ms, reason="a base is missing"),))
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", SHELL], stdin=pipe, stdout=pipe, text=True, cwd=tmp_path) as shell:
         assert {name for command in COMMANDS.splitlines() for name in lacking(command, shell)} == set()

@@ -63,3 +63,11 @@ def test_a_malformed_address_is_refused_without_its_password(address):
     with pytest.raises(InvalidInput) as refused:
         split_address(address)
     assert "hunter2" not in str(refused.value)
+
+
+def test_a_listing_has_sizes_and_starts_behind_a_name(tmp_path):
+    target = open_target(str(tmp_path))
+    for name in ("1", "2", "3"):
+        target.create(f"log/{name}", name.encode() * int(name))
+    assert {name: listed.size_bytes for name, listed in target.objects("log", "1").items()} == {"2": 2, "3": 3}
+    assert target.objects("base") == {}
