@@ -24,11 +24,11 @@ DAMAGE_CHARACTERS_MAX: Final = 500
 
 
 class NewBase(NamedTuple):
-    """A base in the archive at `target`. It holds the state after entry `index`."""
+    """A base in the archive at `target`. It holds the state after the entry with the index `entry`."""
 
     target: str
     history: str
-    index: Index
+    entry: Index
 
 
 def take_base(

@@ -77,8 +77,8 @@ def _take_base(app: App) -> None:
     from zcluster.admin.archive_base import take_base
 
     base = take_base(app.cluster(), progress=progress_lines(app))
-    app.emit({"archive": base.target, "history": base.history, "index": base.index})
-    app.show(escape(f"Stored a base at entry {base.index:,} in {base.target}."))
+    app.emit({"archive": base.target, "history": base.history, "index": base.entry})
+    app.show(escape(f"Stored a base at entry {base.entry:,} in {base.target}."))
 
 
 def _report_damage(app: App, writers: list[Writer], history: History, problem: str) -> None:

@@ -110,7 +110,7 @@ def test_a_base_is_taken_on_request_after_a_report_of_damage_and_before_a_purge(
 ) -> None:
     z("put", "keys/a", "1")
     first = take_base(cluster, timeout=TIMEOUT_S)
-    assert list(archive.glob(f"{first.history}/base/{first.index:020}-*"))
+    assert list(archive.glob(f"{first.history}/base/{first.entry:020}-*"))
     with unmounted(archive), pytest.raises(StorageError, match="mounted"):
         take_base(cluster, timeout=TIMEOUT_S)
     take_base(cluster, timeout=TIMEOUT_S)
