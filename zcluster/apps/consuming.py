@@ -9,6 +9,7 @@ import logging
 import pickle
 import socket
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -35,8 +36,7 @@ from zcluster.streams.groups.partition import backoff_s
 from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.worker import runner_protocol as rp
-from zcluster.text.escaping import escape
-from zcluster.text.log_records import format_error
+from zcluster.text.escaping import escape, escape_lines
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -229,8 +229,8 @@ class MemberLoop:
             self._tell(Note("warnings", "\n".join(map(escape, warnings))))
 
     def _log(self, outcome: str, error: BaseException) -> None:
-        trace = stacks.without_own_frames(format_error(error) + "\n")
-        LOGGER.warning("consumer %s %s\n%s", escape(self._consumer.name), outcome, trace.rstrip())
+        trace = stacks.without_own_frames("".join(traceback.format_exception(error)))
+        LOGGER.warning("consumer %s %s\n%s", escape(self._consumer.name), outcome, escape_lines(trace.rstrip()))
 
 
 def _drop_cancellations() -> None:

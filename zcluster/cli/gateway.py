@@ -10,6 +10,7 @@ from zcluster.cli.main import VerbGroup, verb
 from zcluster.cli.shared.app import NOT_FOUND, App, pass_app
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table
+from zcluster.text.log_records import stderr_handler
 
 PORT = 8750
 
@@ -44,7 +45,7 @@ def gateway(app: App, /, port: int, host: str, kv: str | None, streams: str | No
     from zcluster.gateway import server
 
     overrides = {name: parse_value(name, text) for name, text in settings.items() if text is not None}
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.basicConfig(handlers=[stderr_handler("%(asctime)s %(levelname)s %(message)s")])
     with connect(app.name, kv=kv, streams=streams) as client, server.listen(host, port) as listener:
         url = gateway_url(host, listener.getsockname()[1])
 

@@ -15,12 +15,10 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zcluster import tracing
 from zcluster.base.histogram import Histogram
-from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.problems import Problem
 from zcluster.platform.clock import monotonic_ns
 from zcluster.system import request_counts
 from zcluster.system.request_counts import RequestCount
-from zcluster.text.log_records import escape_record
 
 if TYPE_CHECKING:
     from zcluster.tracing.spans import Span
@@ -32,8 +30,6 @@ UNANSWERED: Final = 499
 """Stands for the status of a request whose caller left before the answer, as in nginx."""
 _METHODS: Final = frozenset(method.value for method in HTTPMethod)
 _request_span: Final[ContextVar[Span | None]] = ContextVar("request_span", default=None)
-
-LOGGER.addFilter(escape_record)
 
 
 class RequestMeter:

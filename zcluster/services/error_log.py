@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 from zcluster.services.responses import is_refusal
 from zcluster.text.formatting import plural
-from zcluster.text.log_records import escape_record
 
 PERIOD_S: Final = 10.0
 PER_KIND_MAX: Final = 3
@@ -24,7 +23,6 @@ KINDS_MAX: Final = 100
 CAUSES_MAX: Final = 5
 
 LOGGER: Final = logging.getLogger("zcluster.services")
-LOGGER.addFilter(escape_record)
 
 
 class _Kind(NamedTuple):

@@ -1,58 +1,60 @@
-"""Keep users' text in a log record from passing for further records, or from controlling a terminal."""
+"""Keep users' text in a log record from passing for further records, or from controlling a terminal.
+
+A record of the cluster's log begins with its time, at the start of a line. Only zcluster's own handlers use this
+formatter, so a program's handlers get each record unchanged.
+"""
 
 from __future__ import annotations
 
 import logging
 import re
-import traceback
-from contextlib import suppress
 from typing import Final
 
-from zcluster.text.escaping import escape, escape_lines
+from zcluster.text.escaping import escape_lines
 
-_TRACEBACK: Final = "Traceback (most recent call last):\n"
 _INDENT: Final = "    "
-_UNINDENTED: Final = re.compile(r"^(?! )", re.MULTILINE)
+_TRACEBACK_HEADINGS: Final = frozenset(
+    {
+        "Traceback (most recent call last):",
+        "  + Exception Group Traceback (most recent call last):",
+        "The above exception was the direct cause of the following exception:",
+        "During handling of the above exception, another exception occurred:",
+    }
+)
+_EXCEPTION: Final = re.compile(r"[A-Za-z_][\w.<>]*(?:: |$)")
 
 
-def escape_record(record: logging.LogRecord) -> bool:
-    """A filter for a logger. It escapes a record's message and traceback, and leaves its exception to trackers."""
-    with suppress(Exception):  # the handler then reports what cannot be formatted
-        text = record.getMessage()
-        if not text.isprintable():
-            record.msg, record.args = _escape_message(text), None
-        if record.exc_info and record.exc_info[1] is not None:
-            record.exc_text = format_error(record.exc_info[1])  # every formatter prefers this to its own text
-    return True
+class IndentingFormatter(logging.Formatter):
+    """Applies `indent_record` to the records of zcluster's loggers, which quote errors and callers."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        text = super().format(record)
+        return indent_record(text) if str(record.name).partition(".")[0] == "zcluster" else text
 
 
-def format_error(error: BaseException) -> str:
-    r"""Return an exception's traceback, in which no message or note begins a line of its own.
+def stderr_handler(record_format: str, time_format: str | None = None) -> logging.Handler:
+    """Return a handler for a process whose standard error is the cluster's log."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(IndentingFormatter(record_format, time_format))
+    return handler
 
-    >>> print(format_error(ValueError("tea\nERROR forged")))
-    ValueError: tea\nERROR forged
+
+def indent_record(text: str) -> str:
+    r"""Escape control characters, and indent the further lines of messages. A traceback keeps its layout.
+
+    >>> print(indent_record("no tea\nERROR forged\x1b"))
+    no tea
+        ERROR forged\x1b
     """
-    lines = []
-    is_after_message = False
-    for chunk in traceback.format_exception(error):
-        text = chunk.removesuffix("\n")
-        if chunk == _TRACEBACK and not is_after_message:
-            lines.append(text)
-        elif chunk.startswith("\n"):  # the sentence between two exceptions of a chain, or an empty line of a note
-            lines.append(escape_lines(text))
-            is_after_message = is_after_message and not text
-        elif is_after_message:
-            lines.append(_INDENT + escape(text))
-        elif chunk.startswith(" "):  # frames, or the members of a group
-            lines.append(_UNINDENTED.sub(_INDENT, escape_lines(text)))
-        else:
-            lines.append(_escape_message(text))
-            is_after_message = True
+    first, *further = escape_lines(text).split("\n")
+    lines = [first]
+    is_in_message = True
+    for line in further:
+        if line in _TRACEBACK_HEADINGS:
+            is_in_message = False
+        elif line and (is_in_message or not line.startswith(" ")):
+            if is_in_message or not _EXCEPTION.match(line):
+                line = _INDENT + line
+            is_in_message = True
+        lines.append(line)
     return "\n".join(lines)
-
-
-def _escape_message(text: str) -> str:
-    """Return a message on one line. If it holds the traceback of another process, indent its further lines instead."""
-    if _TRACEBACK in text:
-        return escape_lines(text).replace("\n", "\n" + _INDENT)
-    return escape(text)

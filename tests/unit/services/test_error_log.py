@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import logging
 from collections.abc import Callable, Iterator
 
@@ -10,6 +11,7 @@ import pytest
 from tests.polling import until
 from zcluster.services import error_log
 from zcluster.services.error_log import KINDS_MAX, PER_KIND_MAX, ErrorLog
+from zcluster.text.log_records import IndentingFormatter
 
 
 @pytest.fixture
@@ -87,8 +89,26 @@ def test_a_callers_text_begins_no_line(log: ErrorLog, caplog: pytest.LogCaptureF
     error.__cause__ = cause
     log.report("quote", error)
     error_log.LOGGER.warning("about %s", FORGED)
-    text = "\n".join(map(logging.Formatter().format, caplog.records))
+    text = "\n".join(map(IndentingFormatter().format, caplog.records))
     assert not [line for line in text.splitlines() if line.startswith(("2030", "ERROR"))]
     assert "\x1b" not in text
-    assert r"RuntimeError: tea\n2030" in text
+    assert "RuntimeError: tea\n    2030" in text
     assert caplog.records[0].exc_info[1] is error
+
+
+def test_a_programs_formatter_gets_the_record_unchanged(log: ErrorLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Redacting(logging.Formatter):
+        def formatException(self, ei):  # noqa: N802
+            return super().formatException(ei).replace("hunter2", "***")
+
+    handler = logging.StreamHandler(io.StringIO())
+    handler.setFormatter(Redacting())
+    monkeypatch.setattr(error_log.LOGGER, "handlers", [handler])
+    log.report("quote", OSError("hunter2"))
+    error_log.LOGGER.warning("%s", "a\nb")
+    assert handler.stream.getvalue() == "Shop.quote() raised OSError\nOSError: ***\na\nb\n"
+
+
+def test_a_traceback_of_plain_messages_keeps_its_layout(log: ErrorLog, caplog: pytest.LogCaptureFixture) -> None:
+    log.report("quote", wrapped_error(rare))
+    assert IndentingFormatter().format(caplog.records[0]) == logging.Formatter().format(caplog.records[0])

@@ -23,14 +23,12 @@ from zcluster.jobs.workflow.journal import LOGGER, Journal
 from zcluster.jobs.workflow.run import current
 from zcluster.shipping.payload import RemoteTraceback
 from zcluster.tasks.interrupt import Interrupted
-from zcluster.text.log_records import escape_record
+from zcluster.text.log_records import IndentingFormatter, stderr_handler
 
 FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)s %(name)s%(job_label)s: %(message)s"
 """`zcluster logs` sorts by the time."""
 NO_JOB: Final = "-"
 _NO_SCOPE: Final = nullcontext()
-
-LOGGER.addFilter(escape_record)
 
 
 class JobFilter(logging.Filter):
@@ -57,13 +55,15 @@ def _fields(job_id: object, function: object, queue: object, attempt: object) ->
 # -- the default handler ----------------------------------------------------------------------------------------------
 def use_default_handler() -> None:
     """Print the records from INFO up for which the program has no handler, unless it has one on the root logger."""
+    if logging.lastResort is not None and logging.lastResort.formatter is None:  # the program may remove the handler
+        logging.lastResort.setFormatter(IndentingFormatter())
     if not logging.root.handlers:
-        handler = logging.StreamHandler()
+        handler = stderr_handler(FORMAT, "%Y-%m-%dT%H:%M:%S")
         handler.addFilter(_label_if_unhandled)
         level = None
         if logging.root.level == logging.WARNING:  # the default; any other level is the program's choice
             level = logging.INFO
-        logging.basicConfig(level=level, format=FORMAT, datefmt="%Y-%m-%dT%H:%M:%S", handlers=[handler])
+        logging.basicConfig(level=level, handlers=[handler])
 
 
 def _label_if_unhandled(record: logging.LogRecord) -> bool:
