@@ -21,8 +21,8 @@ from zcluster.gateway import uploads
 from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, reported, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route, json_response, protected
-from zcluster.gateway.problems import Problem, invalid, public_text
-from zcluster.gateway.sending import send_counted, send_message
+from zcluster.gateway.problems import Problem, ProblemBody, invalid, public_text
+from zcluster.gateway.sending import ABORT, send_counted, send_message
 from zcluster.gateway.values import Arguments, Input
 from zcluster.services.http_calls import (
     JSON_BYTES_MAX,
@@ -35,7 +35,7 @@ from zcluster.services.http_calls import (
 )
 from zcluster.services.responses import WITHOUT_BODY
 from zcluster.services.routing import RoutedCall
-from zcluster.services.upload_parts import RAW_BODY, needs_decoding
+from zcluster.services.upload_parts import CHARSET_FIELD, RAW_BODY, needs_decoding
 from zcluster.shipping.payload import RemoteTraceback
 from zcluster.system.module_starts import ModuleStart
 
@@ -115,16 +115,16 @@ async def _result(exchange: Exchange, name: str, method: str, arguments: Argumen
 
 
 def _upload_context(exchange: Exchange, upload: uploads.Upload) -> CallContext:
-    """Return the context of an upload, with its charsets. Remove a form's field `_charset_` (RFC 7578, section 4.6)."""
+    """Return the context of an upload, with its charsets."""
     named = upload.charsets
     if upload.args:
         named = {RAW_BODY: [parse_content_type(exchange.header(b"content-type")).charset]}
-    default, *_ = upload.kwargs.pop("_charset_", [""])
+    default, *_ = upload.kwargs.get(CHARSET_FIELD, [""])
     if not isinstance(default, str) or len(default) > _CHARSET_LENGTH_MAX:
-        raise invalid("the field _charset_ must be the name of a charset, such as UTF-8")
+        default = ""  # like any unknown charset
     charsets = {}
     for name, labels in named.items():
-        chosen = [label or ("" if name in upload.files else default) for label in labels]
+        chosen = [label or ("" if name in upload.files or name == CHARSET_FIELD else default) for label in labels]
         if any(chosen) and any(map(needs_decoding, chosen)):
             charsets[name] = [label if needs_decoding(label) else "" for label in chosen]
     if not charsets:
@@ -290,7 +290,13 @@ async def _send_body(exchange: Exchange, chosen: EncodedResponse, generator: _Ge
     except Exception as error:
         if not has_begun:
             raise
-        LOGGER.warning("a streamed answer is cut off: %s", reported(error).body.code)
+        problem = reported(error).body
+        called = f"{generator.name}.{generator.method}"
+        LOGGER.warning("the streamed answer of %r is cut off: %s", called, problem.error_type or problem.code)
+        if ABORT in exchange.scope:
+            await asyncio.sleep(0)  # our server writes the last chunk at the end of the loop's turn
+            exchange.scope[ABORT]()
+            await asyncio.sleep(0)  # uvicorn logs an error unless it has noticed
         raise ClientDisconnect from None
 
 
@@ -305,6 +311,12 @@ def _misplaced(generator: _Generator, what: str) -> Problem:
 
 
 # -- results and errors -----------------------------------------------------------------------------------------------
+class _ProblemWithData(ProblemBody, kw_only=True):
+    """A problem with the detail of an `HTTPException` that is no text. RFC 9457 allows only text in `detail`."""
+
+    data: msgspec.Raw
+
+
 class _ChosenProblem(Problem):
     """Reports a method's `HTTPException`, whose status may have no registered name."""
 
@@ -316,6 +328,8 @@ class _ChosenProblem(Problem):
         self.body.status = status
         self.body.error_type = failure.error_type
         self.headers.update(failure.headers)
+        if failure.data:
+            self.body = _ProblemWithData(**msgspec.structs.asdict(self.body), data=msgspec.Raw(failure.data))
 
 
 def _chosen_response(chosen: EncodedResponse) -> Response:

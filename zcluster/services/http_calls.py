@@ -12,6 +12,7 @@ The reason why an argument does not fit may quote it. So only the caller gets th
 
 from __future__ import annotations
 
+import codecs
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -36,12 +37,16 @@ from zcluster.services.responses import (
     WITHOUT_BODY,
     HTTPException,
     Response,
+    check_content,
     checked_headers,
     checked_status,
+    detail_text,
+    is_faulty_answer,
+    is_json_type,
     is_refusal,
 )
 from zcluster.services.results import JSON_ATOMS, jsonable
-from zcluster.services.upload_parts import RAW_BODY, LabelledParts, is_utf8, number_readings
+from zcluster.services.upload_parts import CHARSET_FIELD, RAW_BODY, LabelledParts, is_utf8, number_readings
 from zcluster.services.upload_parts import Part as Part  # noqa: PLC0414
 from zcluster.services.upload_paths import has_path, is_path, may_fill_path
 from zcluster.services.validation import Check, Misfit, RejectedCall, Validation, Validator
@@ -54,6 +59,7 @@ WARNING_PERIOD_S: Final = 60.0
 CHOOSE_VALIDATION: Final = (
     "In @zcluster.service, set validate=True to reject JSON that does not fit, or validate=False to get it untouched"
 )
+_BYTES: Final = "application/octet-stream"
 _CONVERTED: Final = "gets JSON converted to the annotated types"
 _UNCONVERTED: Final = "is called with unconverted JSON"
 _NO_PATH: Final = "an upload cannot fill a path or an open file. To take a file's content, annotate it as bytes"
@@ -71,12 +77,14 @@ class CallFailed(Exception):
         reason: "refused" if the method was not called, and "unsendable" if its result has no form in JSON.
         full_type: the error's class with its module, for spans.
         status_code, headers: those of an `HTTPException`. Other errors have the status 0.
+        data: its detail as JSON, unless that is text.
     """
 
     # These are no arguments, so that an older gateway can unpickle the failure. An older replica does not send them.
     full_type = ""
     status_code = 0
     headers: Mapping[str, str] = {}
+    data = b""
 
     def __init__(self, reason: Reason, error_type: str, text: str) -> None:
         super().__init__(reason, error_type, text)
@@ -90,7 +98,7 @@ class CallFailed(Exception):
     def replace(self, reason: Reason, text: str) -> CallFailed:
         """Return a copy with another reason and text, and without causes."""
         copy = CallFailed(reason, self.error_type, text)
-        vars(copy).update(full_type=self.full_type, status_code=self.status_code, headers=self.headers)
+        vars(copy).update(full_type=self.full_type, status_code=self.status_code, headers=self.headers, data=self.data)
         return copy
 
 
@@ -120,13 +128,17 @@ def describe(error: BaseException) -> CallFailed:
         with suppress(AttributeError, Error):  # a subclass may have left out or spoiled the attributes
             status_code = checked_status(error.status_code, 400)
             headers = checked_headers(error.headers)
-            failure = _failure("bad_input" if status_code < 500 else "error", error, f"{error.detail}")
+            headers.pop("content-type", None)  # the body is a problem
+            detail = detail_text(error.detail)
+            failure = _failure("bad_input" if status_code < 500 else "error", error, detail)
             failure.status_code, failure.headers = status_code, headers
+            if not isinstance(error.detail, str):
+                failure.data = detail.encode()
             return failure
     text = ""
     with suppress(Exception):  # `__str__` is users' code
         text = str(error).partition("\n")[0]
-    if isinstance(error, TypeError | ValueError) and not isinstance(error, Unpicklable):
+    if isinstance(error, TypeError | ValueError) and not isinstance(error, Unpicklable) and not is_faulty_answer(error):
         return _failure("bad_input", error, text)
     return _failure("error", error, text)
 
@@ -146,16 +158,33 @@ def encode_result(value: Any) -> msgspec.Raw:
         raise _failure("unsendable", error, describe(error).text) from error
 
 
-def encode_chunk(value: Any, media_type: str) -> bytes:
-    """Return the part of a body for a generator's item: bytes, text in the body's charset, or else a line of JSON."""
+def encode_chunk(value: Any, media_type: str, has_begun: bool = False) -> bytes:
+    """Return the part of a body for a generator's item: bytes, text in the body's charset, or a line of JSON.
+
+    Args:
+        has_begun: The body has bytes already, so this part gets no byte order mark.
+    """
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):
-        return b"%b\n" % encode_result(value)
+        if not is_json_type(media_type):
+            _check_sendable(value, media_type or _BYTES)
+            return b""
+        value = bytes(encode_result(value)).decode() + "\n"
     try:
-        return value.encode(codec_of(parse_content_type(media_type).charset))
+        encoder = codecs.getincrementalencoder(codec_of(parse_content_type(media_type).charset))()
+        if has_begun:
+            encoder.encode("")
+        return encoder.encode(value, final=True)
     except (LookupError, UnicodeError) as error:
         raise _failure("unsendable", error, f"its text cannot be encoded for {media_type}") from error
+
+
+def _check_sendable(content: Any, media_type: str) -> None:
+    try:
+        check_content(content, media_type)
+    except Error as error:
+        raise _failure("unsendable", error, str(error)) from error
 
 
 def encode_response(response: Response) -> EncodedResponse:
@@ -165,7 +194,8 @@ def encode_response(response: Response) -> EncodedResponse:
         headers = checked_headers(response.headers)  # the method may have changed them
     except Error as error:
         raise _failure("unsendable", error, str(error)) from error
-    media_type = str.__str__(response.media_type or "")
+    media_type = headers.pop("content-type", str.__str__(response.media_type or ""))
+    _check_sendable(content, media_type)
     is_empty = content is None or response.status_code in WITHOUT_BODY
     is_bytes = isinstance(content, bytes | bytearray | memoryview)
     if isinstance(content, str):
@@ -177,9 +207,11 @@ def encode_response(response: Response) -> EncodedResponse:
         body = b""
     elif is_bytes or isinstance(content, str):
         body = encode_chunk(content, media_type)
-        media_type = media_type or "application/octet-stream"
+        media_type = media_type or _BYTES
     else:
         body = bytes(encode_result(content))
+        if parsed.charset:
+            body = encode_chunk(body.decode(), media_type)
         media_type = media_type or "application/json"
     return EncodedResponse(int(response.status_code), headers, media_type, body)
 
@@ -300,6 +332,7 @@ class HttpCall:
     mismatch = ""
     failure: CallFailed | None = None
     _response: EncodedResponse | None = None  # the one with which a generator has begun
+    _has_body_begun = False
 
     def __init__(self, parameters: Parameters, encoding: str, context: CallContext | None = None) -> None:
         self._context = context
@@ -314,6 +347,8 @@ class HttpCall:
         """Return the arguments for the method, or raise RejectedCall."""
         parameters = self._parameters
         if self._encoding == AS_UPLOAD:
+            if CHARSET_FIELD in kwargs and parameters.declared(CHARSET_FIELD) is None:
+                kwargs = {name: parts for name, parts in kwargs.items() if name != CHARSET_FIELD}
             args = [self._labelled(RAW_BODY, parts) for parts in args]
             kwargs = {name: self._labelled(name, parts) for name, parts in kwargs.items()}
             if parameters.validation is Validation.ON:
@@ -330,10 +365,13 @@ class HttpCall:
     def answer(self, value: Any) -> Any:
         """Return a result or a generator's item for the gateway, or raise CallFailed."""
         if self._response is not None and not isinstance(value, Response):
-            return encode_chunk(value, self._response.media_type)
+            chunk = encode_chunk(value, self._response.media_type, self._has_body_begun)
+            self._has_body_begun |= bool(chunk)
+            return chunk
         answer = sendable(value)
         if type(answer) is EncodedResponse:
             self._response = answer
+            self._has_body_begun = bool(answer.body)
         if not self.mismatch or self._has_sent_mismatch:
             return answer
         self._has_sent_mismatch = True
@@ -343,7 +381,7 @@ class HttpCall:
         """Describe the call's exception, and what the conversion of its arguments may have to do with it."""
         failure = describe(error)
         reason, text = failure.reason, failure.text
-        is_about_types = isinstance(error, AttributeError | TypeError)
+        is_about_types = isinstance(error, AttributeError | TypeError) and not is_faulty_answer(error)
         if self.mismatch and not failure.status_code:
             text += f"; {self.mismatch}"
             if is_about_types:

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import copyreg
+import io
+import os
 import re
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
+from traceback import walk_tb
 from typing import Any, Final
 
+import msgspec
+
+from zcluster.base.media_types import parse_content_type
 from zcluster.errors import Error, InvalidInput, WrongType
+from zcluster.services.results import jsonable
 
 WITHOUT_BODY: Final = frozenset({204, 205, 304})
 HEADERS_LENGTH_MAX: Final = 8_000
@@ -16,9 +23,10 @@ _TOKEN: Final = r"[!#$%&'*+.^_`|~0-9A-Za-z-]+"
 _HEADER_NAME: Final = re.compile(_TOKEN)
 _HEADER_VALUE: Final = re.compile(r"[\t -~]*")
 _MEDIA_TYPE: Final = re.compile(rf"{_TOKEN}/{_TOKEN}(?:[\t ]*;[\t -~]*)?")
+_JSON_TYPE: Final = re.compile(r".*[/+](?:x-)?(?:json|ndjson|jsonl|jsonlines)")
 _RESERVED_HEADERS: Final = frozenset(
     {"connection", "content-length", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
-    | {"cache-control", "content-type", "date", "server", "x-content-type-options"}
+    | {"date", "server", "x-content-type-options"}
 )
 """Those that frame the answer, and those that the gateway or its server sends."""
 
@@ -30,14 +38,15 @@ class Response:
     A generator may yield one as its first item. Its further items then continue the body.
 
     Attributes:
-        content: the body. Bytes and text are sent as they are, None as no body, and any other value as JSON.
+        content: the body. Bytes and text are sent as they are, and None as no body. Any other value is sent as JSON,
+            which the media type must allow.
         status_code: from 200 to 599.
-        headers: further headers, in ASCII.
+        headers: further headers, in ASCII. A Content-Type among them replaces `media_type`.
         media_type: the Content-Type. The default is application/octet-stream, text/plain or application/json.
 
     Raises:
         InvalidInput: The status, a header or the media type is not valid, or the status allows no content.
-        WrongType: The status is no int, or a header or the media type is no str.
+        WrongType: The status is no int, a header or the media type is no str, or the content does not fit the type.
     """
 
     content: Any = None
@@ -47,12 +56,13 @@ class Response:
 
     def __post_init__(self) -> None:
         checked_status(self.status_code, 200)
-        checked_headers(self.headers)
+        headers = checked_headers(self.headers)
         has_content = self.content is not None and not (isinstance(self.content, str | bytes) and not self.content)
         if has_content and self.status_code in WITHOUT_BODY:
             raise InvalidInput(f"an answer with the status {self.status_code} has no body; leave out the content")
-        if self.media_type is not None and not _MEDIA_TYPE.fullmatch(_checked_text("media_type", self.media_type)):
-            raise InvalidInput(f"media_type must be a type such as 'image/png', not {self.media_type!r:.100}")
+        if self.media_type is not None:
+            _check_media_type("media_type", self.media_type)
+        check_content(self.content, headers.get("content-type", self.media_type))
 
 
 class HTTPException(Error):
@@ -62,21 +72,21 @@ class HTTPException(Error):
 
     Args:
         status_code: from 400 to 599.
-        detail: the reason, which the caller sees.
+        detail: the reason, which the caller sees: a text, or any value that has a form in JSON.
         headers: further headers, in ASCII.
 
     Raises:
         InvalidInput: The status or a header is not valid.
-        WrongType: The status is no int, or the detail or a header is no str.
+        WrongType: The status is no int, a header is no str, or the detail has no form in JSON.
     """
 
     exit_code = 10
 
-    def __init__(self, status_code: int, detail: str = "", headers: Mapping[str, str] | None = None) -> None:
+    def __init__(self, status_code: int, detail: Any = "", headers: Mapping[str, str] | None = None) -> None:
         self.status_code = checked_status(status_code, 400)
-        self.detail = _checked_text("detail", detail)
+        self.detail = "" if detail is None else detail
         self.headers = checked_headers(headers)
-        super().__init__(f"{self.status_code}: {self.detail}".removesuffix(": "))
+        super().__init__(f"{self.status_code}: {detail_text(self.detail)}".removesuffix(": "))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Avoid the constructor, whose parameters a subclass may have changed."""
@@ -86,6 +96,44 @@ class HTTPException(Error):
 def is_refusal(error: BaseException) -> bool:
     """Return whether a method has raised this error to refuse its call."""
     return isinstance(error, HTTPException) and getattr(error, "status_code", 500) < 500
+
+
+def is_faulty_answer(error: BaseException) -> bool:
+    """Return whether an error comes from making a `Response` or an `HTTPException`, which no caller is to blame for."""
+    if type(error) is TypeError and error.args and isinstance(error.args[0], str):  # a wrong call leaves no frame
+        return error.args[0].startswith(("Response.__init__()", "HTTPException.__init__()"))
+    return any(frame.f_globals is globals() for frame, _ in walk_tb(error.__traceback__))
+
+
+def detail_text(detail: object) -> str:
+    """Return the detail of an `HTTPException` as text. Any other value becomes JSON."""
+    if detail is None or isinstance(detail, str):
+        return str.__str__(detail or "")
+    try:
+        return msgspec.json.encode(jsonable(detail)).decode()
+    except Exception as error:  # also from the value's own serializers
+        raise WrongType(f"detail must be a str or have a form in JSON; convert the {type(detail).__name__}") from error
+
+
+def is_json_type(media_type: str) -> bool:
+    return _JSON_TYPE.fullmatch(parse_content_type(media_type).media_type) is not None
+
+
+def check_content(content: object, media_type: str | None) -> None:
+    """Raise WrongType if content would be sent as JSON under a media type that is not JSON."""
+    if content is None or isinstance(content, str | bytes | bytearray | memoryview):
+        return
+    if not media_type or is_json_type(media_type):
+        return
+    if isinstance(content, io.BytesIO | io.StringIO):
+        advice = "pass its .getvalue()"
+    elif isinstance(content, os.PathLike | io.IOBase):
+        advice = "read the file, and pass its content"
+    elif isinstance(content, Iterator | AsyncIterator):
+        advice = "to stream, yield the Response first, and then the items"
+    else:
+        advice = "encode it, or choose the media type application/json"
+    raise WrongType(f"content of the type {media_type} must be bytes or str, not {type(content).__name__}; {advice}")
 
 
 def checked_status(status_code: object, lowest: int) -> int:
@@ -107,13 +155,20 @@ def checked_headers(headers: object) -> dict[str, str]:
         if not _HEADER_NAME.fullmatch(_checked_text("the name of a header", name)):
             raise InvalidInput(f"{name!r:.100} is not the name of a header; use letters, digits and hyphens")
         if name.lower() in _RESERVED_HEADERS:
-            raise InvalidInput(f"only the gateway sets the header {name}; leave it out. For the type, pass media_type")
+            raise InvalidInput(f"only the gateway sets the header {name}; leave it out")
         if not _HEADER_VALUE.fullmatch(_checked_text(f"the header {name}", value)):
             raise InvalidInput(f"the header {name} may have only printable ASCII; encode it with urllib.parse.quote")
         checked[name.lower()] = value.strip()
+    if "content-type" in checked:
+        _check_media_type("the header Content-Type", checked["content-type"])
     if sum(map(len, [*checked, *checked.values()])) > HEADERS_LENGTH_MAX:
         raise InvalidInput(f"the headers may have at most {HEADERS_LENGTH_MAX:,} characters; put long text in the body")
     return checked
+
+
+def _check_media_type(what: str, media_type: object) -> None:
+    if not _MEDIA_TYPE.fullmatch(_checked_text(what, media_type)):
+        raise InvalidInput(f"{what} must be a media type, such as 'image/png'")
 
 
 def _checked_text(what: str, text: object) -> str:

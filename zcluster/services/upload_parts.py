@@ -20,6 +20,8 @@ from zcluster.services.validation import Misfit
 Part = str | bytes
 RAW_BODY: Final = ""
 """The name of the argument that is no part of a form."""
+CHARSET_FIELD: Final = "_charset_"
+"""Names the charset of a form's fields (RFC 7578, section 4.6). A method gets it only if it can take it."""
 _NUMBER: Final = re.compile(r"\s{0,99}([+-]?(?:\d{1,99}(?:\.\d{0,99})?|\.\d{1,99})(?:[eE][+-]?\d{1,3})?)\s{0,99}", re.A)
 
 

@@ -245,7 +245,7 @@ def test_each_kind_of_method_chooses_its_answer_or_refuses(call, service, method
     assert (answer.problem, answer.json["detail"]) == ((404, "Refused"), "no nothing in /photos")
     assert answer.headers["x-reason"] == "missing"
     answer = call("POST", path, {"args": ["tea\r\nSet-Cookie: a=b"]})
-    assert (answer.status, answer.headers["set-cookie"]) == (422, None)
+    assert (answer.status, answer.headers["set-cookie"]) == (500, None)
 
 
 def test_a_refusal_is_neither_logged_nor_counted_as_an_error(cluster, client, call):
@@ -282,12 +282,13 @@ def test_a_generator_continues_the_body_of_its_response(call):
     def stream(*items):
         return call("POST", "/services/Album/stream?collect=true", {"args": items})
 
-    answer = stream({"content": "é,", "media_type": "text/csv; charset=latin-1"}, "è\n", [1])
-    assert answer.body == b"\xe9,\xe8\n[1]\n"
+    answer = stream({"content": "é,", "media_type": "text/csv; charset=latin-1"}, "è\n", None)
+    assert answer.body == b"\xe9,\xe8\n"
+    assert stream({"media_type": "application/x-ndjson"}, [1]).body == b"[1]\n"
     assert stream({"status_code": 204}).status == 204
     assert stream({"status_code": 204}, "more").problem == (502, "WrongType")
     assert stream("first", {"status_code": 201}).problem == (502, "WrongType")
-    for spoiler in ("fail", {}):
+    for spoiler in ("fail", {}, [1]):
         with pytest.raises(http.client.IncompleteRead):
             stream({"content": "a"}, spoiler)
 

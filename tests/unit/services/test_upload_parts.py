@@ -50,7 +50,7 @@ def test_text_is_decoded_and_bytes_stay_as_they_came(validate):
         assert received(validate, bytes, part, charset="utf-16le", is_file=is_file) == WIDE
         assert received(validate, Any, part, charset="utf-16le", is_file=is_file) == (WIDE if is_file else "tea")
     assert received(validate, dict[str, int], b'{"\xe9": 1}', charset="latin1", is_file=True) == {"é": 1}
-    for charset in ("us-ascii", "binary", "punycode"):
+    for charset in ("us-ascii", "iso-8859-1", "windows-1252", "binary", "punycode"):
         assert received(validate, str, "é", charset=charset) == "é"
 
 
