@@ -15,6 +15,7 @@ from zcluster.gateway import SERVER_PACKAGES, require_packages
 from zcluster.system import log_streams
 from zcluster.system.deployments import GATEWAY, Report, write_report
 from zcluster.system.entry import check_arguments, show_name
+from zcluster.text.log_records import stderr_handler
 from zcluster.transport.liveness import exit_with_owner
 
 LOGGER = logging.getLogger("zcluster.gateway")
@@ -26,7 +27,7 @@ def main(arguments: list[str]) -> int:
     show_name(GATEWAY)
     log_streams.follow_renames(arguments[0], GATEWAY)
     exit_with_owner()
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.basicConfig(handlers=[stderr_handler("%(asctime)s %(levelname)s %(message)s")])
     LOGGER.setLevel(logging.INFO)
     spec = load_spec(arguments[0])
     if not spec.settings.gateway:  # it was switched off a moment ago

@@ -410,5 +410,6 @@ def json_response(content: Any, status: int = 200) -> Response:
 
 def protected(response: Response) -> Response:
     """Add the headers that keep caches from storing an answer, and browsers from showing it as a page."""
-    response.raw_headers.extend(_SAFETY)
+    chosen = [header for header in response.raw_headers if header[0] == b"cache-control"]  # by a service's method
+    response.raw_headers.extend([one for one in _SAFETY if one[0] != b"cache-control"] if chosen else _SAFETY)
     return response

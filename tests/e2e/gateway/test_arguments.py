@@ -349,3 +349,9 @@ def test_the_charset_of_a_body_a_part_or_a_form_reaches_the_replica(call):
     ]
     assert [(one.json, one.headers["argument-mismatch"]) for one in answers] == [({"result": "é"}, None)] * 4
     assert call("POST", "/services/Vision/mirror", b"\xe9\0", content_type=wide, accept=BYTES).body == b"\0\xe9"
+
+
+def test_a_methods_cache_control_replaces_the_default(call):
+    for headers, expected in [({"Cache-Control": "max-age=5"}, "max-age=5"), ({}, "no-store")]:
+        answer = call("POST", "/services/Album/answer", {"kwargs": {"headers": headers}})
+        assert answer.headers.get_all("cache-control") == [expected]
