@@ -37,3 +37,13 @@ def test_text_is_read_in_its_charset(charset):
 def test_a_codec_that_is_no_charset_is_unknown(name):
     with pytest.raises(LookupError):
         decode_text(b"tea", name)
+
+
+@pytest.mark.parametrize("label", ["ISO-8859-1", "latin1", "windows-1252", "US-ASCII"])
+def test_utf8_stays_utf8_under_a_default_label(label):
+    assert decode_text("Zoë".encode(), label) == decode_text("Zoë".encode("utf-8-sig"), label) == "Zoë"
+
+
+def test_other_bytes_and_other_labels_follow_the_label():
+    assert decode_text(b"Zo\xeb", "ISO-8859-1") == "Zoë"
+    assert decode_text("ë".encode(), "ISO-8859-15") == "Ã«"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import encodings
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from encodings.aliases import aliases
 from typing import Final, NamedTuple
 
@@ -18,6 +19,7 @@ _CHARSETS: Final = frozenset(name for name in {*aliases.values(), "cp874", "koi8
     "mbcs",
 }
 """Python has further codecs that are no charsets. It also remembers each unknown name that it is asked for."""
+_DEFAULT_LABELS: Final = frozenset({"latin_1", "cp1252", "ascii"})
 
 
 class ContentType(NamedTuple):
@@ -93,11 +95,17 @@ def codec_of(charset: str) -> str:
 def decode_text(data: bytes, charset: str) -> str:
     """Return the text that bytes stand for in a charset, without a byte order mark.
 
+    Many clients label any text ISO-8859-1, windows-1252 or US-ASCII. Under those labels, valid UTF-8 is read as UTF-8.
+
     Raises:
         LookupError: The charset is unknown.
         UnicodeError: The bytes are not valid in the charset.
     """
-    return data.decode(codec_of(charset)).removeprefix("\ufeff")
+    codec = codec_of(charset)
+    if codec in _DEFAULT_LABELS:
+        with suppress(UnicodeDecodeError):
+            return data.decode("utf-8-sig")
+    return data.decode(codec).removeprefix("\ufeff")
 
 
 def _split(element: str) -> tuple[str, dict[str, str]]:
