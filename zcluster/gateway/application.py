@@ -33,6 +33,8 @@ from zcluster.gateway.sending import send_in_pieces
 ROUTES: Final = (*keys.ROUTES, *services.ROUTES, *streams.ROUTES, *jobs.ROUTES)
 HEALTH_S: Final = 2.0
 _PATTERNS: Final = [(compile_path(route.path)[0], route) for route in ROUTES]
+_CALLS: Final = ("/v1/services/", "/v1/transactions")
+"""A POST to these paths can have a large answer, which cannot wait for room."""
 
 
 class Gateway:
@@ -104,11 +106,14 @@ class Gateway:
         exchange.names = {name: decode_name(text) for name, text in names.items()}
         exchange.query = read_query(scope["query_string"], route.query)
         try:
+            if route.method == "POST" and route.path.startswith(_CALLS):
+                await exchange.wait_for_readers()
             response = await route.handle(exchange)
             size_bytes = 0 if response is None else len(response.body)
-            if size_bytes > SMALL_BYTES and scope["method"] == "GET" and not exchange.holding.try_grow(size_bytes):
+            if size_bytes > SMALL_BYTES and scope["method"] == "GET" and not exchange.unread.try_grow(size_bytes):
                 del response  # a read can wait without its answer, and be made again
-                await exchange.holding.grow(size_bytes)
+                async with exchange.queueing():
+                    await exchange.unread.grow(size_bytes)
                 response = await route.handle(exchange)
             if response is None:
                 return None
@@ -120,6 +125,8 @@ class Gateway:
         finally:
             if exchange.holding.size_bytes:
                 exchange.drop_body()
+            if exchange.unread.size_bytes:
+                exchange.unread.hold(0)
 
     async def _answer_public(self, scope: Scope, method: str, path: str) -> Response:
         if method != "GET":

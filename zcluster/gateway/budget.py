@@ -88,7 +88,8 @@ class Budget:
         self._allowances: defaultdict[tuple[str, float], Allowance] = defaultdict(Allowance)
         self._reserving = asyncio.Lock()
         self._responsive_node = ""
-        self.memory = Memory(lambda: self.terms().memory_bytes)
+        self.bodies = Memory(lambda: self.terms().memory_bytes)
+        self.answers = Memory(lambda: self.terms().memory_bytes)
 
     def terms(self) -> Terms:
         """Return the current settings. The requests of one turn of the event loop share a look at their file."""

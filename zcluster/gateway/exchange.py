@@ -33,12 +33,10 @@ EVENTS: Final = "text/event-stream"
 FORM: Final = "multipart/form-data"
 BODY_S: Final = 30.0
 """The longest pause within a request's body."""
-READ_AHEAD_BYTES: Final = 256 << 10
-"""About as much of a body as a server buffers until the application takes it."""
 HAS_ARRIVED: Final = "zcluster.has_arrived"
 """Our server adds this key to a scope once the whole request is there, which saves its reader the cost of a timer."""
 WAITS_MAX: Final = 2_000
-"""The event streams, waits for jobs and calls of services that one token may have open in one gateway."""
+"""The event streams, waits for jobs or memory, and calls of services that one token may have open in one gateway."""
 LISTEN_AFTER_S: Final = 0.05
 """A wait notices a disconnect only after this time, which saves quick calls the cost of a task."""
 
@@ -84,7 +82,9 @@ class Exchange:
         names: The decoded parameters of the path.
         query: An instance of the route's `query`.
         body: The body, once it has been read.
-        holding: Counts the request's memory.
+        holding: Counts the memory of the body.
+        unread: Counts the memory of the answer.
+        room_s: The longest wait for room for the body, if there is a limit.
         answer_headers: Further headers for a successful answer.
     """
 
@@ -107,7 +107,9 @@ class Exchange:
         self.names: dict[str, str] = {}
         self.query: Any = None
         self.body = b""
-        self.holding = Holding(caller.budget.memory, caller.name)
+        self.holding = Holding(caller.budget.bodies, caller.name)
+        self.unread = Holding(caller.budget.answers, caller.name)
+        self.room_s: float | None = None
         self.answer_headers: list[tuple[bytes, bytes]] = []
         self._has_waited = False
 
@@ -143,6 +145,8 @@ class Exchange:
         announced = self.announced_bytes()
         if (announced or 0) > bytes_max:
             raise _too_large(bytes_max)
+        if announced is not None and announced > SMALL_BYTES:  # once a part is taken, the server reads the next
+            await self._grow(SMALL_BYTES + 1, announced)
         message = await (self._receive() if HAS_ARRIVED in self.scope else self._receive_in_time())
         body: bytes | None = message.get("body")
         if body is None or message.get("more_body") or len(body) > min(bytes_max, SMALL_BYTES):
@@ -162,13 +166,42 @@ class Exchange:
             if size_bytes > bytes_max:
                 raise _too_large(bytes_max)
             if not message.get("more_body"):
-                await self.holding.grow(size_bytes, uncounted_bytes=part_bytes)
+                await self._grow(size_bytes)
                 self.holding.hold(size_bytes)
                 return body.getvalue()
-            await self.holding.grow(size_bytes, expected_bytes, uncounted_bytes=part_bytes + READ_AHEAD_BYTES)
+            await self._grow(size_bytes, expected_bytes)
             self.holding.note_moved(part_bytes)
             message = await self._receive_in_time()
         raise ClientDisconnect
+
+    async def _grow(self, size_bytes: int, expected_bytes: int = 0) -> None:
+        """Wait for room for the body. `expected_bytes` is given while parts of it are still unread."""
+        if self.holding.try_grow(size_bytes, expected_bytes):
+            return
+        try:
+            async with self.queueing(has_unread_body=expected_bytes > 0), asyncio.timeout(self.room_s):
+                await self.holding.grow(size_bytes, expected_bytes)
+        except TimeoutError:
+            detail = "other requests fill the gateway's memory; nothing was changed, try again"
+            raise Problem(429, "Busy", detail) from None
+
+    async def make_room(self, size_bytes: int) -> None:
+        """Count this much for decoding the body. Only a large body waits for it."""
+        if len(self.body) <= SMALL_BYTES:
+            self.holding.hold(size_bytes)
+        else:
+            await self._grow(size_bytes)
+
+    async def wait_for_readers(self) -> None:
+        """Hold a call back while its token's unread answers exceed the budget. The body must still be unread."""
+        answers = self.caller.budget.answers
+        if answers.is_overdrawn(self.caller.name):
+            async with self.queueing(has_unread_body=True):
+                await answers.hold_back(self.caller.name)
+
+    def queueing(self, *, has_unread_body: bool = False) -> Wait:
+        """Return a context for a wait for memory. A disconnect shows only behind the body."""
+        return Wait(self.caller, None if has_unread_body else self._receive, is_call=False, is_first=True)
 
     def _check_untransformed(self) -> None:
         """Refuse a body that is only a part or an encoding of its content."""
@@ -213,10 +246,7 @@ class Exchange:
         text = self.body or default
         if not text.isascii() or b"\0" in text or b"\x1b" in text:  # else it means the same in every charset
             text = _as_utf8(text, self.header(b"content-type"))
-        size_bytes = len(self.body) + decoded_bytes(text)
-        if not self.holding.try_grow(size_bytes):
-            uncounted_bytes = max(0, len(text) - self.holding.size_bytes)
-            await self.holding.grow(size_bytes, uncounted_bytes=uncounted_bytes)
+        await self.make_room(len(self.body) + decoded_bytes(text))
         try:
             return msgspec.json.decode(text, type=kind)
         except RecursionError:
@@ -237,12 +267,13 @@ class Wait:
     It raises ClientDisconnect in the first case, and else a Problem.
 
     Args:
+        receive: None if the block must not listen for a disconnect, which would discard the body.
         is_call: The block calls a service. It needs a token that is certain to exist, and gets a grace period at a
             stop. If it is interrupted, its outcome is unknown.
         is_first: False for the items of a generator, whose call has been admitted and made.
     """
 
-    def __init__(self, caller: Caller, receive: Receive, *, is_call: bool, is_first: bool) -> None:
+    def __init__(self, caller: Caller, receive: Receive | None, *, is_call: bool, is_first: bool) -> None:
         self._is_call = is_call
         self._is_first = is_first
         self._open = caller.calls if is_call else caller.waits
@@ -276,10 +307,11 @@ class Wait:
             raise self._reason from None
 
     def _start_listening(self) -> None:
-        self._listener = asyncio.create_task(self._listen())
+        if self._receive is not None:
+            self._listener = asyncio.create_task(self._listen(self._receive))
 
-    async def _listen(self) -> None:
-        while (await self._receive())["type"] != "http.disconnect":
+    async def _listen(self, receive: Receive) -> None:
+        while (await receive())["type"] != "http.disconnect":
             pass
         self._end(ClientDisconnect())
 

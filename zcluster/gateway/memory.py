@@ -1,42 +1,44 @@
 """The budget of a gateway's memory. A token gets only a share of what the others leave, so it cannot lock them out.
 
-Each request has a `Holding`, which counts its bytes in memory: the body so far, its decoded form, and then the answer.
+Bodies and unread answers each have a `Memory`, so that a read never waits for running calls. A `Holding` counts one
+request's bytes in either: the body so far and its decoded form, or the answer.
 
     it grows --> the token's share has room ------------------------------------> go on
                  otherwise: queue, while TCP holds the sender back --> a promise --> go on to its expected size
 
 Half-arrived bodies can fill the share. Promises come from a second pool, so those bodies still finish in turn. While
-requests queue, slow senders and readers lose their promises, and then their requests.
+requests queue, slow senders and stalled readers lose their promises, and then their requests.
+
+The answer of a call exists before its size is known, so it cannot wait for room. Instead, a token's new calls are held
+back while its unread answers exceed the budget.
 """
 
 from __future__ import annotations
 
 import asyncio
 import bisect
+import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeVar
 
-from zcluster.gateway.problems import Problem
 from zcluster.platform.clock import monotonic
-from zcluster.services.http_calls import JSON_BYTES_MAX
 
 T = TypeVar("T")
+LOGGER: Final = logging.getLogger("zcluster.gateway")
 BODIES_MAX: Final = 8
 """The budget of memory holds this many bodies of the largest size."""
 SMALL_BYTES: Final = 64 << 10
 """A request that holds no more is not counted, and so never waits."""
-QUEUED_BYTES: Final = 16 << 10
-"""The memory of a queued request's own objects."""
-ROOM_S: Final = 30.0
 OVERTAKING_S: Final = 10.0
 """In the queue, a request overtakes those of the largest size that came up to this much earlier."""
-STEPS: Final = 64
+STEP_BYTES: Final = 64 << 10
 SLOW_S: Final = 3.0
-"""A sender or reader is slow if it takes this long to move one of STEPS parts of its request's memory."""
-OVERDRAWN_SLOW_S: Final = 0.25
-"""Replaces SLOW_S while unread answers exceed the budget. Those of writes and calls cannot wait for room."""
+"""A sender is slow if it takes this long for STEP_BYTES."""
+STALLED_S: Final = 20.0
+"""The same for a reader. Its progress shows only in bursts, because kernels free their buffers by the megabyte."""
+LOG_S: Final = 60.0
 CHECK_S: Final = 0.1
 
 
@@ -62,14 +64,19 @@ class _Pool:
 
 
 class _Waiter(NamedTuple):
-    """A queued request. `queued_bytes` is the memory that its holding does not count yet."""
+    """A queued request."""
 
     turn: float
     holding: Holding
     size_bytes: int
     expected_bytes: int
-    queued_bytes: int
-    is_granted: asyncio.Future[bool]
+    granted: asyncio.Future[None]
+
+
+def _remove(queues: dict[str, list[T]], name: str, waiter: T) -> None:
+    queues[name].remove(waiter)
+    if not queues[name]:
+        del queues[name]
 
 
 class Holding:
@@ -107,14 +114,10 @@ class Holding:
         """Grow to this size if there is room now. `expected_bytes` is the most that a body can still reach."""
         return size_bytes <= SMALL_BYTES or self._memory.try_grow(self, size_bytes, max(size_bytes, expected_bytes))
 
-    async def grow(self, size_bytes: int, expected_bytes: int = 0, *, uncounted_bytes: int = 0) -> None:
-        """Like `try_grow`, but wait for room. The request keeps `uncounted_bytes` in memory meanwhile.
-
-        Raises:
-            Problem: No room came in time, or too many requests wait.
-        """
+    async def grow(self, size_bytes: int, expected_bytes: int = 0) -> None:
+        """Like `try_grow`, but wait for room."""
         if not self.try_grow(size_bytes, expected_bytes):
-            await self._memory.wait(self, size_bytes, max(size_bytes, expected_bytes), QUEUED_BYTES + uncounted_bytes)
+            await self._memory.wait(self, size_bytes, max(size_bytes, expected_bytes))
 
     async def transfer(self, step: Awaitable[T], timeout_s: float | None = None) -> T:
         """Wait for the caller to send or to read.
@@ -138,13 +141,13 @@ class Holding:
     def note_moved(self, size_bytes: int) -> None:
         """Note that the caller has sent or read these bytes."""
         self._moved_bytes += size_bytes
-        if self._moved_bytes * STEPS >= max(self.size_bytes, self.promised_bytes):
+        if self._moved_bytes >= STEP_BYTES:
             self._moved_bytes = 0
             self._step_s = 0.0
 
-    def is_slow(self, slow_s: float) -> bool:
-        """Return whether the current step has taken this long. Only the time within transfers counts."""
-        return self._step_s + monotonic() - self._transfer_began >= slow_s
+    def is_slow(self) -> bool:
+        """Return whether the current step has taken too long. Only the time within transfers counts."""
+        return self._step_s + monotonic() - self._transfer_began >= (STALLED_S if self.is_sending else SLOW_S)
 
 
 class Memory:
@@ -153,7 +156,6 @@ class Memory:
     Attributes:
         held: The sizes of the holdings. Without a promise, they grow only within the budget.
         promised: Their promises, which have a budget of the same size.
-        queued: The further memory of queued requests, which has twice that.
         transfers: The counted holdings that wait for their callers, each with the scope that can end that wait.
     """
 
@@ -161,10 +163,11 @@ class Memory:
         self._budget_bytes = budget_bytes
         self.held = _Pool()
         self.promised = _Pool()
-        self.queued = _Pool()
         self.transfers: dict[Holding, asyncio.Timeout] = {}
         self._queues: dict[str, list[_Waiter]] = {}
+        self._held_back: dict[str, list[asyncio.Future[None]]] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._logged_at = -math.inf
 
     def record(self, holding: Holding, size_bytes: int, promised_bytes: int) -> None:
         """Set a holding's size and promise."""
@@ -172,7 +175,6 @@ class Memory:
         self.promised.add(holding.token_name, promised_bytes - holding.promised_bytes)
         holding.size_bytes = size_bytes
         holding.promised_bytes = promised_bytes
-        self._check_later()
 
     def try_grow(self, holding: Holding, size_bytes: int, expected_bytes: int, *, has_turn: bool = False) -> bool:
         """Let a holding grow within its promise, within its token's share, or with a new promise."""
@@ -195,8 +197,8 @@ class Memory:
         is_half_free = 2 * others_bytes <= share_bytes and self.promised.total <= budget_bytes
         return is_half_free or others_bytes + expected_bytes <= share_bytes
 
-    async def wait(self, holding: Holding, size_bytes: int, expected_bytes: int, queued_bytes: int) -> None:
-        """Queue until a holding has grown, or raise a Problem."""
+    async def wait(self, holding: Holding, size_bytes: int, expected_bytes: int) -> None:
+        """Queue until a holding has grown."""
         name = holding.token_name
         budget_bytes = self._budget_bytes()
         if holding.promised_bytes:  # no waiter keeps a promise, so no two wait for each other
@@ -204,82 +206,85 @@ class Memory:
             self.record(holding, holding.size_bytes, 0)
         elif holding.turn is None:
             holding.turn = monotonic() + OVERTAKING_S * min(1, expected_bytes * BODIES_MAX / budget_bytes)
-        is_granted = asyncio.get_running_loop().create_future()
-        waiter = _Waiter(holding.turn, holding, size_bytes, expected_bytes, queued_bytes, is_granted)
+        waiter = _Waiter(holding.turn, holding, size_bytes, expected_bytes, asyncio.get_running_loop().create_future())
         bisect.insort(self._queues.setdefault(name, []), waiter, key=lambda waiter: waiter.turn)
-        self.queued.add(name, queued_bytes)
         self.admit_waiters()
-        while len(self._queues.get(name, ())) > 1 and not self.queued.fits(name, 0, 2 * budget_bytes):
-            self._dismiss(self._queues[name][-1], is_granted=False)
         self._check_later()
         try:
-            await asyncio.wait([is_granted], timeout=ROOM_S)
+            await asyncio.shield(waiter.granted)
         finally:
-            if not is_granted.done():
-                self._dismiss(waiter, is_granted=False)
+            if not waiter.granted.done():
+                _remove(self._queues, name, waiter)
                 self.admit_waiters()
-        if not is_granted.result():
-            raise Problem(429, "Busy", "other requests fill the gateway's memory; nothing was changed, try again")
+
+    def is_overdrawn(self, name: str) -> bool:
+        """Return whether a token holds more than the budget. One transfer of any size does not count."""
+        excess_bytes = self.held.by_token[name] - self._budget_bytes() if name in self.held.by_token else 0
+        return excess_bytes > 0 and not any(
+            holding.token_name == name and holding.size_bytes >= excess_bytes for holding in self.transfers
+        )
+
+    async def hold_back(self, name: str) -> None:
+        """Wait until a token is no longer overdrawn."""
+        released = asyncio.get_running_loop().create_future()
+        self._held_back.setdefault(name, []).append(released)
+        self._check_later()
+        try:
+            await asyncio.shield(released)
+        finally:
+            if not released.done():
+                _remove(self._held_back, name, released)
 
     def admit_waiters(self) -> None:
         """Let each token's first waiters go on, as far as there is room."""
-        for queue in list(self._queues.values()):
+        for name, queue in list(self._queues.items()):
             while queue and self.try_grow(
                 queue[0].holding, queue[0].size_bytes, queue[0].expected_bytes, has_turn=True
             ):
-                self._dismiss(queue[0], is_granted=True)
-
-    def _dismiss(self, waiter: _Waiter, *, is_granted: bool) -> None:
-        name = waiter.holding.token_name
-        self._queues[name].remove(waiter)
-        if not self._queues[name]:
-            del self._queues[name]
-        self.queued.add(name, -waiter.queued_bytes)
-        waiter.is_granted.set_result(is_granted)
+                queue[0].granted.set_result(None)
+                _remove(self._queues, name, queue[0])
+        for name in list(self._held_back):
+            if not self.is_overdrawn(name):
+                for released in self._held_back.pop(name):
+                    released.set_result(None)
 
     def _check_later(self) -> None:
-        if self._timer is None and (self._queues or self.held.total > BODIES_MAX * JSON_BYTES_MAX):
+        if self._timer is None and (self._queues or self._held_back):
             self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check)
 
     def _check(self) -> None:
         """Take memory from slow callers, if others need it."""
         self._timer = None
         self._check_later()
-        budget_bytes = self._budget_bytes()
-        self._cut_unread_answers(budget_bytes)
         self.admit_waiters()  # the setting may have changed
-        for name in list(self._queues):
-            self._make_room(name, budget_bytes)
+        for name in [*self._queues, *self._held_back]:
+            self._make_room(name)
 
-    def _slow(self, slow_s: float) -> list[Holding]:
-        """Return the holdings whose callers are slow, the largest first."""
-        slow = [holding for holding in self.transfers if holding.is_slow(slow_s)]
-        return sorted(slow, key=lambda holding: -holding.size_bytes)
-
-    def _cut_unread_answers(self, budget_bytes: int) -> None:
-        unread = _Pool()
-        for holding in self.transfers:
-            if holding.is_sending:
-                unread.add(holding.token_name, holding.size_bytes)
-        for holding in self._slow(OVERDRAWN_SLOW_S):
-            if holding.is_sending and not unread.fits(holding.token_name, 0, 2 * budget_bytes):
-                unread.add(holding.token_name, -holding.size_bytes)
-                self._evict(holding)
-
-    def _make_room(self, name: str, budget_bytes: int) -> None:
-        """Serve a token's queue at the cost of its slow requests, and of those of tokens that hold more."""
+    def _make_room(self, name: str) -> None:
+        """Serve a token's waiters at the cost of its slow requests, and of those of tokens that hold more."""
         held = self.held.by_token
-        slow = [holding for holding in self._slow(SLOW_S) if held[holding.token_name] >= held[name]]
+        slow = [holding for holding in self.transfers if holding.is_slow() and held[holding.token_name] >= held[name]]
         for holding in slow:
             holding.hold(holding.size_bytes)
         slow_bytes = sum(holding.size_bytes for holding in slow)
-        for holding in slow:
-            if name not in self._queues or 4 * slow_bytes <= self.promised.share(name, budget_bytes):
+        for holding in sorted(slow, key=lambda holding: -holding.size_bytes):
+            if name not in self._queues and name not in self._held_back:
+                return
+            if 4 * slow_bytes <= self.promised.share(name, self._budget_bytes()):
                 return  # the slow requests are not the cause
             slow_bytes -= holding.size_bytes
             self._evict(holding)
 
     def _evict(self, holding: Holding) -> None:
+        if monotonic() - self._logged_at >= LOG_S:
+            self._logged_at = monotonic()
+            LOGGER.warning(
+                "cut off a %s of the token %r, because other requests waited for its memory; raise upload_bytes_max "
+                "for more memory. Further cuts are not logged for %g s",
+                "stalled reader" if holding.is_sending else "slow sender",
+                holding.token_name,
+                LOG_S,
+            )
         holding.is_evicted = True
         scope = self.transfers.pop(holding)
         if not scope.expired():

@@ -30,7 +30,8 @@ async def send_in_pieces(exchange: Exchange, response: Response) -> None:
     if exchange.scope["method"] == "HEAD":
         response.body = b""
     body = response.body
-    exchange.drop_body(len(body))
+    exchange.drop_body()
+    exchange.unread.hold(len(body))
     start = {"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers}
     await send_message(exchange, start)
     for offset in range(0, len(body), PIECE_BYTES):
@@ -46,10 +47,10 @@ async def send_counted(exchange: Exchange, chunk: bytes, ahead_bytes: int | None
     """
     if ahead_bytes is None:
         ahead_bytes = min(AHEAD_ITEMS * len(chunk), AHEAD_BYTES)
-    counted_bytes = exchange.holding.size_bytes
-    exchange.holding.hold(counted_bytes + 2 * len(chunk) + ahead_bytes)  # the server has a copy
+    counted_bytes = exchange.unread.size_bytes
+    exchange.unread.hold(counted_bytes + 2 * len(chunk) + ahead_bytes)  # the server has a copy
     await send_piece(exchange, chunk)
-    exchange.holding.hold(counted_bytes)
+    exchange.unread.hold(counted_bytes)
 
 
 async def send_piece(exchange: Exchange, piece: bytes) -> None:
@@ -58,12 +59,12 @@ async def send_piece(exchange: Exchange, piece: bytes) -> None:
     if len(piece) > SMALL_BYTES:
         await asyncio.sleep(0)  # our server writes at the end of the loop's turn
         await send_message(exchange, {"type": "http.response.body", "body": b"", "more_body": True})
-    exchange.holding.note_moved(len(piece))
+    exchange.unread.note_moved(len(piece))
 
 
 async def send_message(exchange: Exchange, message: Message) -> None:
     """Pass a message to the server, or raise ClientDisconnect if the reader has left or was evicted."""
-    holding = exchange.holding
+    holding = exchange.unread
     holding.is_sending = True
     try:
         await (holding.transfer(exchange.send(message)) if holding.size_bytes else exchange.send(message))

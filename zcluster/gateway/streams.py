@@ -151,7 +151,7 @@ async def read_records(exchange: Exchange) -> Response | None:
     else:
         start = query.start
     if follows:
-        await send_events(exchange, _follow(exchange.holding, stream, start, query.stream_id, query.limit), 0)
+        await send_events(exchange, _follow(exchange.unread, stream, start, query.stream_id, query.limit), 0)
         return None
     page = await stream.fetch(start, stream_id=query.stream_id)
     records = [_stored(record) for record in page.records[: query.limit or 1_000]]
@@ -159,10 +159,10 @@ async def read_records(exchange: Exchange) -> Response | None:
 
 
 def _wants_events(accept: str | None) -> bool:
-    """Return whether a caller prefers events to a page. At equal weights, it does if it names them."""
+    """Return whether a caller names events, and wants them at least as much as a page."""
     events = acceptance(accept, EVENTS)
     page = acceptance(accept, JSON)
-    return events.weight > page.weight or (events.weight == page.weight > 0 and events.precision == 2)
+    return events.precision == 2 and events.weight > 0 and events.weight >= page.weight
 
 
 def _stored(record: Record) -> StoredRecord:

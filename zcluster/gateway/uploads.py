@@ -21,7 +21,9 @@ from zcluster.gateway.problems import Problem
 from zcluster.gateway.values import Arguments, check_plain
 from zcluster.services.http_calls import JSON_BYTES_MAX
 
-_OBJECT_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?[ \t\r\n]*+(?:\{|\Z)")
+ROOM_S: Final = 30.0
+"""An upload gets 429 after waiting this long for memory. Other requests wait without a limit."""
+_OBJECT_START: Final = re.compile(rb"[ \t\r\n]*+(?:\{|\Z)")
 _LABELS_OF_JSON: Final = frozenset({JSON, "", "text/plain", "application/x-www-form-urlencoded"})
 """Unless they are told otherwise, `fetch`, curl and other clients send JSON under these types."""
 
@@ -70,6 +72,7 @@ async def receive(exchange: Exchange) -> AsyncIterator[Arguments]:
     body_bytes_max = max(limit, JSON_BYTES_MAX)  # the body may turn out to be JSON
     if (exchange.announced_bytes() or 0) > body_bytes_max:
         raise _too_large(limit)
+    exchange.room_s = ROOM_S
     arguments = Arguments()
     try:
         await exchange.read_body(body_bytes_max)
@@ -96,7 +99,7 @@ async def _call_in(exchange: Exchange) -> Arguments | None:
     try:
         arguments = await exchange.decode_json(Arguments, default=b"{}")
     except Problem as problem:
-        if problem.body.status == 429:
+        if problem.body.status not in (400, 415):
             raise
         exchange.holding.hold(len(exchange.body))
         return None
@@ -116,7 +119,7 @@ async def _decode(exchange: Exchange, limit: int) -> Arguments:
         raise Problem(501, "NotSupported", "for forms, the gateway needs a parser: pip install python-multipart")
     from zcluster.gateway.forms import read_form
 
-    await exchange.holding.grow(2 * len(exchange.body))  # the parser copies it
+    await exchange.make_room(2 * len(exchange.body))  # the parser copies it
     form = await asyncio.to_thread(read_form, exchange.header(b"content-type") or "", exchange.body)
     exchange.drop_body(sum(sys.getsizeof(part) for parts in form.parts.values() for part in parts))
     return Upload(kwargs=form.parts, charsets=form.charsets, files=form.files)

@@ -23,7 +23,7 @@ import sys
 import zcluster
 from zcluster.gateway import memory, server
 
-memory.SLOW_S = 0.5
+memory.SLOW_S = memory.STALLED_S = 0.5
 listener = server.listen("127.0.0.1", 0)
 with zcluster.connect(sys.argv[1]) as client:
     server.serve(client, listener, lambda: print(listener.getsockname()[1], flush=True), upload_bytes_max=4 << 20)

@@ -514,6 +514,7 @@ def test_a_part_or_an_encoding_is_never_taken_for_the_content(call):
         ("utf-16-le", "application/json; charset=utf-16le", 200),
         ("utf-8-sig", "application/json", 200),
         ("utf-8", "application/json; charset=ISO-8859-1", 200),
+        ("utf-8", "text/plain; charset=ISO-8859-1", 200),
         ("utf-8", "text/plain; charset=us-ascii", 200),
         ("latin-1", "application/json", 400),
         ("latin-1", "application/json; charset=us-ascii", 400),
@@ -534,7 +535,8 @@ def test_accept_chooses_between_a_page_and_events_by_weight(call):
         ("text/event-stream;q=0", "application/json"),
         ("text/event-stream;q=0.5, application/json", "application/json"),
         ("application/json, Text/Event-Stream", "text/event-stream"),
-        ("application/json;q=0.1, text/*", "text/event-stream"),
+        ("application/json;q=0.1, text/*", "application/json"),
+        ("text/*", "application/json"),
     ]:
         assert call("GET", "/streams/weighed?limit=1", accept=accept).headers["content-type"] == expected
 

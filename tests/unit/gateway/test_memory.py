@@ -6,13 +6,18 @@ import asyncio
 import json
 import random
 import tracemalloc
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 pytest.importorskip("starlette")
 
+from starlette.requests import ClientDisconnect
+
+from zcluster.gateway import exchange as exchanges
 from zcluster.gateway import memory as limits
+from zcluster.gateway import uploads
 from zcluster.gateway.memory import Holding, Memory
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.values import decoded_bytes
@@ -29,7 +34,7 @@ def run(scenario):
         memory = Memory(lambda: BUDGET)
         async with asyncio.timeout(60):
             await scenario(memory)
-        assert (memory.held.total, memory.promised.total, memory.queued.total, memory.transfers) == (0, 0, 0, {})
+        assert (memory.held.total, memory.promised.total, memory.transfers) == (0, 0, {})
 
     asyncio.run(main())
 
@@ -56,7 +61,7 @@ async def stall(holding):
 def test_half_arrived_bodies_all_finish_within_the_budget(seed):
     chance = random.Random(seed)
 
-    async def request(memory):
+    async def send(memory):
         holding = Holding(memory, chance.choice("abc"))
         size = chance.randrange(MIB, BODY)
         for arrived in range(0, size, 200_000):
@@ -67,7 +72,7 @@ def test_half_arrived_bodies_all_finish_within_the_budget(seed):
         await asyncio.sleep(0)
         holding.hold(0)
 
-    run(lambda memory: asyncio.gather(*(request(memory) for _ in range(150))))
+    run(lambda memory: asyncio.gather(*(send(memory) for _ in range(150))))
 
 
 def test_only_arrived_bytes_count():
@@ -80,14 +85,10 @@ def test_only_arrived_bytes_count():
     run(scenario)
 
 
-def test_a_full_share_stops_neither_small_requests_nor_other_tokens(monkeypatch):
-    monkeypatch.setattr(limits, "ROOM_S", 0)
-
+def test_a_full_share_stops_neither_small_requests_nor_other_tokens():
     async def scenario(memory):
         busy = await occupy(memory, 8)
-        with pytest.raises(Problem) as refusal:
-            await occupy(memory, 1)
-        assert (refusal.value.body.status, refusal.value.body.outcome) == (429, "not_applied")
+        assert not Holding(memory, "web").try_grow(BODY)
         assert Holding(memory, "web").try_grow(limits.SMALL_BYTES)
         release(busy + await occupy(memory, 2, "other"))
 
@@ -108,18 +109,15 @@ def test_a_request_larger_than_the_budget_gets_its_turn():
     run(scenario)
 
 
-def test_a_full_queue_refuses_its_last_and_a_smaller_request_overtakes(monkeypatch):
+def test_a_smaller_request_overtakes(monkeypatch):
     monkeypatch.setattr(limits, "OVERTAKING_S", 3600)
 
     async def scenario(memory):
         busy = await occupy(memory, 8)
-        holdings = [Holding(memory, "web") for _ in range(3)]
-        first, last, small = (
-            asyncio.create_task(holding.grow(size, uncounted_bytes=12 * MIB))
-            for holding, size in zip(holdings, [BODY, BODY, MIB], strict=True)
-        )
-        with pytest.raises(Problem):
-            await last
+        holdings = [Holding(memory, "web") for _ in range(2)]
+        first = asyncio.create_task(holdings[0].grow(BODY))
+        small = asyncio.create_task(holdings[1].grow(MIB))
+        await asyncio.sleep(0)
         busy.pop().hold(0)
         await small
         first.cancel()
@@ -148,20 +146,128 @@ def test_slow_callers_yield_only_as_much_as_waiting_requests_need(monkeypatch):
     run(scenario)
 
 
-def test_unread_answers_beyond_the_budget_are_cut():
+def test_stalled_readers_are_cut_only_while_a_call_is_held_back(monkeypatch, caplog):
+    monkeypatch.setattr(limits, "STALLED_S", 0)
+
     async def scenario(memory):
-        answers = [Holding(memory, "web") for _ in range(10)]
+        answers = [Holding(memory, "web") for _ in range(12)]
         for holding in answers:
             holding.is_sending = True
             holding.hold(BODY)
         transfers = [asyncio.create_task(stall(holding)) for holding in answers]
-        while memory.held.total > BUDGET:
-            await asyncio.wait([task for task in transfers if not task.done()], return_when="FIRST_COMPLETED")
-        assert memory.held.total == BUDGET
+        await asyncio.sleep(2 * limits.CHECK_S)
+        assert memory.held.total == 12 * BODY
+        assert (memory.is_overdrawn("web"), memory.is_overdrawn("other")) == (True, False)
+        await request(Memory(lambda: BUDGET), [], answers=memory).wait_for_readers()
+        assert memory.held.total == BUDGET + BODY
         for transfer in transfers:
             transfer.cancel()
         await asyncio.wait(transfers)
         release(answers)
+
+    run(scenario)
+    assert caplog.text.count("cut off a stalled reader of the token 'web'") == 1
+
+
+@pytest.mark.parametrize(
+    ("is_sending", "step_bytes", "step_s", "is_slow"),
+    [(False, 10_000, 0.1, False), (False, 1_000, 1, True), (True, 1_500_000, 15, False), (True, 0, 15, True)],
+)
+def test_steady_callers_are_not_slow(monkeypatch, is_sending, step_bytes, step_s, is_slow):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(limits, "monotonic", lambda: clock.now)
+
+    async def step(holding):
+        clock.now += step_s
+        return holding.is_slow()
+
+    async def scenario(memory):
+        holding = Holding(memory, "web")
+        holding.is_sending = is_sending
+        holding.hold(10 * BUDGET)
+        verdicts = []
+        for _ in range(100):
+            verdicts.append(await holding.transfer(step(holding)))
+            holding.note_moved(step_bytes)
+        assert any(verdicts) == is_slow
+        holding.hold(0)
+
+    run(scenario)
+
+
+def request(bodies, parts, *, answers=None, has_left=False):
+    """Return an exchange that takes its body out of the list `parts`."""
+
+    async def receive():
+        if parts:
+            return {"type": "http.request", "body": parts.pop(0), "more_body": bool(parts)}
+        if not has_left:
+            await asyncio.Event().wait()
+        return {"type": "http.disconnect"}
+
+    terms = SimpleNamespace(upload_bytes_max=BODY)
+    budget = SimpleNamespace(bodies=bodies, answers=answers or Memory(lambda: BUDGET), terms=lambda: terms)
+    caller = SimpleNamespace(name="web", budget=budget, is_removed=False, waits=set(), calls=set())
+    headers = {b"content-length": b"%d" % sum(map(len, parts))}
+    exchange = exchanges.Exchange(None, caller, {"method": "POST"}, receive, None, headers)
+    exchange.query = SimpleNamespace(file=False)
+    return exchange
+
+
+def test_neither_a_small_body_nor_an_answer_waits_for_running_calls():
+    async def scenario(memory):
+        busy = await occupy(memory, 8)
+        exchange = request(memory, [json.dumps([[]] * 15_000).encode()])
+        assert len(await exchange.read_json(list)) == 15_000
+        assert exchange.unread.try_grow(BODY)
+        release([*busy, exchange.holding])
+
+    run(scenario)
+
+
+def test_a_burst_waits_unread_and_only_an_upload_is_refused(monkeypatch):
+    monkeypatch.setattr(uploads, "ROOM_S", 0)
+
+    async def put(memory, parts):
+        exchange = request(memory, parts)
+        assert len(await exchange.read_body(BODY)) == 600_000
+        exchange.drop_body()
+
+    async def scenario(memory):
+        busy = await occupy(memory, 8)
+        bodies = [[bytes(300_000)] * 2 for _ in range(300)]
+        puts = asyncio.gather(*(put(memory, parts) for parts in bodies))
+        with pytest.raises(Problem) as refusal:
+            async with uploads.receive(request(memory, [bytes(MIB)])):
+                pass
+        assert (refusal.value.body.status, refusal.value.body.outcome) == (429, "not_applied")
+        await asyncio.sleep(2 * exchanges.LISTEN_AFTER_S)
+        assert all(len(parts) == 2 for parts in bodies)
+        release(busy)
+        await puts
+
+    run(scenario)
+
+
+def test_a_wait_ends_with_its_caller_and_counts_as_a_wait_of_its_token():
+    async def scenario(memory):
+        exchange = request(memory, [bytes(MIB)], has_left=True)
+        await exchange.read_body(BODY)
+        busy = await occupy(memory, 7)
+        with pytest.raises(ClientDisconnect):
+            await exchange.make_room(BUDGET)
+        exchange.caller.waits.update(range(exchanges.WAITS_MAX))
+        with pytest.raises(Problem, match="which is the limit"):
+            await exchange.make_room(BUDGET)
+        release([*busy, exchange.holding])
+
+    run(scenario)
+
+
+def test_a_byte_order_mark_makes_an_upload_a_file():
+    async def scenario(memory):
+        async with uploads.receive(request(memory, [b"\xef\xbb\xbf{}"])) as arguments:
+            assert arguments.args == [[b"\xef\xbb\xbf{}"]]
 
     run(scenario)
 
