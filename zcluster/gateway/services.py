@@ -253,11 +253,7 @@ async def _collect(exchange: Exchange, generator: _Generator) -> msgspec.Raw:
         if item is _Pause.END:
             return msgspec.Raw(b"[" + encoded.removesuffix(b",") + b"]")
         encoded += b"%b," % _json_item(generator, _report_mismatch(exchange, item))
-        try:
-            await exchange.holding.grow(len(encoded), JSON_BYTES_MAX)
-        except Problem:
-            detail = f"other requests fill the gateway's memory; read {called} as events, without ?collect="
-            raise Problem(504, "Unknown", detail, "unknown") from None
+        await exchange.unread.grow(len(encoded), JSON_BYTES_MAX)
     detail = f"the items of {called} exceed {JSON_BYTES_MAX:,} bytes; read them as events, without ?collect="
     raise Problem(400, "TooLarge", detail, "unknown")
 
