@@ -8,7 +8,6 @@ import os
 import re
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
-from traceback import walk_tb
 from typing import Any, Final
 
 import msgspec
@@ -29,6 +28,14 @@ _RESERVED_HEADERS: Final = frozenset(
     | {"date", "server", "x-content-type-options"}
 )
 """Those that frame the answer, and those that the gateway or its server sends."""
+
+
+class InvalidAnswer(InvalidInput):
+    """A method has chosen a status, a header or a media type that is not valid."""
+
+
+class WrongAnswerType(WrongType):
+    """A method has made a `Response` or an `HTTPException` from a value of the wrong type."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +66,7 @@ class Response:
         headers = checked_headers(self.headers)
         has_content = self.content is not None and not (isinstance(self.content, str | bytes) and not self.content)
         if has_content and self.status_code in WITHOUT_BODY:
-            raise InvalidInput(f"an answer with the status {self.status_code} has no body; leave out the content")
+            raise InvalidAnswer(f"an answer with the status {self.status_code} has no body; leave out the content")
         if self.media_type is not None:
             _check_media_type("media_type", self.media_type)
         check_content(self.content, headers.get("content-type", self.media_type))
@@ -99,10 +106,8 @@ def is_refusal(error: BaseException) -> bool:
 
 
 def is_faulty_answer(error: BaseException) -> bool:
-    """Return whether an error comes from making a `Response` or an `HTTPException`, which no caller is to blame for."""
-    if type(error) is TypeError and error.args and isinstance(error.args[0], str):  # a wrong call leaves no frame
-        return error.args[0].startswith(("Response.__init__()", "HTTPException.__init__()"))
-    return any(frame.f_globals is globals() for frame, _ in walk_tb(error.__traceback__))
+    """Return whether a `Response` or an `HTTPException` has refused its arguments, which is not the caller's fault."""
+    return isinstance(error, InvalidAnswer | WrongAnswerType)
 
 
 def detail_text(detail: object) -> str:
@@ -112,7 +117,9 @@ def detail_text(detail: object) -> str:
     try:
         return msgspec.json.encode(jsonable(detail)).decode()
     except Exception as error:  # also from the value's own serializers
-        raise WrongType(f"detail must be a str or have a form in JSON; convert the {type(detail).__name__}") from error
+        raise WrongAnswerType(
+            f"detail must be a str or have a form in JSON; convert the {type(detail).__name__}"
+        ) from error
 
 
 def is_json_type(media_type: str) -> bool:
@@ -133,14 +140,16 @@ def check_content(content: object, media_type: str | None) -> None:
         advice = "to stream, yield the Response first, and then the items"
     else:
         advice = "encode it, or choose the media type application/json"
-    raise WrongType(f"content of the type {media_type} must be bytes or str, not {type(content).__name__}; {advice}")
+    raise WrongAnswerType(
+        f"content of the type {media_type} must be bytes or str, not {type(content).__name__}; {advice}"
+    )
 
 
 def checked_status(status_code: object, lowest: int) -> int:
     if not isinstance(status_code, int):
-        raise WrongType(f"status_code must be an int, not {type(status_code).__name__}")
+        raise WrongAnswerType(f"status_code must be an int, not {type(status_code).__name__}")
     if not lowest <= status_code <= 599:
-        raise InvalidInput(f"status_code must be from {lowest} to 599, not {status_code}")
+        raise InvalidAnswer(f"status_code must be from {lowest} to 599, not {status_code}")
     return int(status_code)
 
 
@@ -149,29 +158,31 @@ def checked_headers(headers: object) -> dict[str, str]:
     if headers is None:
         return {}
     if not isinstance(headers, Mapping):
-        raise WrongType(f"headers must be a dict, not {type(headers).__name__}")
+        raise WrongAnswerType(f"headers must be a dict, not {type(headers).__name__}")
     checked = {}
     for name, value in headers.items():
         if not _HEADER_NAME.fullmatch(_checked_text("the name of a header", name)):
-            raise InvalidInput(f"{name!r:.100} is not the name of a header; use letters, digits and hyphens")
+            raise InvalidAnswer(f"{name!r:.100} is not the name of a header; use letters, digits and hyphens")
         if name.lower() in _RESERVED_HEADERS:
-            raise InvalidInput(f"only the gateway sets the header {name}; leave it out")
+            raise InvalidAnswer(f"only the gateway sets the header {name}; leave it out")
         if not _HEADER_VALUE.fullmatch(_checked_text(f"the header {name}", value)):
-            raise InvalidInput(f"the header {name} may have only printable ASCII; encode it with urllib.parse.quote")
+            raise InvalidAnswer(f"the header {name} may have only printable ASCII; encode it with urllib.parse.quote")
         checked[name.lower()] = value.strip()
     if "content-type" in checked:
         _check_media_type("the header Content-Type", checked["content-type"])
     if sum(map(len, [*checked, *checked.values()])) > HEADERS_LENGTH_MAX:
-        raise InvalidInput(f"the headers may have at most {HEADERS_LENGTH_MAX:,} characters; put long text in the body")
+        raise InvalidAnswer(
+            f"the headers may have at most {HEADERS_LENGTH_MAX:,} characters; put long text in the body"
+        )
     return checked
 
 
 def _check_media_type(what: str, media_type: object) -> None:
     if not _MEDIA_TYPE.fullmatch(_checked_text(what, media_type)):
-        raise InvalidInput(f"{what} must be a media type, such as 'image/png'")
+        raise InvalidAnswer(f"{what} must be a media type, such as 'image/png'")
 
 
 def _checked_text(what: str, text: object) -> str:
     if not isinstance(text, str):
-        raise WrongType(f"{what} must be a str, not {type(text).__name__}")
+        raise WrongAnswerType(f"{what} must be a str, not {type(text).__name__}")
     return str.__str__(text)  # a subclass, such as an enum, could not be unpickled in the gateway

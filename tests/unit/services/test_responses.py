@@ -132,7 +132,7 @@ def test_a_detail_may_be_any_json_value():
     "make",
     [
         lambda: Response(status_code=1),
-        lambda: Response(background=None),
+        lambda: Response([1], media_type="image/png"),
         lambda: HTTPException(404, object()),
         lambda: HTTPException(404, headers={"A": 1}),
     ],
