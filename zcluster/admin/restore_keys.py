@@ -7,6 +7,9 @@ atomic, and keys that are right already are not written: after an interruption, 
 
 Keys of a lease are left out, because their holder alone may put them. So are zcluster's own keys, such as jobs, locks
 and tokens, which are only consistent with each other and with the streams.
+
+No read tells a present key's lease from a ttl. So the write of a key that expires begins with a `renew`, which the
+store refuses for a key of a lease.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from zcluster.base.wire import OP_TTL, TTL_MS_MIN
 from zcluster.client.kv.blocking import KV
 from zcluster.client.kv.operations import Versioned
 from zcluster.client.kv.transaction import Transaction
-from zcluster.errors import TooLarge
+from zcluster.errors import InvalidInput, TooLarge
 from zcluster.gateway.tokens import RESERVED
 from zcluster.machines.kv.leases import OWN
 from zcluster.machines.kv.store import KvStore
@@ -53,10 +56,14 @@ class SavedKeys:
 
 
 class KeyWrite(NamedTuple):
-    """A key to put, if it still has `revision`. That is 0 for a key that does not exist."""
+    """A key to put, if it still has `revision`. That is 0 for a key that does not exist.
+
+    `may_be_leased`: the present key expires, by a ttl or by a lease.
+    """
 
     saved: SavedKey
     revision: int
+    may_be_leased: bool = False
 
 
 class Differences(NamedTuple):
@@ -69,11 +76,12 @@ class Differences(NamedTuple):
 
 @dataclass
 class Written:
-    """The outcome of the writes so far. The keys in `conflicts` have changed since the comparison, and were left."""
+    """The outcome of the writes so far. Left were `conflicts`, changed since the comparison, and `leased`."""
 
     created: list[str] = field(default_factory=list)
     overwritten: list[str] = field(default_factory=list)
     conflicts: list[str] = field(default_factory=list)
+    leased: list[str] = field(default_factory=list)
 
 
 def saved_keys(store: KvStore, prefix: str) -> SavedKeys:
@@ -97,7 +105,7 @@ class KeyRestore:
     def __init__(self, kv: KV, transaction_ops_max: int, timeout: float, progress: Tell) -> None:
         self.written = Written()
         self._kv = kv
-        self._batch_keys = max(1, min(BATCH_KEYS, transaction_ops_max // 2))
+        self._batch_keys = max(1, min(BATCH_KEYS, transaction_ops_max // 3))
         self._timeout = timeout
         self._progress = progress
 
@@ -110,7 +118,7 @@ class KeyRestore:
         writes = []
         for wanted, present, left_s in self._read(saved.keys):
             if present.value != wanted.value or not _is_same_ttl(wanted.ttl_s, left_s, age_s):
-                writes.append(KeyWrite(wanted, present.revision))
+                writes.append(KeyWrite(wanted, present.revision, may_be_leased=left_s is not None))
         for write in writes:
             try:
                 self._transaction([write])
@@ -126,19 +134,28 @@ class KeyRestore:
             self._commit(writes[batch])
 
     def _commit(self, batch: Sequence[KeyWrite]) -> None:
-        if self._transaction(batch).commit(self._timeout):
+        is_written = is_leased = False
+        try:
+            is_written = bool(self._transaction(batch).commit(self._timeout))
+        except InvalidInput as error:
+            is_leased = "as long as its lease" in str(error)
+            if not is_leased:
+                raise
+        if is_written:
             for write in batch:
                 (self.written.overwritten if write.revision else self.written.created).append(write.saved.key)
         elif len(batch) == 1:
-            self.written.conflicts.append(batch[0].saved.key)
+            (self.written.leased if is_leased else self.written.conflicts).append(batch[0].saved.key)
         else:
             self._commit(batch[: len(batch) // 2])
             self._commit(batch[len(batch) // 2 :])
 
     def _transaction(self, batch: Sequence[KeyWrite]) -> Transaction:
         transaction = self._kv.transaction()
-        for saved, revision in batch:
+        for saved, revision, may_be_leased in batch:
             transaction.compare_revision(saved.key, revision)
+            if may_be_leased:
+                transaction.renew(saved.key, ttl=1)
             transaction.put(saved.key, saved.value, ttl=saved.ttl_s)
         return transaction
 
@@ -173,7 +190,7 @@ def _fitting(keys: Sequence[SavedKey]) -> int:
     """Return how many of the first keys fit into one request. That is one at least."""
     size_bytes = 0
     for count, saved in enumerate(keys):
-        size_bytes += 2 * len(saved.key) + len(saved.value)
+        size_bytes += 3 * len(saved.key) + len(saved.value)
         if count and size_bytes > BATCH_BYTES:
             return count
     return len(keys)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -58,7 +58,7 @@ def restore_keys(app: App, file: str, source: Path | BinaryIO | Moment, prefix: 
             "conflicts": written.conflicts,
             "unchanged": differences.unchanged,
             "newer": differences.newer,
-            "leased": saved.leased,
+            "leased": sorted([*saved.leased, *written.leased]),
         }
     )
     if not saved.keys:
@@ -100,8 +100,13 @@ def _load(app: App, source: Path | BinaryIO | Moment, prefix: str, notes: Notes)
 
 
 def _show_differences(app: App, saved: SavedKeys, differences: Differences) -> None:
-    _show_keys(app, "To put back", [write.saved.key for write in differences.writes if not write.revision])
-    _show_keys(app, "To overwrite", [write.saved.key for write in differences.writes if write.revision])
+    writes = differences.writes
+    ttls = {write.saved.key: write.saved.ttl_s for write in writes if write.saved.ttl_s is not None}
+    _show_keys(app, "To put back", [write.saved.key for write in writes if not write.revision], ttls)
+    _show_keys(app, "To overwrite", [one.saved.key for one in writes if one.revision and not one.may_be_leased], ttls)
+    _show_keys(
+        app, "To overwrite, unless held by a lease", [one.saved.key for one in writes if one.may_be_leased], ttls
+    )
     if differences.unchanged:
         app.show(f"Right already: {plural(differences.unchanged, 'key')}")
     _show_keys(app, "Created later, and kept", differences.newer)
@@ -110,11 +115,14 @@ def _show_differences(app: App, saved: SavedKeys, differences: Differences) -> N
         app.show(f"Below {RESERVED}, and not restored: {plural(saved.internal, 'key')}")
 
 
-def _show_keys(app: App, heading: str, keys: Sequence[str]) -> None:
+def _show_keys(app: App, heading: str, keys: Sequence[str], ttls: Mapping[str, float] | None = None) -> None:
     if not keys:
         return
     shown = keys if app.verbose else keys[:SHOWN_MAX]
-    lines = [f"{heading}: {plural(len(keys), 'key')}", *map(line_text, shown)]
+    lines = [f"{heading}: {plural(len(keys), 'key')}"]
+    for key in shown:
+        ttl = f"  (ttl {round(ttls[key], 1):.10g}s)" if ttls and key in ttls else ""
+        lines.append(line_text(key) + ttl)
     if len(shown) < len(keys):
         lines.append(f"… and {len(keys) - len(shown):,} more; -v lists all")
     app.show("\n  ".join(lines))
@@ -141,6 +149,7 @@ def _write(app: App, restore: KeyRestore, differences: Differences) -> None:
 def _show_outcome(app: App, written: Written) -> None:
     done = len(written.created) + len(written.overwritten)
     app.show(f"Restored {plural(done, 'key')}." if done or written.conflicts else "Nothing to restore.")
+    _show_keys(app, "Held by a lease now, and not restored", written.leased)
     if written.conflicts:
         _show_keys(app, "Changed meanwhile, and not restored", written.conflicts)
         changed = plural(len(written.conflicts), "key")

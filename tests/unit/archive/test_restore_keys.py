@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from tests.unit.archive.generated import Generated
 from tests.unit.streams.leader import Leader
-from zcluster.admin.restore_keys import KeyRestore, SavedKey, SavedKeys, saved_keys
+from zcluster.admin.restore_keys import KeyRestore, SavedKey, SavedKeys, Written, saved_keys
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import silent
 from zcluster.archive.replay import replayed
 from zcluster.base import wire
+from zcluster.cli.restore_keys import _show_differences
 from zcluster.errors import TooLarge
 
 
@@ -123,3 +126,20 @@ def test_a_value_above_this_clusters_limit_is_refused_before_any_write():
     saved.keys.append(SavedKey("klarge", bytes(2000), None))
     with pytest.raises(TooLarge, match="'klarge'"):
         restorer(Cluster(value_bytes_max=1024)).compare(saved, age_s=0)
+
+
+def test_a_key_that_a_lease_holds_now_stays_with_it():
+    cluster = Cluster()
+    cluster.run_all([(wire.OP_GRANT, 7, 60_000), (wire.OP_PUT_LEASE, "k0002", b"holder", 7)])
+    cluster.kv.put("k0001", b"wrong", ttl=60)
+    restore = restorer(cluster)
+    restore.write(restore.compare(numbered(4), age_s=0).writes)
+    assert restore.written == Written(created=["k0000", "k0003"], overwritten=["k0001"], leased=["k0002"])
+    assert cluster.kv.get("k0002") == b"holder" and cluster.machine.kv.leases.owner == {"k0002": 7}
+
+
+def test_the_listing_shows_the_ttl_that_a_key_gets():
+    lines = []
+    saved = SavedKeys("", [SavedKey("brief", b"", 0.25), SavedKey("lasting", b"", None)])
+    _show_differences(SimpleNamespace(show=lines.append, verbose=0), saved, restorer(Cluster()).compare(saved, 0))
+    assert lines == ["To put back: 2 keys\n  brief  (ttl 0.2s)\n  lasting"]
