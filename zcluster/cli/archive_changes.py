@@ -85,7 +85,8 @@ class _Output:
     """Takes the changes and gaps of one history after another.
 
     Attributes:
-        example: for advice, a history's name with its last deletion, or with its last change if none was deleted.
+        example: for advice, a history's name with its last deletion, or else its last put. An expiry is no example,
+            because the restored key would expire again at once.
     """
 
     def __init__(self, app: App, spool: IO[bytes]) -> None:
@@ -114,8 +115,11 @@ class _Output:
         if isinstance(found, Gap):
             self._add_gap(found)
             return
-        if found.operation == "delete" or self.example is None or self.example[1].operation != "delete":
+        has_deletion = self.example is not None and self.example[1].operation == "delete"
+        if found.operation == "delete" or (found.operation == "put" and not has_deletion):
             self.example = self._history, found
+        elif not has_deletion and self.example is not None and self.example[1].key == found.key:
+            self.example = None  # that put has expired
         when = _time_text(found.time_ms)
         if self._app.json:
             fields = {"index": found.entry, "time": when, "operation": found.operation, "key": found.key}

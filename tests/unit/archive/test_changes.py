@@ -83,6 +83,7 @@ def test_the_end_of_a_lease_is_an_expiry(tmp_path):
     archive._add_frame(wire.leader_frame([[wire.OP_EXPIRE, LEASE, 0]]))
     archive.log()
     assert [change[2:] for change in listed(archive, "")[0]] == [("expire", "held")]
+    assert "restore" not in run(archive, "--changes", "held").stderr
 
 
 def test_a_delete_that_overflows_the_stores_history_is_listed_whole(tmp_path, monkeypatch):
