@@ -94,7 +94,8 @@ def change_access(access: Access, given: Mapping[str, Any], warn: Warn, *, may_m
         may_move: accept the server that the variables name, although another one is remembered.
 
     Raises:
-        StorageError: The address stays, and the new server or credentials do not work. Nothing was changed.
+        StorageError: The address stays, and a new server or file of variables does not work. Nothing was changed.
+            If the settings and the server are only repeated, a failure is a warning.
     """
     spec = access.spec
     address, env_file = (given.get(name, getattr(spec.settings, name)) for name in ("archive", "archive_env_file"))
@@ -107,11 +108,18 @@ def change_access(access: Access, given: Mapping[str, Any], warn: Warn, *, may_m
     server = (place.named_server if may_move else place.server_in_force)(address, variables, spec.path)
     is_same_address = address == spec.settings.archive
     is_fixed_now = server != remembered and (may_move or not is_same_address)
-    if is_same_address and not is_fixed_now and env_file == spec.settings.archive_env_file:
-        return access.running and hand_over_credentials(access)
     is_moved = is_fixed_now and remembered is not None
-    if is_same_address and not _try(spec, server.applied_to(variables), may_move=may_move):
-        is_moved = True
+    is_repeated = is_same_address and not is_moved and env_file == spec.settings.archive_env_file
+    try:
+        if is_repeated and not is_fixed_now:
+            return access.running and hand_over_credentials(access)
+        if is_same_address and not _try(spec, server.applied_to(variables), may_move=may_move):
+            is_moved = True
+    except StorageError as error:
+        if not is_repeated:
+            raise
+        warn(str(error))
+        return False
     if is_moved:
         archive_control.clear_complete(spec)
         before = remembered or "another server"

@@ -81,6 +81,8 @@ def test_only_working_keys_and_an_explicit_move_change_the_archive(server: S3Moc
         ]:
             shell(variables)
             assert warning in shop("up")
+            if variables["AWS_ENDPOINT_URL"] == server.endpoint:
+                assert warning in shop("config", "set", "archive", ADDRESS)
             assert cluster.identity("archiver") == archiver
         shell(other.variables())
         assert "1 base" in shop("archive")
@@ -155,3 +157,12 @@ def test_variables_without_an_endpoint_do_not_lead_to_amazon(shell: Shell, tmp_p
     assert place.named_server("s3://elsewhere", {}, tmp_path) == Server()
     moved = place.named_server(ADDRESS, {"AWS_ENDPOINT": "http://127.0.0.1:2/"}, tmp_path)
     assert moved == Server(endpoint="http://127.0.0.1:2")
+
+
+def test_repeating_the_address_only_warns_while_the_server_refuses(server: S3Mock, shell: Shell) -> None:
+    shell(server.variables())
+    spec = directory.create("shop", config.make_settings(archive=ADDRESS))
+    server.fault = lambda one: Refusal(403, "AccessDenied")
+    assert "AccessDenied" in shop("config", "set", "archive", ADDRESS)
+    assert not place.remembered_servers(spec.path)
+    lifecycle.down("shop", 0, purge=True)
