@@ -38,7 +38,8 @@ class ArchiveStatus(Struct, kw_only=True):
     @property
     def lag_text(self) -> str:
         if not self.lag_seconds:
-            return "up to date"
+            is_failing = self.error or self.state not in ("running", "stopped")
+            return "not working" if is_failing else "up to date"
         return f"{age_text(max(1.0, self.lag_seconds))} behind"
 
 

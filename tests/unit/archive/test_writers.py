@@ -55,3 +55,9 @@ def test_an_archive_that_was_moved_is_a_warning_and_one_that_was_switched_off_is
     (problem,), warnings = check("")
     assert "switched off" in problem
     assert not warnings
+
+
+@pytest.mark.parametrize("fields", [{"error": "denied"}, {"state": "paused"}, {"state": "down"}])
+def test_an_archive_is_up_to_date_only_while_its_archiver_works(fields):
+    working = ArchiveStatus(target="", state="running")
+    assert (working.lag_text, replace(working, **fields).lag_text) == ("up to date", "not working")
