@@ -19,6 +19,8 @@ Each file imports only those above it:
     redeploy     carry the record of the deployed modules through a backup
     backup       write a running cluster's acknowledged data to one file
     cluster      `Cluster`, the handle that users and the command line hold, and `Node`
+    archive_check
+                 look at the archive before a purge
     lifecycle    up, down, ls: by name, even if the cluster's description cannot be read
     settings     change one setting: at once, or by a rolling restart
     deploy       deploy and undeploy modules of jobs

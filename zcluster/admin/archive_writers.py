@@ -87,7 +87,7 @@ def check_writer(writer: Writer, histories: Sequence[History], warn: Tell) -> li
     if status is None:
         reason: str | None = "its archive is switched off"
     else:
-        reason = failure_of(status) or _absence_from(histories, writer.progress)
+        reason = failure_of(status) or absence_from(histories, writer.progress)
     if reason is None:
         return []
     advice = f"{config.command(cluster.directory)} status"
@@ -102,7 +102,7 @@ def failure_of(status: ArchiveStatus) -> str | None:
     return "; ".join(filter(None, reasons)) or None
 
 
-def _absence_from(histories: Sequence[History], progress: ArchiveProgress) -> str | None:
+def absence_from(histories: Sequence[History], progress: ArchiveProgress) -> str | None:
     """Return what the archiver has reported as stored, but the archive lacks."""
     if not progress.index:
         return "its present history has no base yet"

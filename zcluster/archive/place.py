@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from zcluster import config
-from zcluster.archive.s3 import WRITER_PATIENCE_S, S3Target, Server, check_server_variables, split_address
+from zcluster.archive.s3 import PATIENCE_S, WRITER_PATIENCE_S, S3Target, Server, check_server_variables, split_address
 from zcluster.archive.target import Target, open_target
 from zcluster.errors import Error, InvalidInput, StorageError
 from zcluster.system import archive_progress
@@ -104,13 +104,13 @@ def open_for_archiver(spec: config.ClusterSpec) -> Target:
     return target
 
 
-def open_own(spec: config.ClusterSpec, env_file: str | None = None) -> Target:
+def open_own(spec: config.ClusterSpec, env_file: str | None = None, patience_s: float = PATIENCE_S) -> Target:
     """Return a cluster's archive for reading, at its remembered server. `env_file` replaces the cluster's own."""
     address = spec.settings.archive
     if not is_in_s3(address):
         return open_target(address)
     variables = given_variables(config.archive_env_path(env_file or spec.settings.archive_env_file))
-    return S3Target(address, server_in_force(address, variables, spec.path).applied_to(variables))
+    return S3Target(address, server_in_force(address, variables, spec.path).applied_to(variables), patience_s)
 
 
 def open_named(address: str, env_file: str | None = None, cluster: str | None = None) -> Target:

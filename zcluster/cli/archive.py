@@ -85,10 +85,18 @@ def _report_damage(app: App, writers: list[Writer], history: History, problem: s
     from zcluster import config
     from zcluster.admin.archive_base import report_damage
 
-    for cluster in (writer.cluster for writer in writers if writer.is_current):
+    for writer in (one for one in writers if one.is_current):
+        cluster = writer.cluster
+        command = config.command(cluster.directory)
         if report_damage(cluster, history.name, problem):
-            start = "" if cluster.running else f", once you start it: {config.command(cluster.directory)} up"
+            start = "" if cluster.running else f", once you start it: {command} up"
             app.warn(f"cluster {cluster.name!r} will take a new base, and mark the lost times as a gap{start}")
+        elif writer.progress.history == history.name and writer.progress.served_request is None:
+            step = "restart archiver" if cluster.running else "up"
+            app.warn(
+                f"the archiver of cluster {cluster.name!r} is of an older release, which does not repair damage. "
+                f"Run `{command} {step}`, and verify again"
+            )
 
 
 def _describe(app: App, target: Target, replays: bool) -> None:

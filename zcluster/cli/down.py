@@ -8,7 +8,7 @@ import click
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.cli.shared.archiving import plan_stop
+from zcluster.cli.shared.archiving import plan_stop, warn_before_purge
 from zcluster.cli.shared.arguments import DURATION
 
 
@@ -41,6 +41,8 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
         names = [c["cluster"] for c in lifecycle.clusters() if purge or c["running"]]
     progress_lines = {name: plan_stop(app, name, timeout) for name in names}  # its warnings precede the question
     doomed = [name for name in names if purge and find_directory(name).exists()]
+    for name in doomed:
+        warn_before_purge(app, name, timeout)
     if doomed:
         data = "all data on this host" if any(map(_shares_data, doomed)) else "all data"
         app.confirm(f"Remove {', '.join(doomed)} and {data}?")
