@@ -19,6 +19,9 @@ Each file imports only those above it:
     redeploy     carry the record of the deployed modules through a backup
     backup       write a running cluster's acknowledged data to one file
     cluster      `Cluster`, the handle that users and the command line hold, and `Node`
+    archive_base ask the archiver for a base, or tell it of damage
+    archive_writers
+                 check that the writes of this machine's clusters arrive in their archive
     archive_check
                  look at the archive before a purge
     lifecycle    up, down, ls: by name, even if the cluster's description cannot be read
@@ -33,6 +36,9 @@ Each file imports only those above it:
     job_program  import a deployed module, and decide where its processes come from
     known_import the record of that import for the next job runner
     job_runner   the process that the supervisor keeps alive for a deployed module
+    revived_tokens
+                 the removed tokens that a restore makes valid again
+    restore_keys put some keys of an earlier state back into a running cluster
     restore      create a cluster from a backup, atomically
     recover      create a cluster from one node's data after a majority is lost
     local        `LocalCluster`: a private cluster that belongs to one Python process

@@ -9,6 +9,8 @@ The other files:
     shared/         the parts that are not commands: output, argument types, settings, suggestions
     up_foreground   up --foreground
     up_data         up --kv, --streams and --own-data
+    archive_changes archive --changes
+    restore_keys    restore --keys; `restore_notes` has the warnings that it shares with `restore`
     trend           jobs trend and streams trend
     lock_processes  the process tree of the command that `lock` runs
     jobs_controls   the sub-commands of `jobs` for queues and schedules (`jobs run` is in `deploy`)

@@ -5,29 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from tests.unit.cli.conftest import a_status
+from tests.unit.status.queues import queue
 from zcluster.base.problems import text
-from zcluster.jobs.model.info import QueueInfo, RunnerInfo
+from zcluster.jobs.model.info import QueueInfo
 from zcluster.status.judge import explain_deployments
 from zcluster.status.replies import JobRunner
-
-
-def queue(waiting: int = 0, running: int = 0, runners: tuple[Any, ...] = (), **undeployed: int) -> QueueInfo:
-    return QueueInfo(
-        name="default",
-        counts={"waiting": waiting, "running": running},
-        runners=[
-            RunnerInfo(id="r", pid=1, host="", modules=[], functions=[], started_at=0, state=state) for state in runners
-        ],
-        undeployed=undeployed,
-        functions={},
-        delayed=0,
-        oldest_due_at=None,
-        schedules=[],
-        problems=[],
-        recent_failures=[],
-        totals={},
-        exact=True,
-    )
 
 
 def runner(state: str, **fields: Any) -> JobRunner:

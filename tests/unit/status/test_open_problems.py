@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.cli.conftest import a_status
-from tests.unit.status.test_job_problems import queue
+from tests.unit.status.queues import queue
 from zcluster.admin import operations
 from zcluster.admin.report import NOT_READ, Stored
 from zcluster.cli.events import sentence
