@@ -4,7 +4,8 @@
 
 Only a few logs' worth of entries wait in memory. The replicas keep the rest, within a bound (`node.log_export`), so
 the archiver can be killed at any step. If entries are gone, or their log is lost (`healing`), a new chain and a new
-base follow the gap. If the cluster's log contradicts the archived one, a new history begins.
+base follow the gap. If the cluster's log contradicts the archived one, or the target is emptied, a new history
+begins.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from zcluster.archive.pace import pace_of
 from zcluster.archive.source import Position, Source
 from zcluster.archive.target import Target
 from zcluster.archive.uploads import HASHING_THREADS, Uploads
-from zcluster.archive.writer import HistoryWriter, OtherHistory, with_last_chain
+from zcluster.archive.writer import Emptied, HistoryWriter, OtherHistory, with_last_chain
 from zcluster.archive.writes import is_write
 from zcluster.base.types import KIND_FRAMES, Entry
 from zcluster.consensus.log import size_bytes
@@ -101,6 +102,13 @@ class Archiver:
         self._stepped_at = now
         try:
             return self._advance(elapsed_ms)
+        except Emptied as damage:
+            self._host.record("archive_damaged", reason=str(damage))
+            continues = (*self._ledger.continues, self._ledger.history)
+            self._begin_history(str(damage))
+            self._ledger.damage, self._ledger.continues = str(damage), continues
+            self._report(replace(self._progress, error=f"the archive is damaged ({damage}); a new base is under way"))
+            return SHORT_PAUSE_MS
         except OtherHistory as reason:
             self._begin_history(f"{self._ledger.history} cannot be continued: {reason}")
             return SHORT_PAUSE_MS

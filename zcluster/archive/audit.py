@@ -1,8 +1,9 @@
 """One search for lost and damaged objects in the history that the archiver writes. Nothing here writes to the target.
 
 A listing shows what is missing. An object whose size or stamp has changed is read back at once. The others are read
-back within an allowance, since a disk can rot without a trace. Only a missing object, or content that fails its
-check, counts as damage: an error of the target proves nothing.
+back within an allowance, since a disk can rot without a trace. Only a read that finds no object, or content that
+fails its check, counts as damage: neither a listing nor an error of the target proves anything. Objects that were lost
+earlier are read when they appear or change.
 """
 
 from __future__ import annotations
@@ -10,16 +11,17 @@ from __future__ import annotations
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from zcluster.archive.format import Base, Chain, Head, Listed, base_name, decode_log, log_digest, log_name
+from zcluster.archive.format import Base, Chain, Head, Listed, Log, base_name, decode_log, log_digest, log_name
 from zcluster.archive.host import Host, NoRoom
 from zcluster.archive.inventory import UNREAD, Known
 from zcluster.archive.reading import checking, missing
-from zcluster.archive.repair import Hole
+from zcluster.archive.repair import Hole, Patch
 from zcluster.archive.target import Target
 from zcluster.base.types import Index
 from zcluster.errors import DamagedBackup, Error
@@ -28,6 +30,8 @@ REREAD_MS: Final = 86_400_000
 FINAL_OBJECTS_MAX: Final = 1000
 FINAL_MS: Final = 2000
 UNREADABLE_MAX: Final = 3
+CONFIRMATIONS_MAX: Final = 16
+"""Of a run of logs that the listing lacks, about this many are asked for."""
 
 
 class Allowance(NamedTuple):
@@ -44,6 +48,7 @@ class Findings(NamedTuple):
         bases: the lost ones, each with the reason.
         unreadable: the error of an object that the latest state needs, and that the target does not give; or empty.
         inventory: all that is known now, or None if nothing was learned.
+        returned, patches: the bases and the logs that were lost, and are intact.
     """
 
     holes: list[Hole]
@@ -52,6 +57,8 @@ class Findings(NamedTuple):
     inventory: list[Known] | None
     objects: int
     read_bytes: int
+    returned: Sequence[Base] = ()
+    patches: Sequence[Patch] = ()
 
 
 class _LostLogs(NamedTuple):
@@ -76,15 +83,23 @@ class Audit:
         self._logs: list[Index] = []
         self._damaged: dict[str, str] = {}
         self._unreadable: dict[str, str] = {}
+        self._intact: set[str] = set()
+        self._omission = ""  # of an object that the latest state needs
         self._read_bytes = 0
 
-    def whole(self, allowance: Allowance | None) -> Findings:
-        """Check the whole history. Without an allowance, read all of it."""
-        self._load_inventory()
-        return self._check_whole(allowance)
+    def whole(self, allowance: Allowance | None, *, probes: bool, rechecks: bool) -> Findings:
+        """Check the whole history, and look for what was lost. Without an allowance, read all of it.
 
-    def _check_whole(self, allowance: Allowance | None) -> Findings:
+        `probes`: read at least the start of the newest base. `rechecks`: read lost objects even if they look unchanged.
+        """
+        self._load_inventory()
         self._list()
+        lost_bases = (loss.base for loss in self._head.losses if loss.base)
+        returned = [base for base in lost_bases if self._is_base_back(base, rechecks)]
+        patches = [patch for gap in pairwise(self._head.chains) if (patch := self._patch(*gap, rechecks))]
+        return self._check_whole(allowance, probes=probes)._replace(returned=returned, patches=patches)
+
+    def _check_whole(self, allowance: Allowance | None, *, probes: bool = False) -> Findings:
         objects = self._needed(self._head)
         for name in self._by_urgency(objects):
             if allowance is None or self._has_changed(name):
@@ -92,8 +107,12 @@ class Audit:
             elif self._read_bytes < allowance.size_bytes and allowance.objects and self._is_due(name):
                 allowance = allowance._replace(objects=allowance.objects - 1)
                 self._read(name, objects[name])
-        holes = list(map(self._hole, list(self._lost_logs(self._head))))
-        self._known = {name: self._known[name] for name in self._listed}
+        if probes:
+            self._probe_base()
+        suspected = list(map(self._hole, list(self._lost_logs(self._head))))
+        holes = list(filter(self._is_confirmed, suspected))
+        if holes == suspected:
+            self._known = {name: self._known[name] for name in self._listed}
         return self._findings(holes, self._lost_bases(self._head))
 
     def latest(self, size_bytes: int) -> Findings:
@@ -109,7 +128,9 @@ class Audit:
             fits = count < FINAL_OBJECTS_MAX and self._read_bytes + self._listed[name].size_bytes <= size_bytes
             if self._has_changed(name) or (fits and self._host.monotonic_ms() < give_up):
                 self._read(name, objects[name])
+        self._probe_base()
         if any(self._lost_logs(head)) or self._lost_bases(head):
+            self._list()
             return self._check_whole(Allowance())
         return self._findings([], {})
 
@@ -119,7 +140,7 @@ class Audit:
 
     def _findings(self, holes: list[Hole], bases: dict[Base, str]) -> Findings:
         needed = self._needed(self._latest_part()) if self._unreadable else {}
-        unreadable = next((error for name, error in self._unreadable.items() if name in needed), "")
+        unreadable = next((error for name, error in self._unreadable.items() if name in needed), self._omission)
         inventory = None if self._known == self._known_before else list(self._known.values())
         return Findings(holes, bases, unreadable, inventory, len(self._listed), self._read_bytes)
 
@@ -189,30 +210,130 @@ class Audit:
                 return
         else:
             self._read_bytes += listed.size_bytes
+            self._intact.add(name)
         if name not in self._damaged:
             self._known[name] = replace(
                 self._known[name], size_bytes=listed.size_bytes, stamp=listed.stamp, read_at=self._running_ms
             )
 
-    def _read_log(self, first_index: Index) -> Chain:
-        """Check a log, and return a chain of that log alone."""
+    def _probe_base(self) -> None:
+        """Find out whether the target gives the base of the latest state at all. Cold storage lists it as usual."""
+        for base in self._latest_part().bases:
+            name = base_name(self._head.history, base)
+            if name in self._listed and name not in self._intact:
+                try:
+                    if not self._exists(name):
+                        self._damaged[name] = str(missing(self._target, name))
+                except (Error, OSError) as error:
+                    self._unreadable[name] = str(error)
+
+    def _exists(self, name: str) -> bool:
+        with suppress(FileNotFoundError):
+            next(self._target.read(name), b"")
+            return True
+        return False
+
+    def _read_log(self, first_index: Index) -> tuple[Log, str]:
+        """Check a log, and return it with its digest."""
         name = log_name(self._head.history, first_index)
         with checking(self._target, name):
             data = b"".join(self._target.read(name))
-            entries, digest = decode_log(name, data).entries, log_digest(data)
+            log, digest = decode_log(name, data), log_digest(data)
             if self._known[name].digest not in ("", digest):
                 raise ValueError("it is another log than the one that was archived")
-        self._known[name] = replace(self._known[name], last_index=entries[-1].index, digest=digest)
-        return Chain(first_index=first_index, last_index=first_index - 1).extended(entries, digest)
+        self._known[name] = replace(self._known[name], last_index=log.entries[-1].index, digest=digest)
+        return log, digest
+
+    # -- what has come back -------------------------------------------------------------------------------------------
+    def _may_be_back(self, name: str, rechecks: bool) -> bool:
+        if self.is_abandoned or name not in self._listed:
+            return False
+        return rechecks or not self._known[name].is_damaged or self._has_changed(name) or self._is_due(name)
+
+    def _note_check(self, name: str, *, is_damaged: bool) -> None:
+        size_bytes, stamp = self._listed[name]
+        self._known[name] = replace(
+            self._known[name], size_bytes=size_bytes, stamp=stamp, read_at=self._running_ms, is_damaged=is_damaged
+        )
+
+    def _is_base_back(self, base: Base, rechecks: bool) -> bool:
+        name = base_name(self._head.history, base)
+        if not self._may_be_back(name, rechecks):
+            return False
+        try:
+            self._host.verify_base(self._target, self._head.history, base)
+        except (DamagedBackup, NoRoom) as failure:  # either has cost a download, which no audit should repeat soon
+            if isinstance(failure, DamagedBackup):  # after a kill, the base may still be trusted
+                self._damaged[name] = str(failure)
+            self._note_check(name, is_damaged=True)
+            return False
+        except (Error, OSError):
+            return False
+        self._note_check(name, is_damaged=False)
+        return True
+
+    def _patch(self, before: Chain, after: Chain, rechecks: bool) -> Patch | None:
+        """Read the logs that lie in a gap, and return those that are intact and fit their neighbours."""
+        chains = [before]
+        for first in self._logs[
+            bisect_right(self._logs, before.last_index) : bisect_left(self._logs, after.first_index)
+        ]:
+            name = log_name(self._head.history, first)
+            if not self._may_be_back(name, rechecks):
+                continue
+            try:
+                log, digest = self._read_log(first)
+                follows = first == chains[-1].last_index + 1
+                fits = chains[-1].digest in ("", log.previous) if follows else first > chains[-1].last_index
+                fits = fits and self._may_precede(after, log.entries[-1].index, digest)
+            except DamagedBackup:
+                fits = False
+            except (Error, OSError):  # the next audit goes on from here
+                break
+            self._note_check(name, is_damaged=not fits)
+            if fits:
+                chains.append((chains.pop() if follows else _empty_chain(first)).extended(log.entries, digest))
+        if chains == [before]:
+            return None
+        return Patch(before, after.first_index, chains, closes=chains[-1].last_index + 1 == after.first_index)
+
+    def _may_precede(self, chain: Chain, last_index: Index, digest: str) -> bool:
+        """Return whether a log ends before a chain. If they touch, the chain must not refer to another log."""
+        if last_index + 1 != chain.first_index:
+            return last_index < chain.first_index
+        if chain.last_index < chain.first_index:
+            return chain.digest == digest or (not chain.digest and chain != self._head.chains[-1])
+        if log_name(self._head.history, chain.first_index) in self._listed:
+            with suppress(DamagedBackup):  # that is a loss of its own, which the next audit finds
+                return self._read_log(chain.first_index)[0].previous == digest
+        return True
 
     # -- what is lost -------------------------------------------------------------------------------------------------
     def _lost_bases(self, head: Head) -> dict[Base, str]:
         lost = {}
         for base in head.bases:
             name = base_name(head.history, base)
-            if name not in self._listed or name in self._damaged:
-                lost[base] = self._damaged.get(name) or str(missing(self._target, name))
+            if name in self._damaged:
+                lost[base] = self._damaged[name]
+            elif name not in self._listed and not self._is_omitted(name, base in self._latest_part().bases):
+                lost[base] = str(missing(self._target, name))
         return lost
+
+    def _is_confirmed(self, hole: Hole) -> bool:
+        """Ask for the logs of a hole that the listing lacks. If one is there, the listing proves nothing."""
+        first, last = (log_name(self._head.history, index) for index in (hole.first_index, hole.last_index))
+        unlisted = sorted({first, *(name for name in self._known if first <= name <= last)} - self._listed.keys())
+        is_needed = any(base.index < hole.last_index for base in self._latest_part().bases)
+        return not any(
+            self._is_omitted(name, is_needed) for name in unlisted[:: 1 + len(unlisted) // CONFIRMATIONS_MAX]
+        )
+
+    def _is_omitted(self, name: str, is_needed: bool) -> bool:
+        """Return whether an unlisted object exists. That counts as a failure, since restores need the listing."""
+        exists = self._exists(name)
+        if exists and is_needed:
+            self._omission = f"{self._target.address}/{name} exists, but the target does not list it"
+        return exists
 
     def _lost_logs(self, head: Head) -> Iterator[_LostLogs]:
         """Yield the first loss after each base. Further ones before the next base make no difference."""
@@ -248,11 +369,16 @@ class Audit:
         start, stop = (bisect_left(self._logs, index) for index in (lost.chain.first_index, lost.first_index))
         for first in reversed(self._logs[start:stop]):
             try:
-                before = self._read_log(first)
+                log, digest = self._read_log(first)
             except DamagedBackup:
                 continue
+            before = _empty_chain(first).extended(log.entries, digest)
             return Hole(before.last_index + 1, lost.last_index, lost.reason, before.last_ms, before.digest)
         return Hole(lost.chain.first_index, lost.last_index, lost.reason)
+
+
+def _empty_chain(first_index: Index) -> Chain:
+    return Chain(first_index=first_index, last_index=first_index - 1)
 
 
 def _bases_before_end(head: Head, chain: Chain) -> list[Index]:

@@ -193,15 +193,21 @@ class BaseKeeper:
             return
         if base == trusted[-1]:
             self._writer.note_damage(reason)
-        self._writer.publish(
-            repair.with_loss(head, Loss(index=base.index, found_ms=self._host.wall_ms(), reason=reason))
-        )
+        loss = Loss(index=base.index, found_ms=self._host.wall_ms(), reason=reason, base=base)
+        self._writer.publish(repair.with_loss(head, loss))
         del self._ledger.added_at[self._name(base)]
         self._writer.save_ledger()
         self._host.record("archive_damaged", reason=reason)
 
+    def take_back(self, base: Base) -> None:
+        """Rely on a lost base again. For retention, its age starts over."""
+        if any(loss.base == base for loss in self._writer.head.losses):  # or else it has expired meanwhile
+            self._ledger.added_at[self._name(base)] = self._ledger.running_ms
+            self._writer.save_ledger()
+            self._writer.publish(repair.with_base(self._writer.head, base))
+
     def _drop_before(self, base: Base, logs: list[Index]) -> None:
-        if base not in self.trusted():
+        if base not in self.trusted() or retention.lies_in_loss(self._writer.head, base):
             return
         self._is_swept = False
         self._writer.publish(retention.starting_at(self._writer.head, base, logs))

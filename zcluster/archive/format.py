@@ -109,11 +109,26 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Loss(msgspec.Struct, frozen=True, kw_only=True):
-    """Damage that the archiver has found, and that the head has dropped. `index` is the first entry concerned."""
+    """Damage that the archiver has found, and that the head has dropped. `index` is the first entry concerned.
+
+    Attributes:
+        base: the lost one, if the loss is of a base.
+        last_index, setbacks: those of the lost logs, if it is of logs.
+    """
 
     index: Index
     found_ms: int
     reason: str
+    base: Base | None = None
+    last_index: Index = 0
+    setbacks: tuple[Setback, ...] = ()
+
+
+class Expiry(msgspec.Struct, frozen=True, kw_only=True):
+    """Retention has dropped the bases before `base`, and the logs that start before `first_index`."""
+
+    base: Base
+    first_index: Index
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True):
@@ -122,7 +137,9 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         history: CLUSTER_ID/RUN.
         cluster: the cluster's name.
-        losses: the latest ones, for information only.
+        losses: those that have neither expired nor come back. A restore does not need them.
+        expiry: what may be deleted. Lost objects are not named either, but must stay in case they are intact.
+        continues: the earlier histories of the same log, which ended because the target was emptied.
     """
 
     format: int = ARCHIVE_FORMAT
@@ -132,6 +149,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     chains: tuple[Chain, ...] = ()
     setups: tuple[Setup, ...] = ()
     losses: tuple[Loss, ...] = ()
+    expiry: Expiry | None = None
+    continues: tuple[str, ...] = ()
 
 
 class Listed(NamedTuple):

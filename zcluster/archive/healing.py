@@ -1,6 +1,7 @@
 """Decides when a history is audited, and turns what an audit finds into known gaps and a new base.
 
     an audit finds damage  ->  the ledger notes it, so the status fails  ->  the head drops it  ->  a base is added
+    an audit finds lost objects intact  ->  the head names them again
 
 An audit runs in the background, beside the jobs of `bases`. Its findings are applied in the thread of the logs.
 """
@@ -16,7 +17,6 @@ from msgspec.structs import replace
 from zcluster.archive import repair
 from zcluster.archive.audit import Allowance, Audit, Findings
 from zcluster.archive.bases import BaseKeeper
-from zcluster.archive.format import Loss
 from zcluster.archive.host import Host
 from zcluster.archive.inventory import Known
 from zcluster.archive.pace import pace_of
@@ -27,6 +27,8 @@ PAGE_OBJECTS: Final = 1000
 """S3 lists this many objects in one request."""
 UNREADABLE_AUDITS: Final = 2
 """If so many audits in a row cannot read what the latest state needs, one new base is tried."""
+PROBE_MS: Final = 3_600_000
+"""At this interval, an audit reads the start of the newest base, whatever its allowance."""
 
 
 class _Running(NamedTuple):
@@ -56,7 +58,7 @@ class Healer:
         self._bases = bases
         self._pace = pace_of(writer.target)
         self._running: _Running | None = None
-        self._due_at = self._failed_at = 0
+        self._due_at = self._failed_at = self._probe_at = 0
         self._pages = 1
         self._reads_all = self._is_finishing = False
 
@@ -102,7 +104,10 @@ class Healer:
         if self._is_finishing:
             job = partial(audit.latest, self._pace.final_bytes)
         else:
-            job = partial(audit.whole, self._allowance())
+            probes = self.is_asked or self.failures > 0 or self._ledger.running_ms >= self._probe_at
+            if probes:
+                self._probe_at = self._ledger.running_ms + PROBE_MS
+            job = partial(audit.whole, self._allowance(), probes=probes, rechecks=self.is_asked)
         self._running = _Running(audit, self._host.start(job), [], self._ledger.running_ms)
 
     def _allowance(self) -> Allowance | None:
@@ -119,6 +124,7 @@ class Healer:
         except (Error, OSError) as error:
             self._fail(str(error))
             return
+        has_grown = self._take_back(findings)
         for base, reason in findings.bases.items():
             self._bases.distrust(base, reason)
         for hole in findings.holes:
@@ -136,6 +142,8 @@ class Healer:
                 self._writer.note_damage(findings.unreadable)
             return
         self.error, self.failures = "", 0
+        if has_grown:  # restores may now need logs that no audit has looked at
+            return
         self.is_asked = self._reads_all = False
         self.is_confirmed = self._is_finishing and not findings.holes and not findings.bases
         self._due_at = now if self._is_finishing else running.started_at + pace.audit_ms * self._pages
@@ -148,12 +156,22 @@ class Healer:
         self.failures += 1
         self._due_at = now + self._pace.retry_ms(self.failures, now - self._failed_at) * self._pages
 
+    def _take_back(self, findings: Findings) -> bool:
+        """Name the objects that are intact again. Return whether that has changed the head."""
+        before = self._writer.head
+        for base in findings.returned:
+            self._bases.take_back(base)
+        for patch in reversed(findings.patches):  # each leaves the start of its first chain as it is
+            if (head := repair.with_logs(self._writer.head, patch)) != self._writer.head:
+                self._writer.publish(head)
+        return self._writer.head != before
+
     def _cut(self, hole: repair.Hole) -> None:
         head = repair.without(self._writer.head, hole)
         if head == self._writer.head:  # retention has dropped these logs
             return
         if all(base.index < hole.last_index for base in self._bases.serving()):
             self._writer.note_damage(hole.reason)
-        loss = Loss(index=hole.first_index, found_ms=self._host.wall_ms(), reason=hole.reason)
+        loss = repair.loss_of(self._writer.head, hole, self._host.wall_ms())
         self._writer.publish(repair.with_loss(head, loss))
         self._host.record("archive_damaged", reason=hole.reason)

@@ -166,6 +166,8 @@ def choose_history(histories: Sequence[History], moment: Moment) -> History:
         meant = _of_running_cluster(meant, moment) or meant
     if len(meant) > 1 and not moment.is_latest:
         meant = _holding(meant, moment)
+    continued = {name for history in meant if history.ranges() for name in history.head.continues}
+    meant = [history for history in meant if history.name not in continued]
     if len(meant) != 1:
         problem = f"{len(meant)} histories" if meant else f"no history {moment.history!r} to restore"
         choices = "\n".join(_choice(history, moment) for history in meant or usable)

@@ -26,6 +26,7 @@ class Known(msgspec.Struct, frozen=True, array_like=True, gc=False):
         last_index, digest: of a log, once it was written or read here.
         stamp: see `Listed`; empty until the first listing.
         read_at: the ledger's `running_ms` when it was last read back.
+        is_damaged: it failed its check then.
     """
 
     name: str
@@ -34,6 +35,7 @@ class Known(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: str = ""
     stamp: str = ""
     read_at: int = UNREAD
+    is_damaged: bool = False
 
 
 _encode_lines = msgspec.json.Encoder().encode_lines

@@ -73,6 +73,7 @@ class Ledger(msgspec.Struct, kw_only=True):
         head: a recent copy, which replaces a lost one.
         damage: what was lost, until a new base has made up for it.
         reads_at: `running_ms` from which an audit may read objects back again.
+        continues: see `Head`.
     """
 
     owner: str
@@ -86,3 +87,4 @@ class Ledger(msgspec.Struct, kw_only=True):
     head: Head | None = None
     damage: str = ""
     reads_at: int = 0
+    continues: tuple[str, ...] = ()

@@ -40,6 +40,10 @@ class OtherHistory(Exception):
     """The history cannot be continued. The message says why."""
 
 
+class Emptied(OtherHistory):
+    """Nothing of the history is left. Its name stays unused, since its objects may come back."""
+
+
 class NextLog(NamedTuple):
     """A log to be stored, and the anchor at its end."""
 
@@ -58,7 +62,7 @@ class HistoryWriter:
     def __init__(self, target: Target, ledger: Ledger, save: Callable[[Ledger], None], cluster: str) -> None:
         self.target = target
         self.ledger = ledger
-        self.head = Head(history=ledger.history, cluster=cluster)
+        self.head = Head(history=ledger.history, cluster=cluster, continues=ledger.continues)
         self.on_stored: Callable[[list[Known]], None] = lambda logs: None
         self._save = save
         self._stored: bytes | None = None
@@ -80,13 +84,14 @@ class HistoryWriter:
         self.save_ledger()
 
     def resume(self) -> str:
-        """Find the end of the history in the target. An emptied target starts afresh.
+        """Find the end of the history in the target.
 
         Returns:
             The damage that was found, or an empty text.
 
         Raises:
             OtherHistory: It ends elsewhere than this directory has left it, or its head is lost without a copy.
+            Emptied: Nothing of it is left.
         """
         history, copy = self.ledger.history, self.ledger.head
         name = head_name(history)
@@ -94,7 +99,8 @@ class HistoryWriter:
         if self._stored is None and not log_indices(self.target, history):
             is_unused = copy is not None and not copy.chains  # a base that was under way may have arrived since
             if is_unused or not base_names(self.target, history):
-                return self._start_afresh()
+                self._start_afresh()
+                return ""
         damage = ""
         try:
             if self._stored is None:
@@ -113,15 +119,12 @@ class HistoryWriter:
         self.ledger.tips = tips
         return damage
 
-    def _start_afresh(self) -> str:
-        was_used = self.ledger.head.chains if self.ledger.head else self.ledger.added_at
-        self.head = self.ledger.head = Head(history=self.ledger.history, cluster=self.head.cluster)
-        self.ledger.added_at = {}
-        if not was_used:
-            return ""
-        damage = f"{self.target.address} was emptied"
-        self.note_damage(damage)
-        return damage
+    def _start_afresh(self) -> None:
+        ledger = self.ledger
+        was_used = ledger.head.chains if ledger.head else ledger.added_at
+        if was_used:
+            raise Emptied(f"{self.target.address} was emptied")
+        self.head = ledger.head = Head(history=ledger.history, cluster=self.head.cluster, continues=ledger.continues)
 
     def _find_end(self, chain: Chain, *, is_doubtful: bool) -> tuple[Chain, list[Tip]]:
         """Return a chain with the intact logs that follow it, and the tips from there on. Delete unreachable logs."""

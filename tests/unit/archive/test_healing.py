@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.depth import SEED, deep
-from tests.unit.archive.world import DAY, HOUR, Killed, World, deny_everything, deny_nothing, deny_puts
+from tests.unit.archive.world import DAY, HOUR, KEEP, Killed, World, deny_everything, deny_nothing, deny_puts
+from zcluster.archive.format import decode_head, head_name, log_name
+from zcluster.archive.history import History, Moment, choose_history
 from zcluster.archive.inventory import Inventory, Known
+from zcluster.archive.pace import S3
 from zcluster.errors import StorageError
 
 AUDITED_MS = 70_000
@@ -141,6 +144,74 @@ def test_an_unreadable_log_brings_a_base_but_no_gap(world):
     assert (world.progress.gaps, world.bases_built, world.progress.error) == (0, 2, "")
 
 
+@pytest.mark.parametrize("stops", [False, True])
+@pytest.mark.parametrize("place", ["first log", "middle log", "last log", "base"])
+def test_a_listing_alone_proves_no_loss(world, place, stops):
+    world.target.unlisted = {name_of(world, place)}
+    if stops:
+        assert world.stop()
+    else:
+        world.run(AUDITED_MS)
+    assert not world.head().losses and world.restorable() == {1, 2, 3, 4}
+
+
+@pytest.mark.parametrize("asks", [False, True])
+@pytest.mark.parametrize("how", ["delete", "truncate"])
+@pytest.mark.parametrize("place", ["first log", "middle log", "last log", "base"])
+def test_a_lost_object_is_kept_and_taken_back(world, place, how, asks):
+    world.damage(name_of(world, place), how)
+    world.run(AUDITED_MS)
+    world.kill()
+    world.run()
+    assert world.head().losses and not world.target.requests["delete"]
+    world.undo()
+    if asks:
+        world.ask_for_base()
+    world.run(1000 if asks else AUDITED_MS)
+    assert world.restorable() == {1, 2, 3, 4} and not world.head().losses and not world.progress.gaps
+    archive_writes(world, 1)
+    assert world.is_archived() and len(world.histories()) == 1
+
+
+def test_a_damaged_object_is_not_read_by_each_audit(world):
+    name, reads = name_of(world, "base"), []
+    world.damage(name, "flip")
+    world.run(2 * AUDITED_MS)
+    world.target.denies = lambda *request: reads.append(request)
+    world.run(3 * AUDITED_MS)
+    assert reads and ("get", name) not in reads
+
+
+def test_content_that_returns_to_an_emptied_target_stays_restorable(world):
+    old, objects = world.progress.history, dict(world.target.stored)
+    for name in objects:
+        world.damage(name, "delete")
+    archive_writes(world, 2)
+    world.undo()
+    world.kill()
+    world.run(AUDITED_MS)
+    assert objects.items() <= world.target.stored.items() and world.is_archived()
+    histories = [History(head, [], []) for head in (decode_head(head_name(old), objects[head_name(old)]), world.head())]
+    assert choose_history(histories, Moment("")).name == world.progress.history != old
+    assert choose_history(histories, Moment("", at_ms=world.log[3].wall_ms)).name == old
+    assert choose_history(histories, Moment("", history=old)).name == old
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_an_unreadable_base_beyond_the_allowance_is_replaced(world, stops, monkeypatch):
+    monkeypatch.setattr("zcluster.archive.pace.S3", S3._replace(read_objects=0, final_bytes=0))
+    world.kill()
+    world.run()
+    name = name_of(world, "base")
+    world.target.denies = lambda *request: request == ("get", name)
+    if stops:
+        assert world.stop()
+    else:
+        world.now += HOUR
+        world.run()
+    assert (world.bases_built, world.progress.gaps, world.progress.error) == (2, 0, "")
+
+
 def test_audits_cost_little(world):
     for _ in range(16):
         world.write(1 << 20)
@@ -252,5 +323,40 @@ def test_damage_and_changing_credentials_never_give_false_comfort(seed):
         world.now += HOUR
         world.run()
     assert world.is_archived() and world.restores_latest() and not world.progress.error
-    assert len(world.histories()) == 1
+    assert world.histories() <= {world.progress.history, *world.head().continues}
     assert all(world.restore(index) == index for index in chooser.choices(sorted(world.restorable()), k=3))
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))
+def test_damage_that_is_undone_costs_no_moment_within_the_retention(seed):
+    world = World(seed)
+    chooser, stored = world.random, world.target.stored
+    actions = [world.write] * 5 + [world.upkeep, world.elect, world.compact, world.kill, world.ask_for_base]
+    world.run(2000)
+    for _ in range(4):
+        before = world.restorable()
+        for _ in range(8):
+            world.fault_rate = chooser.choice([0, 0, 0.02])
+            world.target.unlisted = {name for name in stored if chooser.random() < 0.1}
+            for _ in range(chooser.randrange(6)):
+                chooser.choice(actions)()
+                world.now += chooser.choice([100, 5000, 5000, AUDITED_MS, AUDITED_MS, HOUR, DAY])
+                world.step()
+                world.step()
+            if chooser.random() < 0.05:
+                world.lose_log()
+            end = log_name(world.progress.history, world.head().chains[-1].last_index)
+            named = sorted(name for name in stored if "/base/" in name or ("/log/" in name and name <= end))
+            for name in chooser.sample(named, min(len(named), chooser.choice([0, 1, 3, 30]))):
+                world.damage(name, chooser.choice(["delete", "truncate", "flip"]))
+            for name in [name for name in world.originals if chooser.random() < 0.3]:
+                world.undo(name)
+            world.restore(chooser.randrange(len(world.log)))
+        world.fault_rate, world.target.unlisted = 0, set()
+        world.undo()
+        for _ in range(2):
+            world.now += HOUR
+            world.run(3000)
+        kept = {index for index in before if world.log[index].true_ms > world.now - KEEP}
+        assert kept <= world.restorable() and all(world.restore(index) == index for index in kept)
+        assert world.is_archived() and not world.head().losses and not world.progress.error

@@ -78,6 +78,7 @@ class MemoryTarget:
         self.read_bytes = 0
         self.is_down = False
         self.denies = deny_nothing
+        self.unlisted = set()
         self._hazard = hazard
 
     def _begin(self, method, name):
@@ -120,7 +121,7 @@ class MemoryTarget:
         return {
             name.removeprefix(f"{folder}/"): Listed(len(data), str(self.stamps[name]))
             for name, data in sorted(self.stored.items())
-            if name.startswith(f"{folder}/") and name > f"{folder}/{after}"
+            if name.startswith(f"{folder}/") and name > f"{folder}/{after}" and name not in self.unlisted
         }
 
 
@@ -160,6 +161,7 @@ class World:
         self.unsent = {}
         self.bases_built = 0
         self.is_damaged = False
+        self.originals = {}
         self.jobs = []
         self.are_jobs_stuck = False
         self.fault_rate = 0.0
@@ -203,6 +205,7 @@ class World:
         """Delete an object, cut it short, flip a bit of it, or let it rot, which flips a bit and keeps its stamp."""
         self.is_damaged = True
         data = self.target.stored.pop(name)
+        self.originals.setdefault(name, data)
         place = self.random.randrange(max(1, len(data)))
         if how == "truncate":
             self.target.stored[name] = data[:place]
@@ -210,6 +213,14 @@ class World:
             self.target.stored[name] = data[:place] + bytes([data[place] ^ 1]) + data[place + 1 :]
         if how != "rot":
             self.target.stamps[name] += 1
+
+    def undo(self, *names):
+        """Copy damaged objects back, by default all. A head that was written since then stays."""
+        for name in names or list(self.originals):
+            data = self.originals.pop(name)
+            if not (name.endswith("head.json") and name in self.target.stored):
+                self.target.stored[name] = data
+                self.target.stamps[name] += 1
 
     def ask_for_base(self, damage=""):
         self.request = BaseRequest(number=self.request.number + 1, damage=damage)
