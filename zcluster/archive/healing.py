@@ -124,11 +124,11 @@ class Healer:
         except (Error, OSError) as error:
             self._fail(str(error))
             return
-        has_grown = self._take_back(findings)
         for base, reason in findings.bases.items():
             self._bases.distrust(base, reason)
         for hole in findings.holes:
             self._cut(hole)
+        has_grown = self._take_back(findings)  # last, since a hole describes the chains as the audit saw them
         if findings.inventory is not None:
             self._host.replace_inventory([*findings.inventory, *running.written])
         pace, now = self._pace, self._ledger.running_ms
