@@ -98,6 +98,7 @@ class BaseKeeper:
                 return
             if self.failures:
                 self._writer.probe()
+            self._writer.check_head()  # a base in an emptied target would make the history look alive
             self._started_at = self._ledger.running_ms
             self._job = self._host.start(job)
 

@@ -70,7 +70,13 @@ def read_histories(target: Target, progress: Tell = silent) -> list[History]:
                 histories.append(history)
     if not histories:
         raise InvalidInput(f"{target.address} holds no archive; give the place that `up --archive` was given")
-    return sorted(histories, key=History.times)
+    continued = {name for history in histories for name in history.head.continues}
+    return sorted((_as_ended(one) if one.name in continued else one for one in histories), key=History.times)
+
+
+def _as_ended(history: History) -> History:
+    """Do not miss the head of an emptied history that has only bases. One may have been under way at the time."""
+    return history if history.head.chains or history.logs else history._replace(doubts=history.doubts[1:])
 
 
 def _read_history(target: Target, name: str, progress: Tell) -> History | None:

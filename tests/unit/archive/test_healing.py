@@ -5,11 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.depth import SEED, deep
+from tests.unit.archive.recorder import Recorder
 from tests.unit.archive.world import DAY, HOUR, KEEP, Killed, World, deny_everything, deny_nothing, deny_puts
 from zcluster.archive.format import decode_head, head_name, log_name
 from zcluster.archive.history import History, Moment, choose_history
 from zcluster.archive.inventory import Inventory, Known
 from zcluster.archive.pace import S3
+from zcluster.archive.reading import read_histories
 from zcluster.errors import StorageError
 
 AUDITED_MS = 70_000
@@ -182,10 +184,13 @@ def test_a_damaged_object_is_not_read_by_each_audit(world):
     assert reads and ("get", name) not in reads
 
 
-def test_content_that_returns_to_an_emptied_target_stays_restorable(world):
+@pytest.mark.parametrize("asks", [False, True])
+def test_content_that_returns_to_an_emptied_target_stays_restorable(world, asks):
     old, objects = world.progress.history, dict(world.target.stored)
     for name in objects:
         world.damage(name, "delete")
+    if asks:
+        world.ask_for_base()
     archive_writes(world, 2)
     world.undo()
     world.kill()
@@ -195,6 +200,17 @@ def test_content_that_returns_to_an_emptied_target_stays_restorable(world):
     assert choose_history(histories, Moment("")).name == world.progress.history != old
     assert choose_history(histories, Moment("", at_ms=world.log[3].wall_ms)).name == old
     assert choose_history(histories, Moment("", history=old)).name == old
+
+
+def test_a_base_that_arrives_in_an_emptied_history_is_no_damage(tmp_path):
+    old = Recorder(tmp_path)
+    old.base()
+    old.target.delete(head_name(old.head.history))
+    new = Recorder(tmp_path, old.head.history[:-1] + "2")
+    new.base()
+    assert any(history.doubts for history in read_histories(new.target))
+    new.update(continues=(old.head.history,))
+    assert [bool(history.ranges() and not history.doubts) for history in read_histories(new.target)] == [True, True]
 
 
 @pytest.mark.parametrize("stops", [False, True])
