@@ -80,7 +80,7 @@ class Audit:
         self._known: dict[str, Known] = {}
         self._known_before: dict[str, Known] = {}
         self._listed: dict[str, Listed] = {}
-        self._logs: list[Index] = []
+        self._log_starts: list[Index] = []
         self._damaged: dict[str, str] = {}
         self._unreadable: dict[str, str] = {}
         self._intact: set[str] = set()
@@ -154,7 +154,7 @@ class Audit:
         history = self._head.history
         bases = self._target.objects(f"{history}/base")
         logs = self._target.objects(f"{history}/log", f"{first_log - 1:020}" if first_log else "")
-        self._logs = sorted(int(name) for name in logs if re.fullmatch(r"[0-9]{20}", name))
+        self._log_starts = sorted(int(name) for name in logs if re.fullmatch(r"[0-9]{20}", name))
         self._listed = {f"{history}/base/{name}": listed for name, listed in bases.items()}
         self._listed |= {f"{history}/log/{name}": listed for name, listed in logs.items()}
         for name, listed in self._listed.items():
@@ -171,8 +171,8 @@ class Audit:
 
     def _logs_after(self, chain: Chain, index: Index) -> Sequence[Index]:
         """Return the listed logs of a chain, from the one that should hold the entry after `index` on."""
-        start = max(bisect_left(self._logs, chain.first_index), bisect_right(self._logs, index + 1) - 1)
-        return self._logs[start : bisect_right(self._logs, chain.last_index)]
+        start = max(bisect_left(self._log_starts, chain.first_index), bisect_right(self._log_starts, index + 1) - 1)
+        return self._log_starts[start : bisect_right(self._log_starts, chain.last_index)]
 
     def _has_changed(self, name: str) -> bool:
         known = self._known[name]
@@ -275,8 +275,8 @@ class Audit:
     def _patch(self, before: Chain, after: Chain, rechecks: bool) -> Patch | None:
         """Read the logs that lie in a gap, and return those that are intact and fit their neighbours."""
         chains = [before]
-        for first in self._logs[
-            bisect_right(self._logs, before.last_index) : bisect_left(self._logs, after.first_index)
+        for first in self._log_starts[
+            bisect_right(self._log_starts, before.last_index) : bisect_left(self._log_starts, after.first_index)
         ]:
             name = log_name(self._head.history, first)
             if not self._may_be_back(name, rechecks):
@@ -366,8 +366,8 @@ class Audit:
 
     def _hole(self, lost: _LostLogs) -> Hole:
         """Widen a loss back to an intact log, which the head must name as the end of a chain."""
-        start, stop = (bisect_left(self._logs, index) for index in (lost.chain.first_index, lost.first_index))
-        for first in reversed(self._logs[start:stop]):
+        start, stop = (bisect_left(self._log_starts, index) for index in (lost.chain.first_index, lost.first_index))
+        for first in reversed(self._log_starts[start:stop]):
             try:
                 log, digest = self._read_log(first)
             except DamagedBackup:

@@ -9,7 +9,7 @@ import click
 from zcluster.cli.backup import progress_lines
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.errors import DamagedBackup
+from zcluster.errors import DamagedBackup, StorageError
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 
@@ -99,6 +99,15 @@ def _report_damage(app: App, writers: list[Writer], history: History, problem: s
             )
 
 
+def _report_unreadable(writers: list[Writer], history: History, error: str) -> None:
+    """Have the archiver read the history back and take a base, since an object may have gone to cold storage."""
+    from zcluster.admin.archive_base import report_damage
+
+    for writer in writers:
+        if writer.is_current:
+            report_damage(writer.cluster, history.name, error)
+
+
 def _describe(app: App, target: Target, replays: bool) -> None:
     from zcluster import config
     from zcluster.admin.archive_writers import check_writer, writers_of
@@ -120,8 +129,14 @@ def _describe(app: App, target: Target, replays: bool) -> None:
     histories = []
     problems = []
     for found in read_histories(target, progress):
-        history, its_problems = check_beside_retention(target, found, check)
+        try:
+            history, its_problems = check_beside_retention(target, found, check)
+        except StorageError as error:
+            _report_unreadable(writers, found, str(error))
+            raise
         _show(app, history)
+        for loss in history.head.losses if replays else ():
+            app.warn(f"history {history.name} has a known loss that has not expired: {loss.reason}")
         histories.append(history)
         problems += its_problems
         if its_problems:
