@@ -78,7 +78,7 @@ CHOSEN = {
         "e2e/cli/test_config.py::test_replicas_agree_about_limits_through_kills_replays_and_interruptions",
         "e2e/upgrades/test_versions.py::test_stored_data_open_whole_and_go_on[1]",
     ],
-    "archive.md": ["e2e/backups/test_archive_restore.py::test_the_drill_brings_a_deleted_key_back"],
+    "archive.md": ["e2e/backups/test_archive_restore.py::test_the_drills_bring_deleted_keys_and_a_lost_cluster_back"],
     "moving.md": ["e2e/manual/test_moving.py::test_a_rollback_loses_none_of_the_newer_jobs"],
     "metrics.md": ["e2e/monitoring/test_metrics.py::test_counts_are_those_of_what_clients_did"],
     "tracing.md": ["e2e/tracing/test_traces.py::test_one_request_is_one_trace_without_secrets"],
