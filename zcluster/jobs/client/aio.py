@@ -117,9 +117,17 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
                 await run_async(kv, enqueueing.recover(partial(enqueueing.store, job), job, failure))
         return AsyncJob(self._client, Handle(template.queue, job_id, self._directory, template.result_signature))
 
+    @overload
+    async def enqueue_many(
+        self, function: Callable[..., Coroutine[Any, Any, T]], arguments: Iterable[Sequence[Any]], /
+    ) -> builtins.list[AsyncJob[T]]: ...
+    @overload
     async def enqueue_many(
         self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
-    ) -> builtins.list[AsyncJob[T]]:
+    ) -> builtins.list[AsyncJob[T]]: ...
+    async def enqueue_many(
+        self, function: Callable[..., Any] | str, arguments: Iterable[Sequence[Any]], /
+    ) -> builtins.list[AsyncJob[Any]]:
         """See Jobs.enqueue_many."""
         kv = self._client.kv
         handles = await run_async(

@@ -262,9 +262,17 @@ class Jobs(BaseJobs["Client"]):
                 run(kv, enqueueing.recover(partial(enqueueing.store, job), job, failure))
         return Job(self._client, Handle(template.queue, job_id, self._directory, template.result_signature))
 
+    @overload
+    def enqueue_many(
+        self, function: Callable[..., Coroutine[Any, Any, T]], arguments: Iterable[Sequence[Any]], /
+    ) -> builtins.list[Job[T]]: ...
+    @overload
     def enqueue_many(
         self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
-    ) -> builtins.list[Job[T]]:
+    ) -> builtins.list[Job[T]]: ...
+    def enqueue_many(
+        self, function: Callable[..., Any] | str, arguments: Iterable[Sequence[Any]], /
+    ) -> builtins.list[Job[Any]]:
         """Enqueue a job for each tuple of arguments, in order and in few writes: `enqueue_many(send, zip(names))`.
 
         All arguments are checked before anything is stored; of an iterator, the first 64 MiB are. A later error says
