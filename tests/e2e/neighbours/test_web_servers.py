@@ -32,8 +32,12 @@ def use():
 use()
 if "uwsgi" in sys.modules and "py-call-uwsgi-fork-hooks" not in sys.modules["uwsgi"].opt:
     # A thread that runs during such a fork can block the worker, as zcluster warns. Wait until all sleep for long.
-    while any(each._until < time.monotonic_ns() + 3 * 10**9 for each in channel._channels.values()):
+    # A thread announces its sleep before it gives up the GIL, so one look is not enough.
+    quiet_looks = 0
+    while quiet_looks < 10:
         time.sleep(0.1)
+        is_quiet = all(each._until > time.monotonic_ns() + 3 * 10**9 for each in channel._channels.values())
+        quiet_looks = quiet_looks + 1 if is_quiet else 0
 if "REPLACE_HOOK" in os.environ:
     import uwsgi
     uwsgi.post_fork_hook = lambda: None
