@@ -13,9 +13,18 @@ import pytest
 import zcluster
 from tests.adapters.etcd_nodes import ETCD, EtcdNodes
 from tests.adapters.nats_servers import NATS, NatsServers
+from tests.adapters.postgres_server import PGBOUNCER, PROGRAMS, PgBouncer, PostgreSQL
 
-PACKAGES = {"zcluster": "zmq", "dask": "distributed", "ray": "ray", "etcd": "grpc", "nats": "nats"}
-SERVERS = {"etcd": ETCD, "nats": NATS}
+PACKAGES = {
+    "zcluster": "zmq",
+    "dask": "distributed",
+    "ray": "ray",
+    "etcd": "grpc",
+    "nats": "nats",
+    "postgres": "psycopg",
+    "pgbouncer": "psycopg",
+}
+SERVERS = {"etcd": ETCD, "nats": NATS, "postgres": PROGRAMS, "pgbouncer": PROGRAMS and PGBOUNCER}
 
 
 def missing(backend: str) -> str | None:
@@ -25,6 +34,29 @@ def missing(backend: str) -> str | None:
     if backend in SERVERS and SERVERS[backend] is None:
         return f"{backend}-server is not installed: bin/test --adapters"
     return None
+
+
+def require(*backends: str) -> None:
+    """Skip the test unless all these backends are installed."""
+    for backend in backends:
+        if reason := missing(backend):
+            pytest.skip(reason)
+
+
+@pytest.fixture(scope="session")
+def postgres() -> Iterator[PostgreSQL]:
+    """A server that all tests share, each with a schema of its own. A test of faults starts a server for itself."""
+    require("postgres")
+    with PostgreSQL(max_connections=300) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def pgbouncer(postgres: PostgreSQL) -> Iterator[PgBouncer]:
+    """A pooler in transaction mode in front of the shared server."""
+    require("pgbouncer")
+    with PgBouncer(postgres) as pooler:
+        yield pooler
 
 
 @pytest.fixture(scope="module", autouse=True)

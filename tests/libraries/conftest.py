@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.adapters.postgres_server import PROGRAMS, PostgreSQL
 from tests.e2e.conftest import default_engine, private_home
-from tests.libraries.postgresql import PostgreSQL, running_server
 
 __all__ = ["default_engine", "postgresql", "private_home"]
 
@@ -19,5 +19,6 @@ __all__ = ["default_engine", "postgresql", "private_home"]
 @pytest.fixture(scope="session")
 def postgresql() -> Iterator[PostgreSQL]:
     """A server on loopback, shared by all tests. Each test uses tables of its own, and leaves the server running."""
-    with running_server() as server:
+    assert PROGRAMS, "install PostgreSQL, and put its initdb on PATH (Debian: apt install postgresql)"
+    with PostgreSQL() as server:
         yield server

@@ -1,0 +1,264 @@
+"""A private PostgreSQL and a PgBouncer on loopback, from the system's programs.
+
+Both refuse to run as root, so root runs them as the user `nobody`. This module can be imported without psycopg.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import secrets
+import shutil
+import signal
+import subprocess
+import tempfile
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Self
+
+import psutil
+
+from tests.adapters.etcd_nodes import free_ports
+from tests.polling import Polling, until
+
+HOST = "127.0.0.1"
+USER = DATABASE = "shop"
+SUPERUSER = "postgres"
+
+
+def find_programs() -> Path | None:
+    """Return the directory of the server's programs: from PATH, or else that of Debian's newest version."""
+    if on_path := shutil.which("initdb"):
+        return Path(on_path).resolve().parent
+    installed = [initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")]
+    return max(installed, key=lambda directory: float(directory.parent.name), default=None)
+
+
+PROGRAMS = find_programs()
+PGBOUNCER = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
+
+
+def new_schema() -> str:
+    """Return a name that no other test uses."""
+    return f"test_{secrets.token_hex(6)}"
+
+
+def server_account() -> dict[str, Any]:
+    """Return the arguments of `subprocess.Popen` that choose a server's user."""
+    if os.geteuid() != 0:
+        return {}
+    user = pwd.getpwnam("nobody")
+    return {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+
+
+def has_ended(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def run_statement(url: str, statement: str, parameters: tuple[object, ...] = ()) -> list[tuple]:
+    import psycopg
+
+    with psycopg.connect(url, autocommit=True) as connection:
+        cursor = connection.execute(statement, parameters or None)
+        if cursor.description is None:
+            return []
+        return cursor.fetchall()
+
+
+class Server:
+    """A program that speaks PostgreSQL's protocol. Use it with `with`, which gives it a temporary `directory`."""
+
+    directory: Path
+
+    def __init__(self, password: str) -> None:
+        self.password = password
+        (self.port,) = free_ports(1)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._paused: list[psutil.Process] = []
+
+    @property
+    def url(self) -> str:
+        """The address for psycopg, as an ordinary user who owns the database."""
+        return f"postgresql://{USER}:{self.password}@{HOST}:{self.port}/{DATABASE}"
+
+    def address(self, schema: str | None = None) -> str:
+        """Return an address for zcluster. Without `schema`, each call names a new one."""
+        return f"{self.url}?schema={schema or new_schema()}"
+
+    def execute(self, statement: str, *parameters: object) -> list[tuple]:
+        """Run and commit one statement on a new connection, and return its rows."""
+        return run_statement(self.url, statement, parameters)
+
+    def start(self) -> None:
+        """Start the server, and wait until it answers."""
+        import psycopg
+
+        log = self.directory / "log"
+        with log.open("a") as output:
+            self._process = subprocess.Popen(
+                self._command(),
+                cwd=self.directory,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                **server_account(),
+            )
+        polling = Polling()
+        while True:
+            assert self._process.poll() is None, log.read_text()
+            try:
+                self.execute("select 1")
+                return
+            except psycopg.OperationalError as error:
+                polling.pause(error)
+
+    def pause(self) -> None:
+        """Freeze all processes of the server. Connections stay open, and get no answer."""
+        parent = psutil.Process(self._process.pid)
+        parent.suspend()
+        until(lambda: parent.status() == psutil.STATUS_STOPPED)  # until then it can fork
+        self._paused = [parent, *parent.children()]
+        self._signal_paused(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self._signal_paused(signal.SIGCONT)
+        self._paused = []
+
+    def crash(self) -> None:
+        """Kill all processes of the server. `start` recovers from that."""
+        self.pause()
+        self._signal_paused(signal.SIGKILL)
+        self._process.wait(60)
+        until(lambda: all(map(has_ended, self._paused)))
+        self._process, self._paused = None, []
+
+    def stop(self) -> None:
+        """End all connections and the server, as `pg_ctl stop` does."""
+        if self._process is not None:
+            self.resume()
+            self._process.send_signal(signal.SIGINT)
+            self._process.wait(60)
+            self._process = None
+
+    def restart(self) -> None:
+        """Stop the server and start it again at the same address."""
+        self.stop()
+        self.start()
+
+    def _signal_paused(self, number: int) -> None:
+        for process in self._paused:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+
+    def _prepare(self) -> None:
+        raise NotImplementedError
+
+    def _command(self) -> list[str]:
+        raise NotImplementedError
+
+    def _write(self, name: str, text: str) -> None:
+        (self.directory / name).write_text(text)
+        (self.directory / name).chmod(0o644)  # the directory keeps other users out
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            # The user `nobody` cannot enter pytest's temporary directories.
+            self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zcp-")))
+            if account := server_account():
+                os.chown(self.directory, account["user"], account["group"])
+            stack.callback(self.stop)
+            self._prepare()
+            self.start()
+            self._cleanup = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cleanup.close()
+
+
+class PostgreSQL(Server):
+    """A new, empty server. `settings` are those of postgresql.conf, and apply from each `start`."""
+
+    def __init__(self, *, fsync: bool = False, **settings: object) -> None:
+        super().__init__(secrets.token_hex(16))
+        self.settings = {"fsync": fsync, **settings}
+
+    @property
+    def data_directory(self) -> Path:
+        """The server's files. Copy them with `cp -a`, which keeps their owner."""
+        return self.directory / "data"
+
+    @property
+    def django_settings(self) -> dict[str, object]:
+        """An entry of Django's DATABASES."""
+        return {
+            "ENGINE": "django.db.backends.postgresql",
+            "NAME": DATABASE,
+            "USER": USER,
+            "PASSWORD": self.password,
+            "HOST": HOST,
+            "PORT": self.port,
+        }
+
+    def administer(self, statement: str, *parameters: object) -> list[tuple]:
+        """Like `execute`, as the superuser."""
+        return run_statement(self.url.replace(f"//{USER}:", f"//{SUPERUSER}:"), statement, parameters)
+
+    def _prepare(self) -> None:
+        self._write("password", self.password)
+        access = [f"--username={SUPERUSER}", "--pwfile=password", "--auth=scram-sha-256"]
+        self._run("initdb", *access, "--no-locale", "--encoding=UTF8", "--no-sync", "data")
+        statements = f"create user {USER} password '{self.password}'\ncreate database {DATABASE} owner {USER}\n"
+        self._run("postgres", "--single", "-D", "data", "-F", "--exit_on_error=on", "postgres", stdin=statements)
+
+    def _run(self, program: str, *arguments: str, stdin: str = "") -> None:
+        done = subprocess.run(
+            [PROGRAMS / program, *arguments],
+            cwd=self.directory,
+            input=stdin,
+            capture_output=True,
+            text=True,
+            check=False,
+            **server_account(),
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    def _command(self) -> list[str]:
+        settings = {"listen_addresses": HOST, "port": self.port, "unix_socket_directories": "", **self.settings}
+        return [str(PROGRAMS / "postgres"), "-D", "data", *(f"--{name}={value}" for name, value in settings.items())]
+
+
+class PgBouncer(Server):
+    """A pooler in transaction mode in front of `server`. `settings` are those of pgbouncer.ini."""
+
+    def __init__(self, server: PostgreSQL, **settings: object) -> None:
+        super().__init__(server.password)
+        self._server_port = server.port
+        self._settings = {
+            "listen_addr": HOST,
+            "listen_port": self.port,
+            "unix_socket_dir": "",
+            "auth_type": "scram-sha-256",
+            "auth_file": "users",
+            "pool_mode": "transaction",
+            "server_round_robin": 1,  # a client's next transaction gets another session, as it would under load
+            "server_login_retry": 1,  # by default, a failed login keeps all clients out for 15 s
+            **settings,
+        }
+
+    def stop(self) -> None:
+        """End the pooler at once. After SIGINT it would wait for its clients."""
+        if self._process is not None:
+            self.crash()
+
+    def _prepare(self) -> None:
+        lines = ["[databases]", f"{DATABASE} = host={HOST} port={self._server_port}", "[pgbouncer]"]
+        lines += [f"{name} = {value}" for name, value in self._settings.items()]
+        self._write("pgbouncer.ini", "\n".join(lines) + "\n")
+        self._write("users", f'"{USER}" "{self.password}"\n')
+
+    def _command(self) -> list[str]:
+        return [PGBOUNCER, "pgbouncer.ini"]
