@@ -18,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
-from zcluster.adapters import adapter_for, check_stream_address, is_address, job_store
+from zcluster.adapters import adapter_for, check_stream_address, holds_streams, is_address, job_store
 from zcluster.adapters.shared import with_shared_data
 from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.base.internals import HidesInternals
@@ -89,7 +89,7 @@ class Client(metaclass=HidesInternals):
         """The description of the cluster.
 
         Raises:
-            AttributeError: The client is one of Dask, Ray or etcd.
+            AttributeError: The client is one of an adapter's address.
         """
         system = self.systems.tasks
         if system.spec is None:
@@ -782,15 +782,16 @@ class AsyncClient(metaclass=HidesInternals):
 def connect(
     name: str | os.PathLike[str] | None = None, *, kv: str | os.PathLike[str] | None = None, streams: str | None = None
 ) -> Client:
-    """Return a client of a running cluster, or of Dask, Ray, etcd or NATS.
+    """Return a client of a running cluster, or of PostgreSQL, Dask, Ray, etcd or NATS.
 
     Args:
         name: a cluster's name, the path of its directory, or an adapter address such as "dask://host:8786" (see
             docs/adapters.md). Inside a task the default is the task's own cluster, and inside a job its own store.
             Elsewhere it is $ZCLUSTER_NAME, which takes the same forms, or else "default".
-        kv: with a Dask or Ray address, the key-value store to use: an etcd address or a cluster's name.
+        kv: with a Dask or Ray address, the key-value store to use: a PostgreSQL or etcd address, or a cluster's name.
         streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222". For an
-            address in $ZCLUSTER_NAME, the default is $ZCLUSTER_STREAMS.
+            address in $ZCLUSTER_NAME, the default is $ZCLUSTER_STREAMS. PostgreSQL holds its own streams, and takes
+            neither.
 
     Raises:
         NotRunning: The cluster does not exist or is stopped.
@@ -809,11 +810,11 @@ def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_
     address = name
     if name is None and not os.environ.get(DIRECTORY_VARIABLE):
         address = os.environ.get(NAME_VARIABLE)
-        if streams is None and is_address(address) and not job_store.current():
+        if streams is None and is_address(address) and not holds_streams(kv or address) and not job_store.current():
             streams = os.environ.get(STREAMS_VARIABLE) or None
     stream_system = None
     if streams is not None:
-        check_stream_address(streams)
+        check_stream_address(streams, kv or address)
         stream_system = _open_external(streams, on_failure)
     if name is None and kv is None and (of_job := job_store.current()):
         systems: Systems = pickle.loads(of_job).systems

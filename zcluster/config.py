@@ -39,11 +39,11 @@ from zcluster.base.permissions import GROUP_WRITES, owner_of, set_access, share,
 from zcluster.errors import FormatTooNew, InvalidInput, NoPermission, NotRunning, PathTooLong
 from zcluster.guest.unfaked import open, os, read_bytes
 from zcluster.text import engine_words as words
-from zcluster.text.addresses import hide_secrets, resembles_address
+from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets, resembles_address
 
 FORMAT: Final = 1
 SHARED_DATA_FORMAT: Final = 2
-"""The format of a cluster whose data is in etcd. A release that would use the nodes' data instead cannot open it."""
+"""The format of a cluster after `up --kv`. A release that would use the nodes' data instead cannot open it."""
 IPC_PATH_BYTES_MAX: Final = platform.SOCKET_PATH_BYTES_MAX
 DIRECTORY_VARIABLE: Final = "ZCLUSTER_DIRECTORY"
 NAME_VARIABLE: Final = "ZCLUSTER_NAME"
@@ -198,7 +198,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shares_data(self) -> bool:
-        """Whether the data is in etcd and NATS. The nodes then serve only the records of this host's services."""
+        """Whether the data is on servers, after `up --kv`. The nodes then hold only the records of services."""
         return self.format == SHARED_DATA_FORMAT
 
     @property
@@ -558,14 +558,15 @@ def find_directory(name: str | os.PathLike[str] | None) -> Path:
 
 def _not_a_cluster(address: str) -> InvalidInput:
     shown = hide_secrets(address)
-    if address.startswith("etcd://"):
+    if address.startswith(STORE_PREFIXES):
+        flags = "--kv postgresql://…" if address.startswith(POSTGRES_PREFIXES) else "--kv etcd://… --streams nats://…"
         return InvalidInput(
             f"{shown} holds only data, and this needs the nodes or workers of a cluster: give a cluster's name. "
-            f"To start one on that data: {program()} -c NAME up --kv etcd://… --streams nats://…"
+            f"To start one on that data: {program()} -c NAME up {flags}"
         )
     return InvalidInput(
         f"{shown} is not the name or directory of a cluster. Commands for data also take "
-        "-c etcd://HOST:PORT, with --streams nats://HOST:PORT for streams"
+        "-c postgresql://HOST/DATABASE, or -c etcd://HOST:PORT with --streams nats://HOST:PORT for streams"
     )
 
 

@@ -1,4 +1,4 @@
-"""Adapters that carry out the calls of a client on Dask, Ray, etcd or NATS. See docs/adapters.md.
+"""Adapters that carry out the calls of a client on PostgreSQL, Dask, Ray, etcd or NATS. See docs/adapters.md.
 
     systems     what a client is composed of: the interface `System`, and a zcluster cluster as one
     external    the `System` of each adapter
@@ -9,6 +9,7 @@
     results     large results that stay on the workers, and futures as arguments
     calls       pickling a call, and running it on a worker of Dask or Ray
     job_store   the store that `connect()` reaches in a job there
+    postgres/   the backends of the store and the streams for PostgreSQL
     etcd/       the store's backend for etcd
     nats/       the streams' backend for NATS JetStream
     hosts       checking the login and the hosts of an address; `tls` loads its certificates
@@ -43,15 +44,20 @@ class Adapter(NamedTuple):
         example: an address, for messages.
         packages: the arguments of `pip install` that provide its dependencies.
         part: the part of a client that it provides.
+        holds_streams: whether a store also provides the streams.
     """
 
     name: str
     example: str
     packages: str
     part: Literal["store", "tasks", "streams"]
+    holds_streams: bool = False
 
 
+_POSTGRES: Final = Adapter("PostgreSQL", "postgresql://host/database", "'psycopg[binary]'", "store", holds_streams=True)
 ADAPTERS: Final = {
+    "postgresql": _POSTGRES,
+    "postgres": _POSTGRES,
     "dask": Adapter("Dask", "dask://host:8786", "distributed", "tasks"),
     "ray": Adapter("Ray", "ray://host:10001", "ray", "tasks"),
     "etcd": Adapter("etcd", "etcd://host:2379", "grpcio protobuf", "store"),
@@ -72,17 +78,25 @@ def adapter_for(address: str) -> Adapter:
     """
     adapter = ADAPTERS.get(address.partition("://")[0])
     if adapter is None:
-        examples = ", ".join(each.example for each in ADAPTERS.values() if each.part != "streams")
+        examples = ", ".join(each.example for each in dict.fromkeys(ADAPTERS.values()) if each.part != "streams")
         raise InvalidInput(f"{hide_secrets(address)!r} is not a supported address; use one like {examples}")
     return adapter
 
 
-def check_stream_address(address: object) -> None:
-    """Check the argument `streams` of `connect`.
+def holds_streams(address: object) -> bool:
+    """Return whether an argument of `connect` is the address of a store that also provides the streams."""
+    adapter = ADAPTERS.get(str(address).partition("://")[0]) if is_address(address) else None
+    return adapter is not None and adapter.holds_streams
+
+
+def check_stream_address(address: object, store: object = None) -> None:
+    """Check the argument `streams` of `connect`, beside the argument that names the `store`.
 
     Raises:
-        InvalidInput: It is not an address of NATS.
+        InvalidInput: It is not an address of NATS, or the store has streams of its own.
     """
+    if holds_streams(store):
+        raise InvalidInput(f"{adapter_for(str(store)).name} holds the streams too: give no other address for them")
     adapter = ADAPTERS.get(str(address).partition("://")[0]) if is_address(address) else None
     if adapter is None or adapter.part != "streams":
         raise InvalidInput(f"streams= takes the address of NATS, such as {ADAPTERS['nats'].example}")

@@ -25,10 +25,60 @@ if TYPE_CHECKING:
     from zcluster.client.kv.aio import AsyncKV
     from zcluster.services.backend import ServiceBackend
     from zcluster.streams.backend import StreamBackend
+    from zcluster.streams.cluster import ClusterStreams
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.pool import TaskPool
 
 T = TypeVar("T")
+
+
+class Postgres(System):
+    """Provides the store and the streams. Without `must_answer`, an absent server fails only the calls."""
+
+    name = ADAPTERS["postgresql"].name
+
+    def __init__(self, address: str, *, must_answer: bool = True) -> None:
+        self.address = address
+        with needs(ADAPTERS["postgresql"]):
+            from zcluster.adapters.postgres.address import parse
+            from zcluster.adapters.postgres.backend import PostgresBackend
+        self._parsed = parse(address)
+        self._closed = False
+        self._backend = PostgresBackend(self._parsed)  # it connects again in a forked child
+        self._streams: dict[bool, ClusterStreams] = {}  # by `blocking`; all handles share one, which counts refusals
+        if not must_answer:
+            return
+        try:
+            self._backend.check_running()
+        except BaseException:
+            self.close()
+            raise
+
+    def open_kv(self) -> KV:
+        return KV.from_backend(self._backend)
+
+    def open_async_kv(self) -> AsyncKV:
+        from zcluster.adapters.postgres.backend import AsyncPostgresBackend
+        from zcluster.client.kv.aio import AsyncKV
+
+        if self._closed:
+            raise Closed(CLOSED)
+        return AsyncKV.from_backend(AsyncPostgresBackend(self._parsed))
+
+    def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:
+        store, streams = kv().backend, self._streams.get(blocking)
+        if streams is None or streams.store is not store:
+            from zcluster.adapters.postgres.streams import PostgresStreams
+
+            streams = self._streams[blocking] = PostgresStreams(store)
+        return streams
+
+    def close(self) -> None:
+        self._closed = True
+        self._backend.close()
+
+    def __reduce__(self) -> tuple[Callable[..., System], tuple[Any, ...]]:
+        return Postgres, (self.address,)
 
 
 class Etcd(System):
@@ -183,7 +233,14 @@ class Nats(System):
         return Nats, (self.address,)
 
 
-_SYSTEMS: Final[dict[str, Callable[[str], System]]] = {"dask": Dask, "ray": Ray, "etcd": Etcd, "nats": Nats}
+_SYSTEMS: Final[dict[str, Callable[[str], System]]] = {
+    "postgresql": Postgres,
+    "postgres": Postgres,
+    "dask": Dask,
+    "ray": Ray,
+    "etcd": Etcd,
+    "nats": Nats,
+}
 
 
 def open_system(address: str) -> System:

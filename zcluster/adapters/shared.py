@@ -1,12 +1,12 @@
-"""The store and the streams of a cluster whose data is in etcd and NATS; see `zcluster.system.shared_data`."""
+"""The store and the streams of a cluster after `up --kv`; see `zcluster.system.shared_data`."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
-from zcluster.adapters import ADAPTERS
+from zcluster.adapters import ADAPTERS, adapter_for, holds_streams
 from zcluster.adapters.systems import System, Systems, running_cluster
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Closed, NotRunning, NotSupported
@@ -18,20 +18,26 @@ if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
     from zcluster.streams.backend import StreamBackend
 
+Part = Literal["etcd", "nats"]
+STORE: Final[Part] = "etcd"
+STREAMS: Final[Part] = "nats"
+"""The parts of a cluster's data, whichever system holds them. Pickles contain these names."""
+
 
 class SharedSystem(System):
-    """The etcd or the NATS of a cluster.
+    """The system that holds a part of a cluster's data.
 
     It connects at its first use, so that tasks, actors and services need neither, and a program may fork after
     `connect`. Its pickle names the cluster, and so holds no password.
     """
 
-    def __init__(self, host: ClusterSpec, scheme: Literal["etcd", "nats"]) -> None:
+    def __init__(self, host: ClusterSpec, part: Part) -> None:
         addresses = read_addresses(host)
-        self.name = ADAPTERS[scheme].name
-        self.address = addresses.kv if scheme == "etcd" else addresses.streams
+        self._is_store = part == STORE or holds_streams(addresses.kv)
+        self.address = addresses.kv if self._is_store else addresses.streams
+        self.name = (adapter_for(self.address) if self._is_store else ADAPTERS["nats"]).name
         self._host = host
-        self._scheme = scheme
+        self._part = part
         self._system: System | None = None
         self._closed = False
         self._locks: dict[int, threading.RLock] = {}  # one for each process: a thread may hold it during a fork
@@ -43,12 +49,14 @@ class SharedSystem(System):
             return self._system
 
     def _connect(self) -> System:
-        from zcluster.adapters.external import Etcd, Nats
+        from zcluster.adapters.external import Etcd, Nats, Postgres
         from zcluster.client.session import CLOSED
 
         if self._closed:
             raise Closed(CLOSED)
-        if self._scheme == "etcd":
+        if holds_streams(self.address):
+            return Postgres(self.address, must_answer=False)
+        if self._is_store:
             return Etcd(self.address, must_answer=False, rounds_ttls=True)
         if not self.address:
             raise NotSupported(
@@ -79,16 +87,16 @@ class SharedSystem(System):
             self._system.close()
 
     def __reduce__(self) -> tuple[Callable[..., System], tuple[Any, ...]]:
-        return _reconnect, (self._host.directory, self._scheme)
+        return _reconnect, (self._host.directory, self._part)
 
 
-def _reconnect(directory: str, scheme: Literal["etcd", "nats"]) -> System:
+def _reconnect(directory: str, part: Part) -> System:
     cluster = running_cluster(directory)
-    return SharedSystem(cluster.spec, scheme) if cluster.spec.shares_data else cluster
+    return SharedSystem(cluster.spec, part) if cluster.spec.shares_data else cluster
 
 
 def with_shared_data(systems: Systems) -> Systems:
-    """Put etcd and NATS in the place of a cluster that keeps its store and its streams there.
+    """Replace a cluster that keeps its store and its streams in other systems by those systems.
 
     Raises:
         InvalidInput: The cluster's file of addresses is missing or damaged.
@@ -96,7 +104,8 @@ def with_shared_data(systems: Systems) -> Systems:
     """
     store, tasks, streams = systems
     if store.spec is not None and store.spec.shares_data:
-        store = SharedSystem(store.spec, "etcd")
+        store = SharedSystem(store.spec, STORE)
     if streams.spec is not None and streams.spec.shares_data:
-        streams = SharedSystem(streams.spec, "nats")
+        is_in_store = streams.spec == systems.store.spec and holds_streams(store.address)
+        streams = store if is_in_store else SharedSystem(streams.spec, STREAMS)
     return Systems(store, tasks, streams)

@@ -2,12 +2,15 @@
 
     connect(...)                            store       tasks       streams
     "name"                                  cluster     cluster     cluster
+    "name", after `up --kv postgresql://…`  PostgreSQL  cluster     PostgreSQL
     "name", after `up --kv … --streams …`   etcd        cluster     NATS
+    "postgresql://…"                        PostgreSQL  -           PostgreSQL
     "etcd://…"                              etcd        -           -
     "dask://…"  or  "ray://…"               -           Dask        -
+    "dask://…", kv="postgresql://…"         PostgreSQL  Dask        PostgreSQL
     "dask://…", kv="etcd://…"               etcd        Dask        -
     "dask://…", kv="name"                   cluster     Dask        cluster
-    any of these, streams="nats://…"        the same    the same    NATS
+    any of these, streams="nats://…"        the same    the same    NATS, but not beside "postgresql://…"
 
 A `System` opens backends, and refuses the parts that it lacks. The client decides when to open and close them. Locks,
 jobs, consumer groups and map-reduce are built on those backends, so a system knows nothing of them. The systems of the
@@ -47,7 +50,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _DASK: Final = ADAPTERS["dask"].example
-_ETCD: Final = ADAPTERS["etcd"].example
+_STORE: Final = ADAPTERS["postgresql"].example
 _NATS: Final = ADAPTERS["nats"].example
 
 
@@ -93,7 +96,7 @@ class System:
 
     def service_backend(self, store: System) -> ServiceBackend:
         """Return the backend for services whose replicas run here, and whose records are in `store`."""
-        raise NotSupported(f"{self.name} has no services: deploy them to a zcluster cluster, or use Ray with etcd")
+        raise NotSupported(f"{self.name} has no services: deploy them to a zcluster cluster, or use Ray with a store")
 
     def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:
         """Return the backend for blocking or async stream handles. `kv` returns the client's store of the same kind."""
@@ -110,12 +113,13 @@ class System:
         """Close the connections that the constructor made. Idempotent. In a forked child, leave the parent's alone."""
 
     def _no_store(self) -> NotSupported:
-        return NotSupported(f'{self.name} has no key-value store: name one, as in zcluster.connect(…, kv="{_ETCD}")')
+        return NotSupported(f'{self.name} has no key-value store: name one, as in zcluster.connect(…, kv="{_STORE}")')
 
     def _no_tasks(self) -> NotSupported:
+        store = next((each.example for each in ADAPTERS.values() if each.name == self.name), _STORE)
         return NotSupported(
             f"{self.name} runs no tasks: connect to Dask or Ray, and name {self.name} as the store: "
-            f'zcluster.connect("{_DASK}", kv="{_ETCD}")'
+            f'zcluster.connect("{_DASK}", kv="{store}")'
         )
 
 

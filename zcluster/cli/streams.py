@@ -197,7 +197,7 @@ def append(
         batches: Iterator[list[bytes]]
         if from_input and not whole:
             batches = line_batches(_standard_input(), stream.backend.record_bytes_max + keyed, raw=raw)
-            if client.systems.streams.spec is None:  # NATS takes one record at a time
+            if not stream.backend.appends_several:
                 batches = ([line] for lines in batches for line in lines)
         elif whole:
             batches = iter([[value_bytes("-")]])

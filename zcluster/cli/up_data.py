@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import parse_qsl, urlencode
 
-from zcluster.adapters import ADAPTERS
+from zcluster.adapters import ADAPTERS, check_stream_address, holds_streams
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client, connect
 from zcluster.cli.shared.app import App
@@ -15,7 +15,7 @@ from zcluster.errors import Error, InvalidInput, NotRunning
 from zcluster.moving import mark
 from zcluster.system.guests import require_owner
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
-from zcluster.text.addresses import hide_secrets
+from zcluster.text.addresses import STORE_PREFIXES, hide_secrets
 from zcluster.text.formatting import plural
 
 ANSWER_S: Final = 5.0
@@ -26,7 +26,7 @@ def plan_change(app: App, kv: str | None, streams: str | None, own_data: bool) -
 
     Raises:
         InvalidInput: The flags do not go together, an address is malformed, or a server refuses the login.
-        Conflict: A restore into that etcd has not finished.
+        Conflict: A restore into that store has not finished.
         NotRunning: No server answers at a new address.
         NotSupported: An adapter's packages are not installed.
         NoPermission: Only the cluster's owner may change it.
@@ -60,17 +60,20 @@ def _with_flags(present: Addresses, kv: str | None, streams: str | None) -> Addr
     """Replace the addresses whose flags were given."""
     if kv is None and present == OWN_DATA:
         raise InvalidInput("--streams needs --kv etcd://…, because the positions of consumer groups are in the store")
-    return Addresses(
-        kv=present.kv if kv is None else _checked("--kv", "etcd", kv),
-        streams=present.streams if streams is None else _checked("--streams", "nats", streams),
-    )
+    if kv is not None and not kv.startswith(STORE_PREFIXES):
+        examples = f"{ADAPTERS['postgresql'].example} or {ADAPTERS['etcd'].example}"
+        raise InvalidInput(f"--kv takes the address of PostgreSQL or etcd, such as {examples}")
+    store = present.kv if kv is None else _with_absolute_files(kv)
+    if streams is None:
+        return Addresses(store, "" if holds_streams(store) else present.streams)
+    if not holds_streams(store) and not streams.startswith("nats://"):
+        raise InvalidInput(f"--streams takes the address of NATS, such as {ADAPTERS['nats'].example}")
+    check_stream_address(streams, store)
+    return Addresses(store, _with_absolute_files(streams))
 
 
-def _checked(flag: str, scheme: str, address: str) -> str:
+def _with_absolute_files(address: str) -> str:
     """Return an address whose files for TLS are found from any directory."""
-    adapter = ADAPTERS[scheme]
-    if not address.startswith(f"{scheme}://"):
-        raise InvalidInput(f"{flag} takes the address of {adapter.name}, such as {adapter.example}")
     servers, _, query = address.partition("?")
     options = dict(parse_qsl(query, keep_blank_values=True))
     files = {
@@ -95,8 +98,8 @@ def _announce(app: App, cluster: Cluster, present: Addresses | None, wanted: Add
         if contents := _own_contents(cluster):
             app.warn(
                 f'the data in cluster "{cluster.name}" itself will be hidden: {contents}. It stays on disk, '
-                f"and `{app.command} up --own-data` shows it again. Of that data, etcd and NATS have only "
-                "what you have restored to them from a backup"
+                f"and `{app.command} up --own-data` shows it again. Of that data, the new place has only "
+                "what you have restored to it from a backup"
             )
     elif present is not None:
         for old, new in ((present.kv, wanted.kv), (present.streams, wanted.streams)):

@@ -97,7 +97,7 @@ class Write(NamedTuple):
 async def write(client: AsyncClient, request: Write, size_bytes: int) -> Any:
     """Apply a put or an append, and return its result."""
     result = None
-    if client.systems.store.spec is not None:  # etcd would give one revision, and so one ETag, to different values
+    if not client.kv.backend.shares_revisions:  # else different values would get one revision, and so one ETag
         result = await _WRITES.join(client, request, size_bytes)
     if result is None:
         (result,) = await _commit_writes(client, [request])

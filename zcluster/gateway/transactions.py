@@ -149,8 +149,9 @@ async def _apply_directly(client: AsyncClient, caller: Caller, plan: Plan) -> Ap
     if not _writes(plan.otherwise):  # a removed token would select that branch
         try:
             return await _commit_plan(client, [caller], plan)
-        except TooLarge:  # only etcd knows its limit, which the token's comparison may have exceeded
-            if client.systems.store.spec is not None:
+        except TooLarge:  # the token's comparison may have exceeded a limit that only the server knows
+            backend = client.kv.backend
+            if backend.operations_max() == backend.settings.transaction_ops_max:
                 raise
     await caller.confirm()
     return await _commit_plan(client, [], plan)
@@ -261,7 +262,7 @@ async def _replay(client: AsyncClient, slot: ReceiptSlot, receipt: Versioned) ->
         answer = slot.answer_in(receipt.value)
         if answer is not None:
             applied = Applied(*answer)
-            fill_revisions(applied.results, receipt.revision, is_shared=client.systems.store.spec is None)
+            fill_revisions(applied.results, receipt.revision, is_shared=client.kv.backend.shares_revisions)
             return applied
         await asyncio.sleep(POLL_S)
         receipt = await client.kv.get(slot.key, meta=True)

@@ -1,6 +1,7 @@
 """The interface between the handles (`Stream`, `AsyncStream`) and the system that holds the records.
 
     streams.cluster     a zcluster cluster
+    adapters.postgres   a PostgreSQL database
     adapters.nats       NATS JetStream
 
 A backend is written once for threads and event loops. Its methods are recipes (`coordination.steps`) that yield one
@@ -35,10 +36,16 @@ class StreamBackend(ABC):
     Attributes:
         record_bytes_max: The limit on a record's key and value together, which the handles check.
         refusals: The handles' count of appends that an outage or a full system has stopped.
+        appends_several: Whether one `append` takes more than one record.
+        appends_in_transactions: Whether an append can be part of a transaction of the store.
+        has_until_consumed: Whether retention can wait for the consumer groups.
     """
 
     record_bytes_max: int
     refusals = 0
+    appends_several = True
+    appends_in_transactions = True
+    has_until_consumed = True
 
     def check_record_size(self, size_bytes: int) -> None:
         """Check the size of a record that exceeded `record_bytes_max`. A subclass may first read that limit again.
@@ -134,7 +141,7 @@ class StreamBackend(ABC):
     # -- parts of a transaction: these only queue an operation --------------------------------------------------------
     def require_transactions(self) -> None:
         """Raise NotSupported unless an append can be part of a transaction of the store."""
-        if type(self).append_in is StreamBackend.append_in:
+        if not self.appends_in_transactions:
             raise NotSupported(_NO_TRANSACTIONS)
 
     def append_in(
@@ -163,5 +170,5 @@ class StreamBackend(ABC):
 
 _NO_TRANSACTIONS = (
     "these streams and the keys are in different systems, so an append cannot be part of a transaction; "
-    "append after the commit, or keep the stream in a zcluster cluster"
+    "append after the commit, or keep the stream in PostgreSQL or a zcluster cluster"
 )

@@ -1,4 +1,4 @@
-"""The addresses of the etcd and the NATS that hold a cluster's data after `up --kv`.
+"""The addresses of the PostgreSQL, or the etcd and the NATS, that hold a cluster's data after `up --kv`.
 
 `cluster.json` says whether the data is shared, by a format that earlier releases refuse to open. The addresses hold
 passwords, so they are in `keys/shared-data.json`, which only those who may connect can read, and no backup includes.
@@ -15,15 +15,15 @@ from zcluster import config
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput, NoPermission
 from zcluster.guest.unfaked import read_bytes
-from zcluster.text.addresses import hide_secrets
+from zcluster.text.addresses import STORE_PREFIXES, hide_secrets
 
 FILE: Final = "keys/shared-data.json"
 RESTORE_KEY: Final = "zcluster/restore"
-"""The key in etcd that a restore writes first and last; see `zcluster.moving.mark`."""
+"""The key in a shared store that a restore writes first and last; see `zcluster.moving.mark`."""
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """Where a cluster's data is. An empty `streams` means that it has no streams."""
+    """Where a cluster's data is. `streams` is empty if the store holds them, or if there are none."""
 
     kv: str
     streams: str
@@ -46,11 +46,11 @@ def read_addresses(spec: ClusterSpec) -> Addresses:
     if not spec.shares_data:
         return OWN_DATA
     path = spec.path / FILE
-    subject = f"cluster {spec.name!r} keeps its data in etcd, but the address in {path}"
+    subject = f"cluster {spec.name!r} keeps its data on a server, but the address in {path}"
     problem = "is damaged"
     try:
         addresses = msgspec.json.decode(read_bytes(path), type=Addresses)
-        if addresses.kv.startswith("etcd://"):
+        if addresses.kv.startswith(STORE_PREFIXES):
             return addresses
     except PermissionError:
         raise NoPermission(f"{subject} is closed to this user; ask the cluster's owner for access") from None
@@ -58,7 +58,7 @@ def read_addresses(spec: ClusterSpec) -> Addresses:
         problem = f"cannot be read ({error.strerror})"
     except (msgspec.MsgspecError, UnicodeError):
         pass
-    remedy = f"{config.command(spec.path)} up --kv etcd://… --streams nats://…"
+    remedy = f"{config.command(spec.path)} up --kv postgresql://… (or --kv etcd://… --streams nats://…)"
     raise InvalidInput(f"{subject} {problem}; give it again: {remedy}")
 
 

@@ -75,8 +75,12 @@ class _Recorder(BaseBackend):
 
     def __init__(self, inner: BaseBackend, recording: Recording, number: int) -> None:
         self.settings = inner.settings
+        self.shares_revisions = inner.shares_revisions
         self._inner = inner
         self._begin = partial(recording.begin, number)
+
+    def operations_max(self) -> int:
+        return self._inner.operations_max()
 
     def keep_alive(self, lease: HeldLease) -> None:
         self._inner.keep_alive(lease)

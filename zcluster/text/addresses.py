@@ -7,6 +7,9 @@ from collections.abc import Iterable
 from typing import Final
 
 HIDDEN: Final = "***"
+POSTGRES_PREFIXES: Final = ("postgresql://", "postgres://")
+STORE_PREFIXES: Final = (*POSTGRES_PREFIXES, "etcd://")
+"""The beginnings of the addresses that can hold a cluster's keys, for the packages below `zcluster.adapters`."""
 
 
 def hide_secrets(address: str) -> str:

@@ -78,6 +78,7 @@ class SeparateStreams(StreamBackend):
     """Streams in another system than the keys, as with NATS: they take no part in transactions."""
 
     record_bytes_max = 1 << 20
+    appends_in_transactions = False
 
     def __init__(self, store: Store, in_loop: bool) -> None:
         self.store = store

@@ -15,7 +15,7 @@ from zcluster.adapters.etcd.attempts import CLOSED
 from zcluster.adapters.etcd.connection import Connection, Metadata
 from zcluster.adapters.etcd.leases import AsyncEtcdLease, LeaseKeeper, RemoteLease
 from zcluster.adapters.etcd.progress import PROGRESS_REQUEST, ask_interval
-from zcluster.adapters.etcd.store import QUEUED_WAITERS_MAX, SETTINGS, read_steps
+from zcluster.adapters.etcd.store import OPERATIONS_MAX, QUEUED_WAITERS_MAX, SETTINGS, read_steps
 from zcluster.adapters.etcd.updates import Target
 from zcluster.adapters.etcd.watches import LazyFeed
 from zcluster.base import wire
@@ -133,6 +133,7 @@ class AsyncEtcdBackend(AsyncBackend):
 
     settings = SETTINGS
     queued_waiters_max = QUEUED_WAITERS_MAX
+    shares_revisions = True
 
     def __init__(self, address: EtcdAddress) -> None:
         self._address = address
@@ -171,6 +172,9 @@ class AsyncEtcdBackend(AsyncBackend):
         connection = self._connected()
         lease.call_soon = connection.loop.call_soon
         connection.keeper.keep(lease)
+
+    def operations_max(self) -> int:
+        return OPERATIONS_MAX
 
     def new_feed(self) -> LazyFeed:
         return LazyFeed(self._connected())

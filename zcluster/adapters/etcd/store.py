@@ -18,6 +18,8 @@ from zcluster.transport import liveness
 
 SETTINGS: Final = Settings(key_bytes_max=65_536, value_bytes_max=16 << 20, transaction_ops_max=16_384)
 """Generous limits for the facade's checks; etcd enforces its own."""
+OPERATIONS_MAX: Final = 124
+"""The operations that zcluster itself puts into one transaction. By default, etcd takes 128."""
 QUEUED_WAITERS_MAX: Final = 16
 """Only this many waiters of one lock hold a lease at a time, because etcd needs a request for each renewal."""
 UPDATES: Final = (wire.OP_APPEND, wire.OP_INCREMENT, wire.OP_INCREMENT_TTL)

@@ -13,7 +13,7 @@ from zcluster.adapters.etcd.address import EtcdAddress
 from zcluster.adapters.etcd.connection import LEADER, PROBE, Connection, Metadata
 from zcluster.adapters.etcd.leases import EtcdLease, LeaseKeeper, RemoteLease
 from zcluster.adapters.etcd.progress import PROGRESS_REQUEST, ask_interval
-from zcluster.adapters.etcd.store import QUEUED_WAITERS_MAX, SETTINGS, read_steps
+from zcluster.adapters.etcd.store import OPERATIONS_MAX, QUEUED_WAITERS_MAX, SETTINGS, read_steps
 from zcluster.adapters.etcd.updates import Target
 from zcluster.adapters.etcd.watches import LazyFeed
 from zcluster.client.kv.backend import Backend
@@ -95,6 +95,7 @@ class EtcdBackend(Backend):
 
     settings = SETTINGS
     queued_waiters_max = QUEUED_WAITERS_MAX
+    shares_revisions = True
 
     def __init__(self, address: EtcdAddress) -> None:
         self.targets = address.targets
@@ -146,6 +147,9 @@ class EtcdBackend(Backend):
     def keep_alive(self, lease: HeldLease) -> None:
         assert isinstance(lease, RemoteLease)
         self._keeper.keep(lease)
+
+    def operations_max(self) -> int:
+        return OPERATIONS_MAX
 
     def new_feed(self) -> LazyFeed:
         return LazyFeed(self._connection)

@@ -29,6 +29,10 @@ class NatsBackend(StreamBackend):
         run: `connection.run` for blocking handles, and `connection.run_async` for async ones.
     """
 
+    appends_several = False
+    appends_in_transactions = False
+    has_until_consumed = False
+
     def __init__(self, connection: Connection, run: Callable[[Work[Any]], object]) -> None:
         self.record_bytes_max = connection.payload_bytes_max
         self._jetstream = JetStream(connection)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zcluster import platform
-from zcluster.text.addresses import hide_secrets, hide_secrets_in
+from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets, hide_secrets_in
 from zcluster.text.escaping import escape, escape_json, escape_lines
 
 if TYPE_CHECKING:
@@ -109,8 +109,8 @@ class App:
 
     @property
     def has_address(self) -> bool:
-        """Whether `name` is the address of etcd, which the commands for data take in place of a cluster."""
-        return self.name.startswith("etcd://")
+        """Whether `name` is the address of a store, which the commands for data take in place of a cluster."""
+        return self.name.startswith(STORE_PREFIXES)
 
     @property
     def shown_name(self) -> str:
@@ -120,7 +120,7 @@ class App:
     @property
     def streams(self) -> str | None:
         """The address of NATS: that of --streams, or beside an address of etcd, that of ZCLUSTER_STREAMS."""
-        if self.streams_given is None and self.has_address:
+        if self.streams_given is None and self.has_address and not self.name.startswith(POSTGRES_PREFIXES):
             return os.environ.get("ZCLUSTER_STREAMS") or None
         return self.streams_given
 

@@ -4,6 +4,7 @@ A facade checks arguments, builds operations and decodes results. A backend exec
 as `zcluster.base.wire` defines them, `(code, *arguments)`, and returns results in the wire's form too.
 
     kv.cluster, kv.cluster_aio      a zcluster cluster
+    adapters.postgres               a PostgreSQL database
     adapters.etcd                   an etcd cluster
     testing.clients                 records the calls, and passes them on to another backend
 """
@@ -38,11 +39,20 @@ class BaseBackend(ABC):
         place: Equal for all clients of one cluster, and different for another cluster. Empty if it is not known.
         queued_waiters_max: The number of waiters of one lock that may hold a lease at a time, if renewals are
             expensive. None leaves the choice to `zcluster.coordination`.
+        shares_revisions: Whether all changes of a transaction get one revision, rather than one each.
     """
 
     settings: Settings
     place: str = ""
     queued_waiters_max: int | None = None
+    shares_revisions: bool = False
+
+    def operations_max(self) -> int:
+        """Return how many comparisons and operations are sure to fit into a transaction.
+
+        It is less than `settings.transaction_ops_max` if the server has a limit that it does not tell.
+        """
+        return self.settings.transaction_ops_max
 
     def current_settings(self) -> Settings:
         """Return `settings`, after a look whether the system's limits have been raised."""
