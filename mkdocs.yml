@@ -39,7 +39,7 @@ nav: # in the order of docs/README.md
       - docs/operations.md
       - docs/archive.md
       - docs/moving.md
-      - docs/several-hosts.md
+      - docs/postgresql.md
       - docs/tracing.md
       - docs/sharing.md
       - docs/shared-data.md
@@ -86,6 +86,7 @@ nav: # in the order of docs/README.md
       - docs/reference/platforms.md
       - docs/reference/tracing.md
       - docs/reference/adapters.md
+      - docs/reference/etcd-and-nats.md
       - docs/reference/testing.md
       - docs/reference/faults.md
       - docs/reference/your-process.md

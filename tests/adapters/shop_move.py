@@ -14,7 +14,7 @@ import zcluster
 from tests.adapters.hosts import COMMAND_S, Host, make_switch
 from tests.polling import Polling
 
-PAGE = (Path(__file__).parents[2] / "docs" / "several-hosts.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "etcd-and-nats.md").read_text()
 (SHOP,) = re.findall(r"```py\n(.*?)```", PAGE, re.DOTALL)
 OPEN, SERVERS, ADDRESSES, STOP, RESTORE, START, LOOK, RETURN = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 PAYMENTS = """

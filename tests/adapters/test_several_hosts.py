@@ -1,4 +1,4 @@
-"""The commands of docs/several-hosts.md move a running shop to two hosts, where it survives the loss of either."""
+"""The commands of docs/reference/etcd-and-nats.md move a shop to two hosts, where it survives the loss of either."""
 
 from __future__ import annotations
 
