@@ -492,7 +492,7 @@ def check_name(name: str) -> str:
         InvalidInput: The name is too long, has other characters, or does not begin with a letter or digit.
     """
     if not isinstance(name, str) or not _NAME.match(name):
-        if isinstance(name, str) and "@" in name:
+        if isinstance(name, str) and ("@" in name or "=" in name):
             name = hide_secrets(name)
         raise InvalidInput(
             f"cluster name {name!r}: use at most 64 letters, digits, '-', '_' and '.', starting with a letter or digit"

@@ -102,9 +102,9 @@ SETTING_FLAGS: Final = (
     help="Give the archive's AWS_* variables in FILE to the archiver alone, at each start; '': use the shell's again.",
 )
 @click.option(
-    "--kv", metavar="ADDRESS", help="From now on, keep keys and jobs in etcd, at etcd://…, for several hosts."
+    "--kv", metavar="ADDRESS", help="From now on, keep the data at postgresql://… or etcd://…, for several hosts."
 )
-@click.option("--streams", metavar="ADDRESS", help="With --kv: keep the streams in NATS JetStream, at nats://….")
+@click.option("--streams", metavar="ADDRESS", help="With --kv etcd://…: keep the streams in NATS, at nats://….")
 @click.option(
     "--own-data", is_flag=True, help="Undo --kv and --streams: use the data of the cluster's own nodes again."
 )
@@ -189,6 +189,10 @@ def _start(
         unused = [*unused, "balance"]
     if not report["already_running"]:
         _tell_of_group(app, cluster)
+    if not report["already_running"] and data is None and cluster.spec.shares_data:
+        from zcluster.cli.up_data import warn_if_unusable
+
+        warn_if_unusable(app, cluster)
     app.emit({**report, "unused_settings": unused})
     show_ending(app, cluster, report, time.monotonic() - began, foreground)
     return cluster

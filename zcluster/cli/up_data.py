@@ -13,9 +13,10 @@ from zcluster.api import Client, connect
 from zcluster.cli.shared.app import App
 from zcluster.errors import Error, InvalidInput, NotRunning
 from zcluster.moving import mark
+from zcluster.system import libpq_variables
 from zcluster.system.guests import require_owner
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
-from zcluster.text.addresses import STORE_PREFIXES, hide_secrets
+from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets
 from zcluster.text.formatting import plural
 
 ANSWER_S: Final = 5.0
@@ -45,6 +46,8 @@ def plan_change(app: App, kv: str | None, streams: str | None, own_data: bool) -
         require_owner(cluster.directory, "change where its data is")
     if wanted != OWN_DATA:
         _try_out(app, wanted)
+    if kv is not None and kv.startswith(POSTGRES_PREFIXES):
+        _warn_of_variables(app, kv)
     if cluster is not None and cluster.spec.created:
         _announce(app, cluster, present, wanted)
     return wanted
@@ -63,17 +66,19 @@ def _with_flags(present: Addresses, kv: str | None, streams: str | None) -> Addr
     if kv is not None and not kv.startswith(STORE_PREFIXES):
         examples = f"{ADAPTERS['postgresql'].example} or {ADAPTERS['etcd'].example}"
         raise InvalidInput(f"--kv takes the address of PostgreSQL or etcd, such as {examples}")
-    store = present.kv if kv is None else _with_absolute_files(kv)
+    store = present.kv if kv is None else _self_contained(kv)
     if streams is None:
         return Addresses(store, "" if holds_streams(store) else present.streams)
     if not holds_streams(store) and not streams.startswith("nats://"):
         raise InvalidInput(f"--streams takes the address of NATS, such as {ADAPTERS['nats'].example}")
     check_stream_address(streams, store)
-    return Addresses(store, _with_absolute_files(streams))
+    return Addresses(store, _self_contained(streams))
 
 
-def _with_absolute_files(address: str) -> str:
-    """Return an address whose files for TLS are found from any directory."""
+def _self_contained(address: str) -> str:
+    """Return an address that names the same server and the same files for TLS in any directory and environment."""
+    if address.startswith(POSTGRES_PREFIXES):
+        return libpq_variables.complete(address, os.environ).address
     servers, _, query = address.partition("?")
     options = dict(parse_qsl(query, keep_blank_values=True))
     files = {
@@ -90,6 +95,29 @@ def _try_out(app: App, addresses: Addresses) -> None:
         mark.require_whole(client.kv.get(mark.KEY, timeout=ANSWER_S))
         if addresses.streams:
             client.streams(timeout=ANSWER_S)
+
+
+def _warn_of_variables(app: App, address: str) -> None:
+    if needed := libpq_variables.complete(address, os.environ).needed:
+        app.warn(
+            f"the cluster does not remember {', '.join(needed)}. Set the same for each later `up`, command and "
+            "program, or use ~/.pgpass and the options of the address instead"
+        )
+
+
+def warn_if_unusable(app: App, cluster: Cluster) -> None:
+    """Warn if a cluster that this process has just started, and which so has its variables, cannot use PostgreSQL."""
+    addresses = _readable_addresses(cluster)
+    if addresses is None or not addresses.kv.startswith(POSTGRES_PREFIXES):
+        return
+    app.transient(f"   connecting to {addresses} …")
+    try:
+        connect(addresses.kv).close()
+    except Error as error:
+        app.warn(
+            f"the cluster cannot use its data: {error}. Its processes have the variables of this command. If one such "
+            f"as PGPASSWORD is missing, run `{app.command} down`, and `up` with it"
+        )
 
 
 def _announce(app: App, cluster: Cluster, present: Addresses | None, wanted: Addresses) -> None:

@@ -24,7 +24,9 @@
     guests       processes of another user or PID namespace
     processors   the number of processors that a process may use
     entry        a cluster's process's name in `ps`, and what it says when it is wrongly started by hand
-    shared_data  the addresses of etcd and NATS, after `up --kv`
+    shared_data  the addresses of the servers that hold the data, after `up --kv`
+    libpq_variables
+                 writing variables such as PGHOST into such an address
     setting_changes, settings_watch
                  how each setting of an existing cluster changes; following those changes
     archive_progress

@@ -16,7 +16,7 @@ import msgspec
 
 PREFIX: Final = "zcluster/gateway/ledger/"
 BUDGET_WITHOUT_QUOTA: Final = 256 << 20
-"""An eighth of etcd's default quota."""
+"""For a store on a server. It is an eighth of etcd's default quota."""
 
 
 def bytes_by_token(rows: Iterable[bytes]) -> Counter[str]:

@@ -15,7 +15,7 @@ from zcluster import config
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput, NoPermission
 from zcluster.guest.unfaked import read_bytes
-from zcluster.text.addresses import STORE_PREFIXES, hide_secrets
+from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets
 
 FILE: Final = "keys/shared-data.json"
 RESTORE_KEY: Final = "zcluster/restore"
@@ -27,6 +27,10 @@ class Addresses(msgspec.Struct, frozen=True):
 
     kv: str
     streams: str
+
+    @property
+    def has_streams(self) -> bool:
+        return bool(self.streams) or self.kv.startswith(POSTGRES_PREFIXES)
 
     def __repr__(self) -> str:
         return " and ".join(hide_secrets(address) for address in (self.kv, self.streams) if address) or "its own nodes"
