@@ -82,6 +82,7 @@ CHOSEN = {
     "moving.md": ["e2e/manual/test_moving.py::test_a_rollback_loses_none_of_the_newer_jobs"],
     "metrics.md": ["e2e/monitoring/test_metrics.py::test_counts_are_those_of_what_clients_did"],
     "tracing.md": ["e2e/tracing/test_traces.py::test_one_request_is_one_trace_without_secrets"],
+    "postgresql.md": ["adapters/test_postgres_hosts.py::test_every_client_of_a_host_uses_the_database"],
     "etcd-and-nats.md": ["adapters/test_restore.py::test_jobs_messages_objects_and_coordination_go_on"],
     "shared-data.md": ["adapters/test_shared_data.py::test_every_client_of_a_host_uses_the_shared_data"],
     "adapters.md": ["adapters/test_promises.py::test_backend_keeps_promise[dask-submit]"],

@@ -12,47 +12,10 @@ import click
 import pytest
 
 import zcluster
+from tests.adapters.shared_scenarios import FOR_DATA
 from tests.adapters.shared_servers import SECRET, Servers, command, program, protected_servers
 from zcluster.cli.main import root
 
-FOR_DATA = {
-    "put": ("colour red --ttl 1d", "stored"),
-    "cas": ("colour red purple", ""),
-    "get": ("colour", "purple"),
-    "keys": ("col", "colour"),
-    "renew": ("colour --ttl 900s", ""),
-    "ttl": ("colour", "8"),
-    "del": ("colour", ""),
-    "incr": ("visits", "1"),
-    "jobs enqueue": ("shop:send --id welcome", "welcome"),
-    "jobs": ("", "default"),
-    "jobs trend": ("", "BACKLOG"),
-    "jobs list": ("waiting", "welcome"),
-    "jobs show": ("welcome", "shop:send"),
-    "jobs cancel": ("welcome", ""),
-    "jobs retry": ("welcome", ""),
-    "jobs purge": ("done", ""),
-    "jobs pause": ("", "default"),
-    "jobs resume": ("", "default"),
-    "jobs schedule": ("yearly shop:send --cron @yearly", "yearly"),
-    "jobs schedules": ("", "yearly"),
-    "jobs run-schedule": ("yearly", ""),
-    "jobs unschedule": ("yearly", ""),
-    "streams append": ("orders second", ""),
-    "streams read": ("orders", "second"),
-    "streams seek": ("orders billing end", ""),
-    "streams": ("", "billing"),
-    "streams trend": ("", "billing"),
-    "streams skip-lost": ("orders billing", ""),
-    "streams configure": ("orders", ""),
-    "streams trim": ("orders --before 1", ""),
-    "streams delete": ("spare", ""),
-    "tokens add": ("web --read kv/a", ""),
-    "tokens": ("", "web"),
-    "tokens list": ("", "web"),
-    "tokens remove": ("web", ""),
-}
-"""The arguments of each command, and a part of its output."""
 TESTED_APART = {"jobs output", "streams replay-dead", "lock", "run", "shell", "watch", "gateway", "restore", "doctor"}
 WITHOUT_CLUSTER = {
     "demo",

@@ -18,6 +18,7 @@ import pytest
 import zcluster
 from tests.adapters.certificates import certify
 from tests.adapters.etcd_nodes import EtcdNodes, free_ports
+from tests.adapters.shared_scenarios import SHOP, named
 from tests.adapters.shared_servers import SECRET, Servers, command, program, protected_servers
 from tests.polling import until
 from zcluster import config
@@ -26,30 +27,6 @@ from zcluster.cli.events import sentence
 from zcluster.dashboard.server import ANSWERS, Dashboard
 from zcluster.dashboard.view import Language
 from zcluster.system import shared_data
-
-SHOP = """
-import zcluster
-
-client = zcluster.connect()
-
-@zcluster.job(timeout=60)
-def bill(order: str) -> None:
-    print("billing", order)
-    client.stream("bills").append(order.encode())
-
-@zcluster.consumer("bills", group="books")
-def book(batch):
-    for record in batch:
-        zcluster.connect().kv.put("booked", record.value)
-
-@zcluster.service
-class Desk:
-    def host(self):
-        return client.spec.name
-
-    def booked(self):
-        return client.kv.get("booked")
-"""
 
 
 @pytest.fixture(scope="module")
@@ -68,10 +45,6 @@ def host(servers: Servers) -> Cluster:
         direct.jobs.enqueue("shop:bill", "tea").result(60)
         until(lambda: direct.kv.get("booked") == b"tea")
     return named("default")
-
-
-def named(name: str) -> Cluster:
-    return Cluster(config.cluster_directory(name))
 
 
 def problems(cluster: Cluster) -> list[str]:

@@ -7,7 +7,7 @@ Each file imports only those above it:
     access       requests to one cluster's supervisor and replicas
     faults       faults in the network among the replicas: the orders for each node
     report       build a `status.records.Status` from the replies of the processes
-    shared_data  read the parts of a status that are in etcd and NATS
+    shared_data  read the parts of a status that are on the servers of `up --kv`
     archive_report
                  how far the archive is behind
     archiving    switch an archive on, and give the archiver its credentials

@@ -82,7 +82,7 @@ def _make_directory(address: str, cluster_directory: Path | None) -> None:
 
 def refuse_with_shared_data(directory: Path) -> Conflict:
     return Conflict(
-        "a cluster with --kv cannot have an archive, because its data is in etcd and NATS; back those up with their "
+        "a cluster with --kv cannot have an archive, because its data is on a server; back that up with its "
         f"own tools. To switch an archive off: {config.command(directory)} config set archive ''"
     )
 

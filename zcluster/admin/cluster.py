@@ -531,7 +531,7 @@ class Cluster(Access):
 
         Raises:
             Conflict: The file exists.
-            NotSupported: The data is in etcd and NATS, after `up --kv`.
+            NotSupported: The data is on a server, after `up --kv`.
             NoQuorum: No majority of the nodes is reachable.
             Timeout: The leader did not answer, or no node wrote a checkpoint, in time.
             InvalidInput: `node` is unknown, or `path` exists and is not a regular file.

@@ -157,7 +157,7 @@ def _changes_while_running(spec: ClusterSpec, settings_given: Mapping[str, Any])
 
 
 def _with_archive(directory: Path, settings_given: Mapping[str, Any], data: Addresses | None) -> Mapping[str, Any]:
-    """Apply `prepare_archive` for a cluster that may exist, and whose data may be about to move to etcd."""
+    """Apply `prepare_archive` for a cluster that may exist, and whose data may be about to move to a server."""
     current = ""
     shares_data = False
     with suppress(NotRunning):

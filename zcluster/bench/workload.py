@@ -163,7 +163,11 @@ def run_settings(client: Any, load: Load, **work: Any) -> dict[str, Any]:
     cluster = getattr(getattr(client, "spec", None), "settings", None)
     known = msgspec.to_builtins(cluster) if cluster is not None else {}
     if cluster is not None and client.spec.shares_data:
-        known |= {"engine": "etcd and NATS", "durability": "as they are set up"}
+        store, _, streams = client.systems
+        if store is streams:
+            known |= {"engine": store.name, "durability": "as it is set up"}
+        else:
+            known |= {"engine": f"{store.name} and {streams.name}", "durability": "as they are set up"}
     names = ("engine", "nodes", "workers", "durability", "balance", "transport")
     return (
         {name: known[name] for name in names if name in known}

@@ -103,7 +103,7 @@ def chaos(
     cluster = app.cluster() if dry_run else app.running_cluster()
     if cluster.spec.shares_data:
         raise click.UsageError(
-            f'cluster "{cluster.name}" keeps its data in etcd, which faults of its nodes do not test'
+            f'cluster "{cluster.name}" keeps its data on a server, which faults of its nodes do not test'
         )
     if seed is None:
         seed = secrets.randbelow(1 << 31)

@@ -24,7 +24,7 @@ PORT = 8750
     help=f"Port (default {PORT}); 0 picks a free one.",
 )
 @click.option("--host", default="127.0.0.1", metavar="ADDRESS", help="Address to listen on (default 127.0.0.1).")
-@click.option("--kv", metavar="ADDRESS", help="With -c ray://…: the store, as etcd://… or a cluster's name.")
+@click.option("--kv", metavar="ADDRESS", help="With -c ray://…: the store, as its address or a cluster's name.")
 @click.option("--streams", metavar="ADDRESS", help="Keep the streams in NATS JetStream, at nats://….")
 @click.option("--receipts-bytes-max", metavar="SIZE", help="Budget of the receipts, in place of the cluster's setting.")
 @click.option("--receipt-seconds", metavar="N", help="Retention of a receipt, in place of the cluster's setting.")
@@ -33,7 +33,7 @@ PORT = 8750
 def gateway(app: App, /, port: int, host: str, kv: str | None, streams: str | None, **settings: str | None) -> None:
     """Serve the store, streams, jobs and services over HTTP, until Ctrl-C.
 
-    -c also takes an address such as etcd://host:2379. To have a cluster keep its gateway alive instead, run:
+    -c also takes an address such as postgresql://host/database. To have a cluster keep its gateway alive instead, run:
     zcluster up --gateway PORT
     """
     from zcluster.api import connect
@@ -60,7 +60,7 @@ def gateway(app: App, /, port: int, host: str, kv: str | None, streams: str | No
 @click.group("tokens", cls=VerbGroup, invoke_without_command=True)
 @click.pass_context
 def tokens(ctx: click.Context) -> None:
-    """Manage the tokens of the HTTP gateway. Without a command, list them. -c also takes etcd://…."""
+    """Manage the tokens of the HTTP gateway. Without a command, list them. -c also takes a store's address."""
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_tokens)
 

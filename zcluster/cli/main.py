@@ -169,7 +169,7 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
         click.Option(
             ["-c", "--cluster", "cluster_given"],
             metavar="NAME",
-            help='Name or path of the cluster, or etcd://… (default: $ZCLUSTER_NAME, else "default").',
+            help='Name or path of the cluster, postgresql://… or etcd://… (default: $ZCLUSTER_NAME, else "default").',
             shell_complete=_complete_cluster,
             **common,
         ),

@@ -237,6 +237,8 @@ _LABELS: Final = {
     "streams_full": "Streams",
     "capacity_near": "Limit",
     "capacity_reached": "Limit",
+    "postgresql_unusable": "Data",
+    "postgresql_not_durable": "Data",
     "etcd_unusable": "Data",
     "nats_unusable": "Data",
     "etcd_size_unknown": "Data",
@@ -395,6 +397,8 @@ def _shared_data_summary(status: Status) -> list[str]:
     shared = status.shared_data
     if shared is None or shared.kv is None:
         return []
+    if shared.is_postgres:
+        return [escape(f"Data: {shared.kv}" + (f" ({size_text(shared.size_bytes)})" if shared.size_bytes else ""))]
     size = f" ({size_text(shared.size_bytes)} of {size_text(shared.quota_bytes)})" if shared.quota_bytes else ""
     return [escape(f"Data: {shared.kv}{size} · {shared.streams or 'no streams'}")]
 

@@ -56,7 +56,7 @@ def app(
 
     Args:
         client: The client whose store, streams, jobs and services it offers. The caller closes it.
-        receipts_bytes_max: Replaces the setting of this name. A client of etcd alone has no settings.
+        receipts_bytes_max: Replaces the setting of this name. A client of a store's address has no settings.
         receipt_seconds: Replaces the setting of this name.
         upload_bytes_max: Replaces the setting of this name.
 

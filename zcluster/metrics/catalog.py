@@ -26,7 +26,8 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_capacity_used": Metric(GAUGE, "Use of a capacity that a setting limits", ("capacity", "setting")),
     "zcluster_capacity_limit": Metric(GAUGE, "Limit of a capacity, if it has one", ("capacity", "setting")),
     # -- shared data
-    "zcluster_shared_data_up": Metric(GAUGE, "Whether this host can read from etcd or NATS", ("system",)),
+    "zcluster_shared_data_up": Metric(GAUGE, "Whether this host can read from PostgreSQL, etcd or NATS", ("system",)),
+    "zcluster_postgresql_bytes": Metric(GAUGE, "Size of zcluster's tables in PostgreSQL"),
     "zcluster_etcd_bytes": Metric(GAUGE, "Size of etcd's database, including its history"),
     "zcluster_etcd_quota_bytes": Metric(GAUGE, "Size at which etcd refuses writes"),
     # -- each node

@@ -120,6 +120,11 @@ def _of_cluster(status: Status) -> Iterator[Sample]:
 
 
 def _of_shared_data(shared: SharedData) -> Iterator[Sample]:
+    if shared.is_postgres:
+        yield Sample("zcluster_shared_data_up", ("postgresql",), int(not (shared.kv_error or shared.streams_error)))
+        if shared.size_bytes:
+            yield Sample("zcluster_postgresql_bytes", (), shared.size_bytes)
+        return
     yield Sample("zcluster_shared_data_up", ("etcd",), int(not shared.kv_error))
     if shared.streams:
         yield Sample("zcluster_shared_data_up", ("nats",), int(not shared.streams_error))

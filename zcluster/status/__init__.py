@@ -9,7 +9,7 @@
     job_problems  why jobs do not run
     apps          the state of each deployed service and consumer
     app_problems  why services and consumers do not run
-    shared_data   the state and the problems of etcd and NATS, after `up --kv`
+    shared_data   the state and the problems of the servers that hold the data, after `up --kv`
     archive       the state and the problems of the archive
     capacities    the use of each limit, and the problems of those that run out
     open_problems the problems that only `Status.open_problems` names, such as failed jobs

@@ -30,6 +30,7 @@ DATA_PROBLEMS: Final = frozenset(
         "quota_reached",
         "streams_full",
         "capacity_reached",
+        "postgresql_unusable",
         "etcd_unusable",
         "etcd_full",
         "nats_unusable",

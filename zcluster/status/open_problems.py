@@ -24,6 +24,8 @@ BEHIND_S: Final = 60.0
 """A group is behind if its lag exceeds the records that were appended within this time."""
 FIRST_BASE_S: Final = 600.0
 """An archiver without an error gets this long for its first base."""
+WENT_BACK_S: Final = 86_400
+"""A store that has lost writes is reported for this long."""
 
 Explained = Iterator[tuple[Problem, list[Fix]]]
 
@@ -58,6 +60,11 @@ def _of_servers(shared: SharedData | None) -> Explained:
     for code, servers in (("etcd_server_down", shared.kv_down), ("nats_server_down", shared.streams_down)):
         for server, reason in servers.items():
             yield Problem(code, facts={"server": server, "reason": reason}), [Fix("", first="start_server")]
+    if shared.durable is False:
+        yield Problem("postgresql_not_durable"), [Fix("", first="enable_fsync")]
+    if shared.went_back_seconds is not None and shared.went_back_seconds < WENT_BACK_S:
+        facts = {"seconds": shared.went_back_seconds, "age": age_text(shared.went_back_seconds)}
+        yield Problem("data_went_back", facts=facts), [Fix("", first="check_lost_writes")]
 
 
 def _of_failed_jobs(queues: Sequence[QueueInfo]) -> Explained:
@@ -126,7 +133,7 @@ def _of_dead_letters(status: Status) -> Explained:
         names = listed([f"{group.stream}/{group.group}" for group in groups])
         facts = {"stream": stream, "count": count, "letters": plural(count, "dead letter"), "consumers": names}
         fixes = [Fix("streams", ("read", *operand(stream)))]
-        if status.shared_data is None:  # NATS cannot replay them
+        if status.shared_data is None or status.shared_data.is_postgres:  # NATS cannot replay them
             fixes += [Fix("streams", ("replay-dead", *operand(one.stream, one.group)), "mend_cause") for one in groups]
         fixes.append(Fix("streams", ("trim", "--before", "end", *operand(stream)), "discard_letters"))
         yield Problem("dead_letters", facts=facts), fixes

@@ -305,7 +305,7 @@ class Status(Struct, kw_only=True):
         draining: the nodes that are no longer members, and only finish their tasks.
         router: None if the router did not answer.
         job_queues: None if the store did not answer or was not asked.
-        shared_data: None unless the cluster runs, and keeps its data in etcd and NATS.
+        shared_data: None unless the cluster runs, and keeps its data on servers.
         outdated: process -> version, for those that a release before `installed_version` started.
         verified: the latest comparison of the replicas' states.
         groups: None if they could not be read, or were not asked for.

@@ -1,4 +1,4 @@
-"""The part of a status that concerns etcd and NATS, for a cluster that keeps its data there. Pure."""
+"""The part of a status that concerns the servers of a cluster's data: PostgreSQL, or etcd and NATS. Pure."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from zcluster.base.problems import Fix, Problem
+from zcluster.text.addresses import POSTGRES_PREFIXES
 
 HISTORY_PERCENT: Final = 25
 """An etcd that has never been compacted only grows, so it is reported long before it is full."""
@@ -15,14 +16,17 @@ FULL_PERCENT: Final = 99
 
 
 class SharedData(Struct, kw_only=True):
-    """The state of etcd and NATS. A figure is None if its system did not tell it.
+    """The state of the servers. A figure is None if its system did not tell it.
 
     Attributes:
-        kv, streams: the addresses without their logins; None if there is none, or it cannot be read.
+        kv, streams: the addresses without their secrets, which are equal for PostgreSQL; None if there is none, or
+            it cannot be read.
         kv_error, streams_error: why the system cannot be used.
         kv_down, streams_down: server -> why it does not serve, for an address that names several servers.
-        size_bytes, quota_bytes: of etcd's database, which includes its history. A quota of 0 means none.
+        size_bytes, quota_bytes: of the store, which includes its history. Only etcd has a quota; 0 means none.
         compacted: whether etcd has ever discarded history.
+        durable: whether PostgreSQL syncs its writes to the disk.
+        went_back_seconds: the time since a client last noticed that the store had lost acknowledged writes.
     """
 
     kv: str | None = None
@@ -35,12 +39,22 @@ class SharedData(Struct, kw_only=True):
     size_bytes: int | None = None
     quota_bytes: int | None = None
     compacted: bool | None = None
+    durable: bool | None = None
+    went_back_seconds: int | None = None
+
+    @property
+    def is_postgres(self) -> bool:
+        """Whether PostgreSQL holds the keys and the streams. Otherwise they are in etcd and NATS."""
+        return self.kv is not None and self.kv.startswith(POSTGRES_PREFIXES)
 
 
 def explain_shared_data(shared: SharedData | None) -> tuple[list[Problem], list[Fix]]:
-    """Return the problems of etcd and NATS, and their fixes."""
+    """Return the problems of the servers, and their fixes."""
     if shared is None:
         return [], []
+    if shared.is_postgres:
+        reason = shared.kv_error or shared.streams_error
+        return ([Problem("postgresql_unusable", facts={"reason": reason})] if reason else []), []
     errors = {"etcd_unusable": shared.kv_error, "nats_unusable": shared.streams_error}
     problems = [Problem(code, facts={"reason": reason}) for code, reason in errors.items() if reason]
     if shared.size_bytes is None and not shared.kv_error:

@@ -31,6 +31,7 @@ from zcluster.streams.records import Page, Record, StreamInfo, time_of
 QUEUE = replace(queue(), counts={"waiting": 0, "running": 0, "failed": 0})
 FAILED = replace(QUEUE, counts=QUEUE.counts | {"failed": 2}, functions={"shop:bill": {"failed": 2}, "shop:ok": {}})
 ARCHIVE = ArchiveStatus(target="/backup", state="running", lag_seconds=30)
+POSTGRES = SharedData(kv="postgres://db", streams="postgres://db", durable=True)
 CONSUMER = ConsumerStatus(
     name="orders/billing", stream="orders", group="billing", function="shop:bill", module="shop", state="running",
     members=1, members_expected=1, lag=5, errors=0, restarts=0,
@@ -64,9 +65,22 @@ KINDS: dict[str, dict[str, Any]] = {
     "consumer_warning": {"consumers": [replace(CONSUMER, warnings=["check offset 4"])]},
     "etcd_server_down": {"shared_data": SharedData(size_bytes=1, kv_down={"b:2379": "silent"})},
     "nats_server_down": {"shared_data": SharedData(size_bytes=1, streams_down={"b:4222": "silent"})},
+    "postgresql_not_durable": {"shared_data": replace(POSTGRES, durable=False)},
+    "data_went_back": {"shared_data": replace(POSTGRES, went_back_seconds=0)},
     "tasks_without_workers": {"workers": [], "workers_expected": 0},
     "unchecked": {"unchecked": ["jobs"]},
 }
+
+
+def test_lost_writes_are_reported_for_a_day() -> None:
+    assert codes(shared_data=replace(POSTGRES, went_back_seconds=86_399)) == ["data_went_back"]
+    assert codes(shared_data=replace(POSTGRES, went_back_seconds=86_400)) == []
+
+
+def test_a_replay_is_advised_only_where_it_works() -> None:
+    for shared, is_advised in ((POSTGRES, True), (SharedData(kv="etcd://one", size_bytes=1), False)):
+        status = judged(shared_data=shared, **KINDS["dead_letters"])
+        assert ("replay-dead" in status_text(status)) == is_advised
 
 
 @pytest.mark.parametrize("code", KINDS)

@@ -205,6 +205,8 @@ class App:
 
     def check_streams(self) -> None:
         """Raise a usage error if --streams was given without an address of etcd."""
+        if self.streams_given is not None and self.name.startswith(POSTGRES_PREFIXES):
+            raise click.UsageError("PostgreSQL holds the streams too: leave out --streams")
         if self.streams_given is not None and not self.has_address:
             raise click.UsageError("--streams goes with -c etcd://…, or with `up --kv`")
 

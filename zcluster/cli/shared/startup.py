@@ -80,7 +80,7 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
         from zcluster.system.shared_data import read_addresses
 
         addresses = read_addresses(cluster.spec)
-        app.show(f"  Data       {addresses}   ({'shared' if addresses.streams else 'shared; no streams'})")
+        app.show(f"  Data       {addresses}   ({'shared' if addresses.has_streams else 'shared; no streams'})")
     else:
         app.show(f"  Data       {_short(report['directory'])}   (kept on down)")
     if report.get("archive"):

@@ -74,7 +74,7 @@ class KV(metaclass=HidesInternals):
 
     @classmethod
     def from_backend(cls, backend: Backend) -> Self:
-        """Create a store client on another backend, such as etcd's."""
+        """Create a store client on another backend, such as PostgreSQL's."""
         kv = cls.__new__(cls)
         kv._attach(backend)
         return kv
