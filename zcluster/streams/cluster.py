@@ -71,19 +71,21 @@ class ClusterStreams(StreamBackend):
     ) -> Steps[Page]:
         offset, time_ms = (None, max(0, milliseconds_of(start))) if isinstance(start, datetime) else (start, None)
         wait_ms = math.ceil(min(wait * 1000, WAIT_MS_MAX))
-        body = wire.encode(Fetch(name, stream_id, offset, time_ms, wait_ms))
-        ask = call(self.store.ask, wire.FETCH, body, wait_ms / 1000, timeout)
+        page = yield from self.read_page(Fetch(name, stream_id, offset, time_ms, wait_ms), timeout)
+        if page.start is None:
+            raise compacted(name, start, page.first, page.end, deleted=stream_id not in (NO_STREAM, page.stream_id))
+        return Page(page.stream_id, page.start, decode_records(page.index, page.payloads, page.start), page.end)
+
+    def read_page(self, fetch: Fetch, timeout: float) -> Steps[Fetched]:
+        ask = call(self.store.ask, wire.FETCH, wire.encode(fetch), fetch.wait_ms / 1000, timeout)
         try:
             answer = yield ask
         except NotSupported:
             answer = None
         if answer is None:
-            yield from self.info(name, timeout)  # waits for a new cluster's version, or names the nodes to restart
+            yield from self.info(fetch.name, timeout)  # waits for a new cluster's version, or names the old nodes
             answer = yield ask
-        page = msgspec.convert(answer, Fetched)
-        if page.start is None:
-            raise compacted(name, start, page.first, page.end, deleted=stream_id not in (NO_STREAM, page.stream_id))
-        return Page(page.stream_id, page.start, decode_records(page.index, page.payloads, page.start), page.end)
+        return msgspec.convert(answer, Fetched)
 
     def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
         self.store.with_session(lambda session, now: wait_at(session, Tail(name, stream_id, offset), receiver, now))

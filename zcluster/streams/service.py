@@ -50,6 +50,26 @@ def _handler(kind: type[Arguments], handle: Callable[[Arguments], Any]) -> Handl
     return handler
 
 
+def append_conflict(append: Append, stream_id: int, end: int) -> list[Any] | None:
+    """Return the error result if a stream with this id and end is not what the append expects."""
+    if append.stream_id not in (NO_STREAM, stream_id):
+        return [E_CONFLICT, f"stream {append.name} has been deleted meanwhile; nothing was appended"]
+    if append.expect not in (None, end):
+        text = f"the next offset of stream {append.name} is {end}, not {append.expect}; nothing was appended"
+        return [E_CONFLICT, text]
+    return None
+
+
+def trim_refusal(trim: Trim, stream_id: int, end: int) -> list[Any] | None:
+    """Return the error result if a stream with this id and end cannot be trimmed so."""
+    if trim.stream_id not in (NO_STREAM, stream_id):
+        return [E_CONFLICT, f"stream {trim.name} has been deleted meanwhile; nothing was trimmed"]
+    if trim.before > end:
+        text = f"stream {trim.name} ends before offset {end}, so it cannot be trimmed to {trim.before}"
+        return [E_BAD_ARGUMENTS, f"{text}; nothing was trimmed"]
+    return None
+
+
 class Streams(Service):
     """All streams of a cluster.
 
@@ -128,11 +148,8 @@ class Streams(Service):
         """
         stream = self.streams.get(append.name)
         offset = stream.head.end if stream else 0
-        if append.stream_id not in (NO_STREAM, stream.head.id if stream else NO_STREAM):
-            return [E_CONFLICT, f"stream {append.name} has been deleted meanwhile; nothing was appended"]
-        if append.expect not in (None, offset):
-            text = f"the next offset of stream {append.name} is {offset}, not {append.expect}; nothing was appended"
-            return [E_CONFLICT, text]
+        if conflict := append_conflict(append, stream.head.id if stream else NO_STREAM, offset):
+            return conflict
         if not append.count:
             return offset
         size_bytes = stored_size(append.payload)
@@ -217,11 +234,8 @@ class Streams(Service):
 
     def _trim(self, trim: Trim) -> Any:
         stream = self.streams.get(trim.name) or StreamState(Head(trim.name, NO_STREAM))
-        if trim.stream_id not in (NO_STREAM, stream.head.id):
-            return [E_CONFLICT, f"stream {trim.name} has been deleted meanwhile; nothing was trimmed"]
-        if trim.before > stream.head.end:
-            text = f"stream {trim.name} ends before offset {stream.head.end}, so it cannot be trimmed to {trim.before}"
-            return [E_BAD_ARGUMENTS, f"{text}; nothing was trimmed"]
+        if refusal := trim_refusal(trim, stream.head.id, stream.head.end):
+            return refusal
         self._remove_below(stream, trim.before)
         return stream.head.first
 

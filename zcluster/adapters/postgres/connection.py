@@ -1,0 +1,198 @@
+"""One connection to PostgreSQL. psycopg's own calls wait for ever for a server that hangs, so this uses its libpq."""
+
+from __future__ import annotations
+
+import os
+import select
+import struct
+from collections.abc import Sequence
+from typing import Any, Final
+
+import psycopg
+from psycopg import pq
+from psycopg.adapt import Transformer
+
+from zcluster.adapters.postgres.address import PostgresAddress
+from zcluster.errors import Error, InvalidInput, LimitReached, NoPermission, StorageError, TooLarge
+
+SILENCE_S: Final = 6.0
+"""A server that is silent this long counts as gone. A statement that waits for a lock ends after half of it."""
+LOCK_TIMEOUT: Final = "55P03"
+MISSING_SCHEMA: Final = ("3F000", "42P01", "42883")
+
+_DEFAULTS: Final = {
+    "connect_timeout": ("PGCONNECT_TIMEOUT", "3"),
+    "application_name": ("PGAPPNAME", "zcluster"),
+    "target_session_attrs": ("PGTARGETSESSIONATTRS", "read-write"),
+}
+_WRONG_LOGIN: Final = ("authentication failed", "no password supplied", "does not exist", "no such ", "pg_hba.conf")
+_WRONG_OPTION: Final = ("invalid ", "certificate", "does not support SSL", "definition of service", "service file")
+_PASSING: Final = ("40", "57", "25", "53300", LOCK_TIMEOUT, *MISSING_SCHEMA)
+"""The beginnings of the SQLSTATEs after which another attempt may succeed."""
+
+_INT8: Final = struct.Struct(">q").pack
+_LENGTH: Final = struct.Struct(">i").pack
+_SIZED_INT8: Final = struct.Struct(">iq").pack
+_ARRAY: Final = struct.Struct(">5i").pack
+_NULL: Final = _LENGTH(-1)
+
+
+class Unavailable(Exception):
+    """An attempt has failed, and another may succeed.
+
+    Attributes:
+        sqlstate: Set if the server has refused the statement, which then has certainly changed nothing.
+    """
+
+    def __init__(self, text: str, sqlstate: str = "", *, was_silent: bool = False) -> None:
+        super().__init__(" ".join(text.split()))
+        self.sqlstate = sqlstate
+        self.was_silent = was_silent
+
+
+def numbers(items: Sequence[int | None]) -> bytes:
+    """Encode a parameter of the type int8[]. psycopg's own encoding takes five times as long."""
+    parts = [_NULL if item is None else _SIZED_INT8(8, item) for item in items]
+    return _ARRAY(1, 1, psycopg.postgres.types["int8"].oid, len(parts), 1) + b"".join(parts) if parts else _NO_NUMBERS
+
+
+def blobs(items: Sequence[bytes | None]) -> bytes:
+    """Encode a parameter of the type bytea[]."""
+    parts = [_NULL if item is None else _LENGTH(len(item)) + item for item in items]
+    return _ARRAY(1, 1, psycopg.postgres.types["bytea"].oid, len(parts), 1) + b"".join(parts) if parts else _NO_BLOBS
+
+
+_NO_NUMBERS: Final = struct.pack(">3i", 0, 0, psycopg.postgres.types["int8"].oid)
+_NO_BLOBS: Final = struct.pack(">3i", 0, 0, psycopg.postgres.types["bytea"].oid)
+
+Parameter = bytes | int | None
+"""bytes are a bytea or an encoded array, and an int is an int8 or a bool."""
+
+
+def _encode(parameter: Parameter) -> bytes | None:
+    if isinstance(parameter, bool):
+        return bytes([parameter])
+    return _INT8(parameter) if isinstance(parameter, int) else parameter
+
+
+def connect(address: PostgresAddress) -> Any:
+    """Return a connection of psycopg to the address's primary. It commits each statement, and prepares none.
+
+    Raises:
+        Unavailable: No server takes the connection now.
+        InvalidInput: The login, the database or an option is wrong. libpq tells that only in its message.
+    """
+    defaults = {name: value for name, (variable, value) in _DEFAULTS.items() if variable not in os.environ}
+    try:
+        return psycopg.connect(**defaults | address.options, autocommit=True, prepare_threshold=None)
+    except psycopg.Error as error:
+        text = " ".join(str(error).removeprefix("connection failed: ").split())
+    if any(words in text for words in _WRONG_LOGIN + _WRONG_OPTION):
+        raise InvalidInput(f"cannot connect to PostgreSQL at {address.shown}: {text}. Check the address")
+    raise Unavailable(text)
+
+
+class Connection:
+    """A connection for one thread.
+
+    Attributes:
+        silence_s: The longest wait for the server's next bytes.
+    """
+
+    def __init__(self, address: PostgresAddress) -> None:
+        self.silence_s = SILENCE_S
+        self._address = address
+        self._connection = connect(address)
+        self._pq = self._connection.pgconn
+        self._rows = Transformer(self._connection)
+        self.socket: int = self._pq.socket
+        self.backend_pid: int = self._pq.backend_pid
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return bool(self._pq.transaction_status != pq.TransactionStatus.IDLE)
+
+    def execute(self, script: str) -> list[tuple[Any, ...]]:
+        """Run statements without parameters, and return the rows of the last one.
+
+        Raises:
+            Unavailable: See there.
+            Error: The server has refused a statement, and would again.
+        """
+        return self._exchange(self._pq.send_query, script.encode())
+
+    def query(self, statement: bytes, parameters: Sequence[Parameter]) -> list[tuple[Any, ...]]:
+        """Run one statement, as `execute` does."""
+        values = list(map(_encode, parameters))
+        formats = [pq.Format.BINARY] * len(values)
+        return self._exchange(self._pq.send_query_params, statement, values, None, formats, pq.Format.BINARY)
+
+    def take_notifications(self) -> bool:
+        """Return whether a notification has arrived, without waiting. Raise Unavailable if the connection has ended."""
+        try:
+            while self._poll(select.POLLIN, 0):
+                self._pq.consume_input()
+        except psycopg.Error as error:
+            raise Unavailable(str(error)) from None
+        return bool(list(iter(self._pq.notifies, None)))
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def _exchange(self, send: Any, *arguments: object) -> list[tuple[Any, ...]]:
+        results = []
+        try:
+            send(*arguments)
+            while self._pq.flush():
+                self._wait(select.POLLIN | select.POLLOUT)
+            while True:
+                while self._pq.is_busy():
+                    self._wait(select.POLLIN)
+                result = self._pq.get_result()
+                if result is None:
+                    break
+                results.append(result)
+        except psycopg.Error as error:
+            raise Unavailable(str(error)) from None
+        for result in results:
+            if result.status == pq.ExecStatus.FATAL_ERROR:
+                raise self._error(result)
+        self._rows.set_pgresult(results[-1])
+        rows: list[tuple[Any, ...]] = self._rows.load_rows(0, results[-1].ntuples, tuple)
+        self._rows.set_pgresult(None)
+        return rows
+
+    def _wait(self, events: int) -> None:
+        if not self._poll(events, self.silence_s):
+            raise Unavailable(f"no answer for {self.silence_s:g} s", was_silent=True)
+        self._pq.consume_input()
+
+    def _poll(self, events: int, seconds: float) -> bool:
+        poller = select.poll()
+        poller.register(self.socket, events)
+        return bool(poller.poll(seconds * 1000))
+
+    def _error(self, result: Any) -> Exception:
+        def field(name: int) -> str:
+            return (result.error_field(name) or b"").decode(errors="replace")
+
+        sqlstate = field(pq.DiagnosticField.SQLSTATE)
+        text = field(pq.DiagnosticField.MESSAGE_PRIMARY) or "the connection was lost"
+        if field(pq.DiagnosticField.SEVERITY_NONLOCALIZED) != "ERROR" or sqlstate.startswith("08"):
+            return Unavailable(text)  # the end of a session, or a pooler's error: the statement may have committed
+        if sqlstate.startswith(_PASSING):
+            return Unavailable(text, sqlstate)
+        return _refusal(sqlstate, f"PostgreSQL at {self._address.shown} has refused a request: {text}", self._address)
+
+
+def _refusal(sqlstate: str, text: str, address: PostgresAddress) -> Error:
+    if sqlstate == "42501":
+        return NoPermission(
+            f"{text}. The user must own the schema {address.schema}, or be allowed to create it: "
+            f"CREATE SCHEMA {address.schema} AUTHORIZATION name"
+        )
+    if sqlstate.startswith("53"):
+        return LimitReached(f"{text}. Nothing was changed; make room on the server")
+    if sqlstate.startswith("54"):
+        return TooLarge(f"{text}. Nothing was changed; ask for less at a time")
+    return StorageError(f"{text} (SQLSTATE {sqlstate}). Nothing was changed; see the server's log")

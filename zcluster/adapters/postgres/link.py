@@ -1,0 +1,71 @@
+"""The connections of a process to one schema: at most three, which all its clients, threads and event loops share."""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import Final
+
+from zcluster.adapters.postgres.address import PostgresAddress
+from zcluster.adapters.postgres.lanes import Lane
+from zcluster.adapters.postgres.monitor import Monitor
+from zcluster.adapters.postgres.session import History, Session
+from zcluster.client.shield import shielded
+from zcluster.transport import liveness
+
+_links: Final[dict[object, Link]] = {}
+"""A forked child keeps its parent's links here for ever, so that it never closes their connections."""
+_locks: Final[dict[int, threading.RLock]] = {}
+
+
+def _lock() -> threading.RLock:
+    return _locks.setdefault(liveness.forks, threading.RLock())  # a thread may have held the parent's during the fork
+
+
+class Link:
+    """Get one with `acquire`. Reads have their own lane, so that they need not wait for the turn."""
+
+    def __init__(self, address: PostgresAddress, key: object) -> None:
+        self.forks = liveness.forks
+        self.history = History()
+        self._address = address
+        self._key = key
+        self._users = 0
+        self._monitor: Monitor | None = None
+        self.reads = Lane(Session(address, self.history), "zcluster-postgres-reads", self._on_write)
+        self.writes = Lane(Session(address, self.history), "zcluster-postgres-writes", self._on_write)
+
+    @staticmethod
+    @shielded
+    def acquire(address: PostgresAddress) -> Link:
+        variables = frozenset(item for item in os.environ.items() if item[0].startswith("PG"))
+        key = liveness.forks, address.text, variables
+        with _lock():
+            link = _links.get(key)
+            if link is None:
+                link = _links[key] = Link(address, key)
+            link._users += 1
+        return link
+
+    def release(self) -> None:
+        if self.forks != liveness.forks:
+            return
+        with _lock():
+            self._users -= 1
+            if self._users:
+                return
+            del _links[self._key]
+        for part in (self.reads, self.writes, self._monitor):
+            if part is not None:
+                part.stop()
+
+    @shielded
+    def monitor(self) -> Monitor:
+        with _lock():
+            if self._monitor is None:
+                self._monitor = Monitor(Session(self._address, self.history), self.writes.submit)
+            return self._monitor
+
+    def _on_write(self) -> None:
+        if self._monitor is not None:
+            self._monitor.hurry()

@@ -1,0 +1,59 @@
+"""Create the schema, and check its version."""
+
+from __future__ import annotations
+
+from importlib.resources import files
+from typing import Final
+
+from zcluster.adapters.postgres.address import PostgresAddress
+from zcluster.adapters.postgres.connection import Connection
+from zcluster.errors import Conflict, FormatTooNew, NotSupported
+
+VERSION: Final = 1
+SERVER_MIN: Final = 13
+LOCK_CLASS: Final = 2053336181
+"""The first half of zcluster's advisory locks, here and in functions.sql."""
+
+
+def exists(connection: Connection, address: PostgresAddress) -> bool:
+    """Return whether the schema has been created.
+
+    Raises:
+        Conflict: The schema holds another program's tables.
+        FormatTooNew: A newer zcluster has created or upgraded it.
+    """
+    ((names, has_marker),) = connection.execute(
+        "select count(*), bool_or(relname = 'head') and bool_or(relname = 'upkeep') from pg_catalog.pg_class c "
+        f"join pg_catalog.pg_namespace n on n.oid = c.relnamespace where n.nspname = '{address.schema}'"
+    )
+    if not names:
+        return False
+    subject = f"the schema {address.schema} at {address.shown}"
+    if not has_marker:
+        raise Conflict(f"{subject} has other tables, and zcluster needs one of its own; name it with ?schema=NAME")
+    versions = connection.execute(f'select version from "{address.schema}".head')
+    if versions and versions[0][0] > VERSION:
+        raise FormatTooNew(f"{subject} has version {versions[0][0]}, and this zcluster knows {VERSION}; upgrade it")
+    return True
+
+
+def create(connection: Connection, address: PostgresAddress) -> None:
+    """Create the schema, unless another client does so first. An empty schema of that name is used.
+
+    Raises:
+        NotSupported: The server is too old.
+    """
+    ((release,),) = connection.execute("select current_setting('server_version_num')::int4 / 10000")
+    if release < SERVER_MIN:
+        raise NotSupported(f"{address.shown} runs PostgreSQL {release}, and zcluster needs {SERVER_MIN} or newer")
+    connection.execute(
+        "begin isolation level read committed; set local idle_in_transaction_session_timeout = 5000; "
+        f"select pg_advisory_xact_lock({LOCK_CLASS}, 0)"
+    )
+    script = "commit"
+    if not exists(connection, address):
+        sources = [files(__package__).joinpath(name).read_text() for name in ("schema.sql", "functions.sql")]
+        script = "\n".join([f'set local search_path = "{address.schema}";', *sources, "select take_turn(); commit"])
+        if not connection.execute(f"select from pg_catalog.pg_namespace where nspname = '{address.schema}'"):
+            script = f'create schema "{address.schema}"; {script}'
+    connection.execute(script)
