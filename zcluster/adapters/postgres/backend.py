@@ -108,9 +108,8 @@ class BasePostgresBackend(BaseBackend):
             return
         for request in list(self._pending):
             request.is_abandoned = True
-            request.deliver(
-                Unknown(f"{CLOSED}. Its write may have been applied") if request.is_sent else Closed(CLOSED)
-            )
+            in_doubt = Unknown("the client was closed during a write, which may or may not have been applied")
+            request.deliver(in_doubt if request.is_sent else Closed(CLOSED))
         for lease in list(self._leases):
             self._link.monitor().forget(lease)
             if not lease.ended:

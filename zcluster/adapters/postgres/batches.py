@@ -135,7 +135,7 @@ class Loaded(NamedTuple):
 
 
 class Reads(NamedTuple):
-    """What must be unchanged when a batch is written. None stands for a missing key, and an end that does not matter."""
+    """What must be unchanged when a batch is written. None stands for a missing key, or for any end."""
 
     keys: list[bytes]
     key_commits: list[int | None]
@@ -150,7 +150,7 @@ class Change(NamedTuple):
 
     Attributes:
         earlier: The value that it replaces. If it is the key's first change in the batch, the server supplies that.
-        birth: Set in the put that leaves the key's row: the number of the change that has created the key, if it is new.
+        birth: Set in the put that leaves the key's row: the number of the change that creates the key, if it is new.
         expires_ms: Set if the key's ttl goes on. Otherwise `ttl_ms` starts with the write.
     """
 
@@ -318,16 +318,14 @@ class Batch:
     def reads(self) -> Reads:
         keys = self._needs.keys | {key for key, row in self._keys.items() if row.lease in self._needs.revoked}
         rows = [self._streams.get(name) for name in self._needs.streams]
-        ends = [row.next if row else 0 for row in rows]
+        ends = zip([row.next if row else 0 for row in rows], self._needs.streams.values(), strict=True)
         return Reads(
             keys=[key.encode() for key in keys],
             key_commits=[self._keys[key].touched if key in self._keys else None for key in keys],
             leases=list(self._leases & self._needs.leases),
             streams=[name.encode() for name in self._needs.streams],
             stream_ids=[row.stream_id if row else NO_STREAM for row in rows],
-            stream_ends=[
-                end if matters else None for end, matters in zip(ends, self._needs.streams.values(), strict=True)
-            ],
+            stream_ends=[end if matters else None for end, matters in ends],
         )
 
     def key_writes(self) -> KeyWrites:

@@ -23,10 +23,12 @@ from zcluster.adapters.postgres.session import Row, Session, State
 from zcluster.base.types import SECOND
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.watch import Reader
+from zcluster.client.log import LOGGER
 from zcluster.client.shield import Doorbell
 from zcluster.client.standing import Receiver
 from zcluster.errors import Compacted, Error
 from zcluster.platform.clock import monotonic, monotonic_ns
+from zcluster.streams.operations import NUMBER_MAX
 from zcluster.streams.records import NO_STREAM
 from zcluster.streams.tails import Tail
 
@@ -76,12 +78,14 @@ class Monitor:
     def watch(self, reader: Reader, asked: Asked) -> None:
         with self._lock:
             self._watches[reader] = asked
-        self.hurry()
+        self._has_news = True
+        self._ring()
 
     def wait_at(self, tail: Tail, receiver: Receiver) -> None:
         with self._lock:
             self._tails.setdefault(tail, WeakSet()).add(receiver)
-        self.hurry()
+        self._has_news = True
+        self._ring()
 
     def forget(self, holder: Any) -> None:
         """Stop serving a lease or a watch."""
@@ -110,6 +114,8 @@ class Monitor:
             try:
                 self._turn()
             except Exception as error:
+                if not isinstance(error, Unavailable) and not self._session.problem:
+                    LOGGER.warning("cannot renew leases or follow changes, and keeps trying: %s", error)
                 self._session.fail(error if isinstance(error, Unavailable) else Unavailable(str(error)))
                 self._poll_at = 0
                 Doorbell().wait(PAUSE_S_MAX / 2)
@@ -122,10 +128,9 @@ class Monitor:
         has_waiters = bool(self._watches or self._tails)
         if has_waiters and (self._has_news or monotonic() >= self._poll_at):
             self._poll()
-        seconds = min(renew_in_s, self._poll_at - monotonic() if has_waiters else math.inf)
-        if self._sleep(max(0, min(seconds, IDLE_S))):
             return
-        if seconds > IDLE_S:
+        seconds = min(renew_in_s, self._poll_at - monotonic() if has_waiters else math.inf)
+        if not self._sleep(max(0, min(seconds, IDLE_S))) and seconds > IDLE_S:
             self._session.close()
 
     def _sleep(self, seconds: float) -> bool:
@@ -232,7 +237,7 @@ class Monitor:
     def _poll_watches(self, since: int, group: dict[Reader, Asked]) -> State:
         prefixes = blobs([prefix.encode() for prefix in {reader.prefix for reader in group}])
         with_previous = any(reader.previous for reader in group)
-        start = min(since, (1 << 62))
+        start = min(since, NUMBER_MAX)
         state, rows = self._session.read("list_changes", start, PAGE_REVISIONS, prefixes, with_previous, PAGE_BYTES)
         reached = min(state.revision, since + PAGE_REVISIONS)
         if rows and rows[-1][-1] >= PAGE_BYTES:

@@ -32,8 +32,8 @@ class Command(NamedTuple):
 class Request:
     """Operations that may share a batch, a command, or a function that only reads.
 
-    The caller sets `is_abandoned` and then looks at `is_sent`; the lane does the reverse. So a write is never sent after
-    its caller was told that it had not been.
+    The caller sets `is_abandoned` and then looks at `is_sent`; the lane does the reverse. So a write is never sent
+    after its caller was told that it had not been.
 
     Attributes:
         deliver: Gets the result or the error. It is called from any thread, and only the first call counts.

@@ -15,6 +15,7 @@ from zcluster.adapters.postgres import schema
 from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.adapters.postgres.connection import LOCK_TIMEOUT, SILENCE_S, Connection, Parameter, Unavailable
 from zcluster.client.log import LOGGER
+from zcluster.errors import Error
 
 FROZEN_S: Final = 3
 """A client that has the turn loses it after being silent this long."""
@@ -184,9 +185,8 @@ class Session:
         reply = self.call_in_turn(function, *parameters)
         try:
             self._has_lost(before, reply)
-        except Unavailable as error:
-            error.sqlstate = ""  # the write itself has committed
-            raise
+        except (Unavailable, Error) as error:  # it must not count as a refusal of the write, which has committed
+            raise Unavailable(str(error)) from None
         outcome: list[int] = reply[-1]
         return outcome
 
