@@ -238,3 +238,20 @@ def test_member_rejoins_with_a_longer_ttl_only_after_a_slow_batch(servers: Serve
             batch.commit()
         assert group.next(PATIENCE_S)[0].value == b"record"
         assert (group._member._lease.ttl > 2) == (cause == "slow")
+
+
+def test_host_leaves_a_job_to_the_host_whose_code_fits(servers: Servers) -> None:
+    @zcluster.job(name="greet", queue="rolling")
+    def old(to: str) -> str:
+        return "old"
+
+    @zcluster.job(name="greet", queue="rolling")
+    def new(to: str, language: str = "en") -> str:
+        return language
+
+    with zcluster.connect("a") as a, zcluster.connect("b") as b, a.jobs.run(old) as first, b.jobs.run(new) as second:
+        assert first.wait_ready(PATIENCE_S) and second.wait_ready(PATIENCE_S)
+        jobs = a.jobs.enqueue_many(new, [("ada", "de")] * 20)
+        assert {(job.result(PATIENCE_S), job.info().attempt) for job in jobs} == {("de", 1)}
+        with pytest.raises(zcluster.JobFailed, match="unexpected keyword argument 'colour'"):
+            a.jobs.enqueue("greet", "ada", colour="red").result(PATIENCE_S)

@@ -19,6 +19,7 @@ from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from zcluster import platform, tracing
 from zcluster.base.types import SECOND
@@ -26,7 +27,7 @@ from zcluster.databases.connections import connection_care
 from zcluster.errors import StorageError
 from zcluster.jobs import hooks
 from zcluster.jobs.hooks import Hooks
-from zcluster.jobs.model import records, shell_arguments
+from zcluster.jobs.model import records
 from zcluster.jobs.model.definition import Function, hooked_jobs, required_spec
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.presence import Presence, run_mark, runner_mark
@@ -56,7 +57,18 @@ from zcluster.jobs.workflow import (
     restarting,
     stacks,
 )
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Ending, Halt, Journal, Replaced, Restart, Suspend, patiently
+from zcluster.jobs.workflow.journal import (
+    ENDINGS,
+    LOGGER,
+    Decline,
+    Ending,
+    Halt,
+    Journal,
+    Replaced,
+    Restart,
+    Suspend,
+    patiently,
+)
 from zcluster.jobs.workflow.run import Run, current
 from zcluster.jobs.workflow.spans import note_report, run_span
 from zcluster.platform.clock import monotonic_ns
@@ -384,10 +396,7 @@ class JobTask:
         if journal.record.undoing is not None:
             return compensations.await_all(journal) if self.is_async else compensations.run_all(journal)
         run._job_function = self._function
-        if journal.record.texts:
-            old_names = journal.record.parameters.split()
-            arguments = shell_arguments.resolve(self._function, arguments, journal.record.texts, old_names)
-        args, kwargs = parameters.decode(journal, self._signature, arguments)
+        args, kwargs = parameters.decode(journal, self._function, self._signature, arguments)
         return self._function(*args, **kwargs)
 
     def _call(self, arguments: bytes) -> Any:
@@ -430,6 +439,8 @@ class JobTask:
             return Deferred(RETRY_AFTER, describe(error).error)
         skipped = stacks.count_callers(error)
         outcome = outcome_of(error, self._spec, skipped_frames=skipped, final=error is journal.final_error)
+        if journal.record.routing is not None and isinstance(outcome, Raised):
+            outcome = replace(outcome, is_stepless=journal.before_wait is None and not journal.is_replay())
         return logs.report_exception(journal, error, outcome, self._spec.retries)
 
     def _returned(self, journal: Journal, result: object, forks: int) -> Outcome:
@@ -462,7 +473,7 @@ class JobTask:
 
     def _ended(self, journal: Journal, ending: Ending) -> Outcome:
         """Return the outcome of a run that its journal has ended."""
-        if isinstance(ending, Restart):
+        if isinstance(ending, Restart | Decline):
             return ending.outcome
         if isinstance(ending, Suspend):
             return Suspended(ending.wait)

@@ -144,6 +144,15 @@ def _is_deeper(plain: object, depth: int) -> bool:
     return True
 
 
+def _lacks_part(kept: object, stored: object) -> bool:
+    """Return whether plain data lacks a key or an item that its stored form has, at any depth."""
+    if type(kept) is dict and type(stored) is dict:
+        return any(key not in kept or _lacks_part(kept[key], item) for key, item in stored.items())
+    if type(kept) is list and type(stored) is list:
+        return len(kept) < len(stored) or any(map(_lacks_part, kept, stored))
+    return False
+
+
 def shown(data: bytes | msgspec.Raw) -> Any:
     """Decode a value for a report. A text stands for one that is damaged, or from before DEPTH_MAX and too deep."""
     try:
@@ -215,7 +224,7 @@ class Signature:
                 return _encode((args, kwargs))
             except _ERRORS:
                 pass  # the path below names the argument
-        self._check_call(args, kwargs)
+        self.check_call(args, kwargs)
         positional, keywords, is_exact = [], {}, True
         for position, value in enumerate(args):
             label, converter = self._at(position)
@@ -229,7 +238,7 @@ class Signature:
             self._exact_shapes.add(shape)
         return _encode((positional, keywords))
 
-    def _check_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def check_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise WrongType unless the function takes this number of positional arguments and these keywords."""
         shape = (len(args), *kwargs)
         if self._signature is not None and shape not in self._valid_shapes:
@@ -275,7 +284,7 @@ class Signature:
             if count > len(old_names) or not moved.keys() <= self._keywords.keys():
                 raise WrongType(f"the stored arguments were meant for {self._name}({', '.join(old_names)})")
             positional, keywords = positional[:kept], keywords | moved
-        self._check_call(positional, keywords)
+        self.check_call(positional, keywords)
         return _encode((positional, keywords))
 
     def decode_arguments(self, data: bytes, is_replay: Callable[[], bool] = bool) -> tuple[list[Any], dict[str, Any]]:
@@ -307,6 +316,22 @@ class Signature:
                 f"the stored argument {label} of {self._name} does not match its annotation: {converter.explain(error)}"
             ) from None
         return args, kwargs
+
+    def find_dropped_field(self, data: bytes) -> str:
+        """Return the label of a stored argument with a field that its class lacks, or an empty string.
+
+        Raises:
+            Exception: An argument cannot be converted.
+        """
+        positional, keywords = _split(data)
+        stored = [(*self._at(position), raw) for position, raw in enumerate(positional)]
+        stored += [(repr(name), self.converter(name), raw) for name, raw in keywords.items()]
+        for label, converter, raw in stored:
+            if not converter.is_plain:
+                kept = pack(fill_defaults(converter.decode(raw)))
+                if _lacks_part(decode_plain(kept), decode_plain(raw)):
+                    return label
+        return ""
 
     def decode_result(self, data: bytes, *, in_workflow: bool = False) -> Any:
         """Decode the result of a job or a step.

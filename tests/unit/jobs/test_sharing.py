@@ -12,7 +12,6 @@ import pytest
 
 from tests.unit.jobs.world import KEYS, Process, Runner, World, function
 from zcluster.base.types import MS, SECOND
-from zcluster.jobs.model.records import ADAPTER_OPERATIONS_MAX
 from zcluster.jobs.model.transitions import Lost, NotStarted, Returned
 from zcluster.tasks.interrupt import GRACE_NS
 
@@ -29,7 +28,7 @@ class Race:
         self._taken: set[Process] = set()
         self._activities = []
         for number, size in enumerate(workers):
-            options = {"site": f"host {number}", "skew": number * 7 * SECOND, "operations_max": ADAPTER_OPERATIONS_MAX}
+            options = {"site": f"host {number}", "skew": number * 7 * SECOND, "operations_max": 124}
             runner = self.world.add_runner(size, **options)
             self._activities += [self._loop(runner), *(self._worker(runner) for _ in range(size))]
         self.world.settle()

@@ -128,3 +128,10 @@ def test_a_newer_format_and_a_foreign_value_are_told_apart() -> None:
     for value in (b"", b"text", records.encode([records.FORMAT])):
         with pytest.raises(StorageError, match="does not hold a record"):
             records.JOB.read("key", value)
+
+
+def test_a_declined_job_of_format_1_opens() -> None:
+    sample = load("format-1-routing.json")
+    record = records.JOB.read("", sample[KEYS.jobs + "j"])
+    assert (record.state, record.routing) == ("waiting", records.Routing(declined_by=("r00",)))
+    assert records.RUNNER.read("", sample[KEYS.runners + "r01"]).version == "new"

@@ -75,7 +75,7 @@ class Process:
 class Runner:
     """A scheduler with the part of its loop that does not concern threads.
 
-    The option `site` puts it on one of several hosts, and `skew` sets that host's clock ahead.
+    The option `site` puts it on one of several hosts. `skew` sets that host's clock ahead; `version` names its code.
     """
 
     def __init__(self, world: World, name: str, functions: Mapping[str, Deployed], workers: int, **options: Any):
@@ -83,6 +83,7 @@ class Runner:
         self.skew = options.pop("skew", 0)
         places = dict.fromkeys(functions, ("q", 0))
         identity = RunnerRecord(FORMAT, world.tick() + self.skew, 0, "", (), places, not self.site, site=self.site)
+        identity = replace(identity, version=options.pop("version", "v1" if self.site else ""))
         options = {"operations_max": 1000, "attempts_max": ATTEMPTS_MAX} | options
         self.scheduler = Scheduler("q", name, identity, functions, workers=workers, **options)
         self.world = world

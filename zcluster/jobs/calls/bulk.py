@@ -31,7 +31,7 @@ from zcluster.platform.clock import monotonic
 
 PAGE: Final = 200
 BATCH: Final = 20
-"""The jobs of one transaction. Each takes up to six operations, and etcd allows 128."""
+"""The jobs of one transaction, on any backend. Each takes up to six operations, and the lowest limit is etcd's 128."""
 PAUSE_SHARE: Final = 1.0
 """The pause after a transaction, as a multiple of the time that it took."""
 PAUSE_S_MAX: Final = 0.05

@@ -245,7 +245,7 @@ def enqueue_many(
             total = len(arguments)
             for args in islice(arguments, len(part), None):
                 run_users_code(_make, template, args)
-        ids = yield from _store_all(part, jobs, total, room.operations_max(backend))
+        ids = yield from _store_all(part, jobs, total, backend.operations_max())
     return [Handle(template.queue, job_id, directory, template.result_signature) for job_id in ids]
 
 

@@ -15,8 +15,6 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from zcluster.client.kv.backend import BaseBackend
-from zcluster.client.kv.cluster import BaseClusterBackend
 from zcluster.coordination.steps import Steps
 from zcluster.errors import Busy, Error, LimitReached, TooLarge
 from zcluster.jobs.calls import leftovers
@@ -40,13 +38,7 @@ SHARE: Final = 0.1
 """The share of the history that a client deletes before it tries its write again."""
 SLOW_SURVEY_S: Final = 1.0
 DELETIONS_MAX: Final = 40
-"""The jobs that one transaction deletes. etcd's limit on operations allows no more."""
-
-
-def operations_max(store: BaseBackend) -> int:
-    """Return the comparisons and operations that fit into a transaction. Only a cluster tells its real limit."""
-    is_cluster = isinstance(store, BaseClusterBackend)
-    return store.settings.transaction_ops_max if is_cluster else records.ADAPTER_OPERATIONS_MAX
+"""The jobs that one transaction deletes, on any backend. That fits the lowest limit, etcd's 128 operations."""
 
 
 # -- in a job runner --------------------------------------------------------------------------------------------------

@@ -201,6 +201,8 @@ class Backlog:
         history: the done and cancelled jobs, until they are taken for deletion.
         expiring: function -> its waiting jobs that must begin by some time.
         withheld: the functions whose adoptable jobs do not become ready.
+        is_for_others: tells whether a job with a `routing` must not become ready here. See `offer_all`.
+        declined: the waiting jobs that a host has declined, by id.
         now: the time of day, as last seen.
         is_loading: jobs are put in the order of a listing, and not in that of their arrival.
         follows_arrival: a job joins the end of its key's line, whatever its time. Listings must come from `arrival`.
@@ -221,6 +223,8 @@ class Backlog:
         self.history = Deadlines(_kept_until)
         self.expiring: defaultdict[str, Deadlines] = defaultdict(partial(Deadlines, self.begin_by))
         self.withheld: set[str] = set()
+        self.is_for_others: Callable[[JobRecord], bool] = lambda record: False
+        self.declined: dict[str, Entry] = {}
         self.now = NEVER
         self.is_loading = False
         self.follows_arrival = False
@@ -334,6 +338,8 @@ class Backlog:
         if record.state == "waiting":
             if not record.adoptable:
                 self._unadopted[record.function] += 1
+            if record.routing is not None and record.routing.declined_by and not record.runner:
+                self.declined[entry.id] = entry
             if record.expires or record.function in self._expires:
                 self.expiring[record.function].add(entry)
             if record.due and self._skip_delays and not _is_timeout(record):
@@ -373,6 +379,8 @@ class Backlog:
             return
         if not record.adoptable and record.state == "waiting":
             self._unadopted[record.function] -= 1
+        if self.declined:
+            self.declined.pop(entry.id, None)
         if record.function in self.expiring:
             self.expiring[record.function].discard(entry)
         if record.hidden:
@@ -507,7 +515,7 @@ class Backlog:
         if entry.delayed or record.runner or record.state != "waiting":
             return False
         is_withheld = record.function in self.withheld if record.adoptable else self._is_guest
-        if is_withheld:
+        if is_withheld or (record.routing is not None and self.is_for_others(record)):
             return False
         if not record.key:
             return True
@@ -526,8 +534,12 @@ class Backlog:
         released = self.withheld - functions
         self.withheld = functions
         if released and not released.isdisjoint(self.functions()):
-            for entry in self.jobs.values():
-                self.offer(entry)
+            self.offer_all()
+
+    def offer_all(self) -> None:
+        """Offer every job. Call this when the answers of `is_for_others` may have changed."""
+        for entry in self.jobs.values():
+            self.offer(entry)
 
     def peek_ready(self, function: str) -> Entry | None:
         """Return the job of a function that should start next."""

@@ -46,8 +46,6 @@ RESERVE: Final = bytes(64)
 """The padding of a new job: enough for its claim and a small result."""
 STEP_HEADER_BYTES: Final = 32
 """The most that a StepRecord adds to a result."""
-ADAPTER_OPERATIONS_MAX: Final = 124
-"""The operations of one transaction on an adapter. etcd takes 128."""
 ATTEMPTS_KEPT: Final = 20
 HOOK_PREFIX: Final = "on_failure:"
 """Begins the name of the job function that calls an `on_failure` hook."""
@@ -119,6 +117,22 @@ class Undoing(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_given_up: bool = False
 
 
+class Routing(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Which of several hosts may run a job; see `versions`.
+
+    Attributes:
+        version: that of the job runner which has claimed it last; empty if the job need not stay with that.
+        declined_by: the job runners whose code does not fit the job.
+        may_decline: at the latest claim, another host with the job's function had not declined it.
+        has_other_version: one of those hosts had another version.
+    """
+
+    version: str = ""
+    declined_by: tuple[str, ...] = ()
+    may_decline: bool = False
+    has_other_version: bool = False
+
+
 class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One job.
 
@@ -155,6 +169,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         generation: the number of times that it has begun again with an empty history.
         is_undone: a compensation may have run, so a retry begins a new generation.
         undone_before: the work of the generations before this one may have been undone.
+        routing: set by each claim if hosts can share the store.
     """
 
     format: int
@@ -204,6 +219,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     undoing: Undoing | None = None
     is_undone: bool = False
     undone_before: int = 0
+    routing: Routing | None = None
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -232,6 +248,7 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
         adopts: the functions that it may run as a guest in this queue; see `adoption`. A guest has no `functions`.
         paced: those of its functions that have a `rate`.
         site: names its host's cluster if the store is elsewhere; see `presence.site_of`. Empty on Dask and Ray.
+        version: a hash of its code, if it has a `site`; see `versions`.
     """
 
     format: int
@@ -250,6 +267,7 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
     adopts: frozenset[str] = frozenset()
     paced: frozenset[str] = frozenset()
     site: str = ""
+    version: str = ""
 
 
 class Declaration(msgspec.Struct, frozen=True, array_like=True):
@@ -302,12 +320,21 @@ def claimants(runners: Mapping[str, RunnerRecord]) -> dict[str, list[str]]:
     the function. It is not joined by one that has a limit, or a lesser right as a guest or an importer.
     """
     found = {function: [owner] for function, owner in owners(runners).items()}
+    for function, runner_ids in owners_by_site(runners).items():
+        owner = found[function][0]
+        for runner_id in runner_ids:
+            if runner_id != owner and _can_share(function, runners[owner], runners[runner_id]):
+                found[function].append(runner_id)
+    return found
+
+
+def owners_by_site(runners: Mapping[str, RunnerRecord]) -> dict[str, list[str]]:
+    """Return for each function the id of the job runner that would own it on each site, if that site were alone."""
+    found: dict[str, list[str]] = {}
     for site in sorted({record.site for record in runners.values()}):
         local = {runner_id: record for runner_id, record in runners.items() if record.site == site}
         for function, runner_id in owners(local).items():
-            owner = found[function][0]
-            if runner_id != owner and _can_share(function, runners[owner], runners[runner_id]):
-                found[function].append(runner_id)
+            found.setdefault(function, []).append(runner_id)
     return found
 
 

@@ -6,7 +6,7 @@
      |  | '-----------------'  |  '----------->  failed  ---.     no retries or attempts left
      |  |  Raised, Lost,       |                   |        |
      |  |  Suspended,          '--- cancel --.   cancel     |
-     |  |  NotStarted                        v     v        |
+     |  |  NotStarted, Declined              v     v        |
      '--|------------ cancel ------------>  cancelled       |
         '------------ retry --------------------'-----------'
 
@@ -41,6 +41,7 @@ from zcluster.jobs.model.records import (
     AttemptRecord,
     JobRecord,
     QueueKeys,
+    Routing,
     Undoing,
     Wait,
     child_signal,
@@ -76,7 +77,7 @@ class Returned(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
 class Raised(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The function has raised an exception, or was stopped by a limit. `final`: a retry cannot help.
 
-    `logged`: the job's process has logged it.
+    `logged`: the job's process has logged it. `is_stepless`: the job has a `routing`, and is known to have no steps.
     """
 
     error: str
@@ -84,6 +85,7 @@ class Raised(msgspec.Struct, frozen=True, array_like=True, tag=1):
     traceback: str = ""
     final: bool = False
     logged: bool = False
+    is_stepless: bool = False
 
 
 class Suspended(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -120,7 +122,14 @@ class Restarted(msgspec.Struct, frozen=True, array_like=True, tag=6):
     parameters: str
 
 
-Outcome = Returned | Raised | Suspended | NotStarted | Lost | Deferred | Restarted
+class Declined(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """The job does not fit this host's code; see `versions`. `has_begun`: its function has come to a step or a wait."""
+
+    reason: str
+    has_begun: bool = False
+
+
+Outcome = Returned | Raised | Suspended | NotStarted | Lost | Deferred | Restarted | Declined
 
 
 class Policy(NamedTuple):
@@ -225,12 +234,16 @@ def unpaused(keys: QueueKeys) -> Write:
     return Write(keys.paused, None, None, is_check=True)
 
 
-def claim(keys: QueueKeys, job: Stored, runner: str, policy: Policy, expired: bool, now: int) -> Write:
+def claim(
+    keys: QueueKeys, job: Stored, runner: str, policy: Policy, expired: bool, now: int, routing: Routing | None = None
+) -> Write:
     """Give a waiting job to a job runner. `expired`: the time for which the workflow waited has come."""
     old = job.record
     wait = old.wait
     if wait is not None and wait.pending:
         wait = replace(wait, pending=False, expired=expired)
+    if old.routing is not None and old.routing.declined_by and not old.error_type:
+        old = replace(old, error="")  # the reason for which it was declined
     running = replace(
         old,
         state="running",
@@ -246,6 +259,7 @@ def claim(keys: QueueKeys, job: Stored, runner: str, policy: Policy, expired: bo
         first_started=old.first_started or now,
         started=now,
         reserve=old.reserve[_CLAIM_BYTES:],
+        routing=routing,
     )
     return _write(keys, job, running)
 
@@ -317,6 +331,8 @@ def settle(
             new = replace(new, state="waiting", resumes=True, due=due, wait=wait or old.wait, deaths=0, interruptions=0)
         case NotStarted(_, reason):
             new = _put_back(new, reason)
+        case Declined():
+            new = _after_decline(new, outcome, old.runner)
         case Lost(reason):
             new = _after_loss(new, outcome, policy, attempts_max, now)
             others.append(_attempt(keys, job, reason, "", now))
@@ -325,7 +341,7 @@ def settle(
     is_same_wait = old.wait is not None and new.due == old.wait.until  # it was woken, and waits on
     if new.due != old.due and not is_same_wait:
         new = replace(new, due_set=now if new.due else 0)
-    if not policy.rerun and isinstance(outcome, Raised | Suspended | Deferred):
+    if not policy.rerun and isinstance(outcome, Raised | Suspended | Deferred | Declined):
         others.append((data.begun, None))
     return _write(keys, job, new, others)
 
@@ -379,7 +395,7 @@ def _restart(keys: QueueKeys, job: Stored, restarted: Restarted, duration: int) 
 
 def _next_generation(keys: QueueKeys, job_id: str, record: JobRecord) -> tuple[JobRecord, Keys]:
     """Return a record whose history and compensations no longer count, and the keys that go with it."""
-    new = replace(record, generation=record.generation + 1, wait=None, due=0, due_set=0, is_undone=False)
+    new = replace(record, generation=record.generation + 1, wait=None, due=0, due_set=0, is_undone=False, routing=None)
     return new, ((keys.data(job_id, record).history, OLD_HISTORY), (undo_signal(keys, job_id, record), None))
 
 
@@ -412,6 +428,8 @@ def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int
         error=raised.error,
         error_type=raised.error_type,
     )
+    if raised.is_stepless and record.routing is not None:
+        record = replace(record, routing=replace(record.routing, version=""))
     if is_last:
         return replace(record, state="failed", ended=now, final=raised.final)
     pause = retry_pause(policy, record.failures, b"%d %d" % (record.created, record.serial))
@@ -455,6 +473,16 @@ def _put_back(record: JobRecord, reason: str) -> JobRecord:
     if record.started == record.first_started:
         return replace(record, state="waiting", attempt=record.attempt - 1, first_started=0, started=0)
     return replace(record, state="waiting", resumes=True, due=0)
+
+
+def _after_decline(record: JobRecord, declined: Declined, runner: str) -> JobRecord:
+    """Let a job wait for another host, with its attempt and its place in the order."""
+    declined_by = () if record.routing is None else record.routing.declined_by
+    record = replace(record, routing=Routing(declined_by=(*declined_by, runner)))
+    reason = f"a host with other code must run it: {declined.reason}"
+    if declined.has_begun:
+        return replace(_with_reason(record, reason), state="waiting", resumes=True, due=0)
+    return _put_back(record, reason)
 
 
 def _after_loss(record: JobRecord, lost: Lost, policy: Policy, attempts_max: int, now: int) -> JobRecord:
@@ -619,6 +647,7 @@ def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
         ended=0,
         final=False,
         error=old.error if old.error_type else "",
+        routing=None,
         reserve=b"",
     )
     others: list[tuple[str, bytes | None]] = [(keys.data(job.id, old).begun, None)]

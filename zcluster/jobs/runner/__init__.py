@@ -1,7 +1,7 @@
 """The job runner, which claims jobs, starts their runs, and stores their outcomes.
 
 scheduler     its decisions: what to write, start and stop. Pure, like its parts: `workload` (its own runs),
-              `timetable` (schedules), `sweeper` (deletions) and `sharing` (hosts)
+              `timetable` (schedules), `sweeper` (deletions), `sharing` (hosts) and `versions` (rolling deploys)
 loop          the I/O around one scheduler; `arrival` has the order of a key's jobs on several hosts
 job_runner    `JobRunner`, with one loop for each queue
 scout         its work beyond its queues: it stores declarations, and finds jobs for `adoption`. `neighbours` and

@@ -1,4 +1,4 @@
-"""The order in which etcd has stored the jobs of a queue. Unlike their times, it does not depend on any host's clock.
+"""The order in which a shared store has taken the jobs of a queue. Unlike their times, it depends on no host's clock.
 
 A watch delivers jobs in that order. A listing is sorted by revisions to match, so all job runners agree.
 """

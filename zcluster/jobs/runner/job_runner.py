@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import queue
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from hashlib import blake2b
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
@@ -17,6 +20,7 @@ from msgspec.structs import replace
 
 from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, WrongType
+from zcluster.guest.unfaked import read_bytes
 from zcluster.jobs import options
 from zcluster.jobs.calls import room
 from zcluster.jobs.model import definition
@@ -32,6 +36,7 @@ from zcluster.jobs.values import parameter_names
 from zcluster.jobs.workflow import failure_hooks
 from zcluster.jobs.workflow.journal import LOGGER
 from zcluster.platform.clock import monotonic
+from zcluster.shipping.setup import own_modules
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -92,6 +97,21 @@ class Code:
         for hook in failure_hooks.job_functions():  # their jobs are in the queues of the failed ones
             self.functions[required_spec(hook).name] = hook
 
+    def version(self) -> str:
+        """Return a hash of the files of the program's own modules, and of the job functions' packages.
+
+        Only imported modules count. The hash depends neither on their directory nor on the version of Python.
+        """
+        packages = {(function.__module__ or "").partition(".")[0] for function in self.functions.values()}
+        modules = {name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] in packages}
+        digest = blake2b(digest_size=6)
+        for name, module in sorted((modules | own_modules.loaded()).items()):
+            file = inspect.getattr_static(module, "__file__", None)  # a plain lookup would load a lazy module
+            if isinstance(file, str) and name.partition(".")[0] != "zcluster":
+                with suppress(OSError):
+                    digest.update(name.encode() + b"\0" + read_bytes(file))
+        return digest.hexdigest()
+
     def _add_module(self, module: ModuleType) -> None:
         self.modules.append(definition.module_name(module.__name__))
         for name, function in definition.find_jobs(module).items():
@@ -144,9 +164,10 @@ class JobRunner:
             self._presence = Presence.open(self._spec.directory)
             if self._presence is not None:
                 directory = self._spec.directory
-        self._site = ""
+        self._site = self._version = ""
         if self._spec is not None and self._store_spec is None:  # other hosts may use the same store
             self._site = site_of(self._spec.directory)
+            self._version = code.version()
         provided = {name: (module, name) for name, module in code.hooks.items()}
         self._launchers = Launchers(client, self.id, {**code.functions, **provided}, directory, fork)
         self._queue_launchers: dict[str, dict[str, Launcher]] = {}  # a guest that returns reuses them
@@ -187,6 +208,7 @@ class JobRunner:
             {spec.name: (spec.queue, spec.priority) for spec in specs.values()},
             present=self._presence is not None and not self._site,
             site=self._site,
+            version=self._version,
             imported=frozenset(specs.keys() - code.own),
         )
         if name not in self.queues:
@@ -202,7 +224,7 @@ class JobRunner:
             identity,
             {spec.name: Deployed.of(spec, name) for spec in specs.values()},
             workers=1,
-            operations_max=room.operations_max(self._client.kv.backend),
+            operations_max=self._client.kv.backend.operations_max(),
             attempts_max=attempts_max,
             skip_delays=skip_delays,
         )

@@ -18,7 +18,7 @@ Rules:
     them also swaps the queue's `turn` key, so it fails if the scheduler has missed another such claim.
   * `concurrency` and pauses also reach across queues; see `neighbours`.
   * Hosts that share a store also share the claims of a function without limits; see `sharing`. Its owner alone keeps
-    its schedules and cancels its expired jobs.
+    its schedules and cancels its expired jobs. `versions` says which of the hosts may claim a job.
 """
 
 from __future__ import annotations
@@ -38,11 +38,20 @@ from zcluster.jobs.model.backlog import Backlog, Deadlines, Entry, Rank, ready_r
 from zcluster.jobs.model.definition import JobSpec
 from zcluster.jobs.model.records import JobRecord, QueueKeys, RunnerRecord
 from zcluster.jobs.model.schedule import CLOCK_TOLERANCE, NEVER, Schedule
-from zcluster.jobs.model.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Suspended, Write
+from zcluster.jobs.model.transitions import (
+    SUSPECT_INTERRUPTIONS,
+    Declined,
+    NotStarted,
+    Outcome,
+    Policy,
+    Suspended,
+    Write,
+)
 from zcluster.jobs.runner.neighbours import Neighbours, QueueView, Usage
 from zcluster.jobs.runner.sharing import ABSTENTION, Peers, bucket_of
 from zcluster.jobs.runner.sweeper import Sweeper
 from zcluster.jobs.runner.timetable import Declared, Timetable
+from zcluster.jobs.runner.versions import Versions
 from zcluster.jobs.runner.workload import SHARED, Actions, Workload
 from zcluster.jobs.workflow import rate
 
@@ -181,7 +190,9 @@ class Scheduler:
         limited = frozenset(name for name, one in policies.items() if one.concurrency)
         paced = frozenset(name for name, one in policies.items() if one.start_interval)
         self._identity = replace(identity, hidden=hidden, level=records.LEVEL, limited=limited, paced=paced)
-        self._peers = Peers(runner_id, self.backlog)
+        self._versions = Versions(runner_id, identity.version)
+        self.backlog.is_for_others = self._versions.is_for_others
+        self._peers = Peers(runner_id, self.backlog, self._versions)
         self._sites = {identity.site}  # of all job runners
         self._limit_keepers: dict[str, str] = {}  # limited function -> its owner, if that one has a limit too
         self._neighbours = Neighbours({})
@@ -304,6 +315,9 @@ class Scheduler:
         owners = records.owners(runners)
         self.owned = [function for function in self._functions if owners.get(function) == self.id]
         self._peers.set_runners(runners)
+        if self.site and self._versions.set_runners(runners):
+            self.backlog.offer_all()
+            self._summary_is_stale = True
         self.claimable = list(dict.fromkeys([*self.owned, *sorted(self._peers.sharers)]))
         self._sites = {one.site for one in runners.values()}
         self._limit_keepers = {name: owner for name, owner in owners.items() if name in runners[owner].limited}
@@ -331,6 +345,8 @@ class Scheduler:
 
     def finished(self, job_id: str, outcome: Outcome, duration: int | None = None) -> None:
         """Take the outcome of a run whose task has ended. `duration` is the time that its function took."""
+        if isinstance(outcome, Declined):  # its duration says nothing about the function's
+            duration = None
         run = self.workload.finish(job_id, outcome, duration)
         run.ended = self.backlog.now
         if duration is not None and self._unstartable:
@@ -573,7 +589,8 @@ class Scheduler:
     def _add_claim(self, batch: Batch, entry: Entry, policy: Policy, now: int) -> None:
         """Add a job's claim to the batch, with its conditions: the queue is not paused, and no claim was missed."""
         record = entry.record
-        batch.add(transitions.claim(self.keys, entry, self.id, policy, entry.timed_out, now))
+        routing = self._versions.routing_of_claim(record)
+        batch.add(transitions.claim(self.keys, entry, self.id, policy, entry.timed_out, now, routing))
         batch.popped.append(entry)
         batch.unpaused = self._unpaused
         if policy.start_interval:  # a little credit makes up for late turns
@@ -610,11 +627,21 @@ class Scheduler:
         if self._summary_is_stale:
             self._summary_is_stale = False
             self.backlog.figures.retain(self.backlog.functions(), *(one.functions for one in self.runners.values()))
-            summary = records.encode(replace(self.backlog.summary(), unstartable=self._unstartable))
+            summary = records.encode(replace(self.backlog.summary(), unstartable=self._stranded() | self._unstartable))
             stored = self._values.get(self.keys.summary)
             self._own_summary = summary
             if summary != stored:
                 yield Write(self.keys.summary, stored, summary)
+
+    def _stranded(self) -> dict[str, str]:
+        """Return by function why jobs wait that only a host which does not claim them may be able to run."""
+        reasons: dict[str, str] = {}
+        for entry in self.backlog.declined.values():
+            if entry.record.function not in reasons and self._versions.is_stranded(entry.record):
+                reasons[entry.record.function] = (
+                    f"job {entry.id} does not fit the code of the host that runs this function; deploy on all hosts"
+                )
+        return reasons
 
     # -- the fate of a transaction ------------------------------------------------------------------------------------
     def committed(self, batch: Batch) -> None:

@@ -26,6 +26,7 @@ from zcluster.jobs.model import records
 from zcluster.jobs.model.backlog import Backlog, Entry
 from zcluster.jobs.model.records import JobRecord, RunnerRecord
 from zcluster.jobs.model.schedule import NEVER
+from zcluster.jobs.runner.versions import Versions
 from zcluster.jobs.runner.workload import PARK_AFTER, LocalRun
 
 FIRST_REFUSAL: Final = 50 * MS
@@ -33,7 +34,8 @@ FIRST_REFUSAL: Final = 50 * MS
 RECENT: Final = 250 * MS
 """Each claim of a peer reserves one more job for it, for this long or for ten round trips."""
 ROUND_TRIP_MAX: Final = 200 * MS
-RESERVED_MAX: Final = 2 * records.ADAPTER_OPERATIONS_MAX
+RESERVED_MAX: Final = 248
+"""The most jobs of one function that are left to one peer at a time."""
 BUCKETS: Final = 1024
 """Jobs are hashed into this many buckets, those with a key by that key. Each bucket has a turn key of its own."""
 ABSTENTION: Final = SECOND
@@ -54,12 +56,13 @@ class Peers:
         look_again_at: the time at which a job that was left to a peer in this round may be claimed.
     """
 
-    def __init__(self, runner_id: str, backlog: Backlog) -> None:
+    def __init__(self, runner_id: str, backlog: Backlog, versions: Versions) -> None:
         self.sharers: dict[str, list[str]] = {}
         self.look_again_at = NEVER
         self._id = runner_id
         self._round_began = self._round_trip = 0
         self._backlog = backlog
+        self._versions = versions
         self._earlier: dict[tuple[str, int], list[str]] = {}  # function and bucket -> the peers before this one
         # These two are by job runner and function. The latest time comes first.
         self._claimed_at: dict[tuple[str, str], deque[int]] = defaultdict(partial(deque, maxlen=RESERVED_MAX))
@@ -130,7 +133,10 @@ class Peers:
         if (function, bucket) not in self._earlier:
             order = sorted(self.sharers[function], key=lambda name: blake2b(f"{name} {bucket}".encode()).digest())
             self._earlier[function, bucket] = order[: order.index(self._id)]
-        return self._earlier[function, bucket]
+        if entry.record.routing is None:
+            return self._earlier[function, bucket]
+        takers = self._versions.takers(entry.record)
+        return [peer for peer in self._earlier[function, bucket] if peer in takers]
 
     # -- claimed jobs -------------------------------------------------------------------------------------------------
     def recall_parked(self, parked: Mapping[str, LocalRun], now: int) -> Iterator[str]:
@@ -141,11 +147,15 @@ class Peers:
         blocked = {entry.record.runner for entry in self._backlog.active.values() if entry.record.parked}
         for job_id, run in parked.items():
             count = self._given_back.get(job_id, 0)
-            has_free_peer = not blocked.issuperset(self.sharers.get(run.function, ()))
+            has_free_peer = run.function in self.sharers and not blocked.issuperset(self._next_takers(run))
             if has_free_peer and run.allows("recall") and now >= run.since + PARK_AFTER * 2**count:
                 self._given_back[job_id] = count + 1
                 run.apply("recall")
                 yield job_id
+
+    def _next_takers(self, run: LocalRun) -> list[str]:
+        """Return the job runners that could claim a parked job once it is given back."""
+        return self._versions.takers(self._backlog.jobs.get(run.claim.id, run.claim).record)
 
     def has_stopped(self, runner_id: str, now: int) -> bool:
         """Return whether STOPPING_TIME has passed since this was first asked about a vanished job runner."""

@@ -14,5 +14,5 @@ Begin with `run`, which has `Run`, a job's handle on itself. `direct` has that o
     branches        the order of events in an async workflow; `fallbacks` keeps its timeouts across retries
 
 Any job may need `event_loop`, `failure_hooks`, `progress`, `rate`, `logs`, `output` (what it has printed), `spans`,
-`stacks` (where it hung) and `outages` (failures that an absent etcd or NATS caused).
+`stacks` (where it hung) and `outages` (failures that an absent server of shared data caused).
 """

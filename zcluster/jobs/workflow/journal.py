@@ -22,7 +22,7 @@ from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
 from zcluster.jobs.model import records, transitions
 from zcluster.jobs.model.records import FORMAT, DataKeys, JobRecord, QueueKeys, StepRecord, Wait
 from zcluster.jobs.model.request import CLOCK, check_size
-from zcluster.jobs.model.transitions import Restarted, Version, Write, add_write
+from zcluster.jobs.model.transitions import Declined, Restarted, Version, Write, add_write
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -54,6 +54,14 @@ class Restart(Suspend):
     """Ends a run whose job is to begin again."""
 
     def __init__(self, outcome: Restarted) -> None:
+        super().__init__()
+        self.outcome = outcome
+
+
+class Decline(Suspend):
+    """Ends a run whose job does not fit this host's code, and is left to another host."""
+
+    def __init__(self, outcome: Declined) -> None:
         super().__init__()
         self.outcome = outcome
 
@@ -359,6 +367,15 @@ class Journal:
         if self.before_wait is not None:
             self.before_wait()
         self.end(Restart(outcome))
+
+    def decline_if_allowed(self, reason: str) -> None:
+        """End the run and leave the job to another host, if one has not tried it yet; see `runner.versions`."""
+        if self.record.routing is None or not self.record.routing.may_decline:
+            return
+        self.flush_history()
+        if self.before_wait is not None:
+            self.before_wait()
+        self.end(Decline(Declined(reason, has_begun=self.before_wait is not None)))
 
     def halt(self, error: Exception) -> NoReturn:
         """Fail the job in such a way that a retry continues on the same path."""

@@ -1,4 +1,4 @@
-"""Whether a job has raised an exception only because etcd or NATS was absent. That uses none of its `retries`."""
+"""Whether a job has raised an exception only because a server of its shared data was absent. That uses no retry."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def is_from_outage(error: BaseException, connect: Callable[[], Client]) -> bool:
     An error counts only while the store or the streams do not answer. Its other causes, such as another cluster or a
     stream that lacks servers, may never end. And after one lost answer, another run might apply a write twice.
 
-    A failed connection to the cluster's own NATS has neither risk, so it counts even if the server is back by now.
+    A failed connection to the server of the streams has neither risk, so it counts even if the server is back by now.
     """
     if not isinstance(error, _SYMPTOMS):
         return False

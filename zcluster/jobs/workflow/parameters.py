@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zcluster.jobs.model import records
+from zcluster.jobs.model import records, shell_arguments
+from zcluster.jobs.model.definition import Function
+from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.values import NO_ARGUMENTS, Signature, count_positional, decode_plain
 from zcluster.jobs.workflow.journal import LOGGER, Journal
 from zcluster.jobs.workflow.steps import reading
@@ -38,13 +40,51 @@ def _warn_if_unclear(journal: Journal, old_names: list[str], receivers: list[str
         )
 
 
-def decode(journal: Journal, signature: Signature, arguments: bytes) -> tuple[list[Any], dict[str, Any]]:
-    """Decode a job's arguments. A workflow that has begun is halted if they no longer fit.
+def decode(
+    journal: Journal, function: Function, signature: Signature, arguments: bytes
+) -> tuple[list[Any], dict[str, Any]]:
+    """Decode a job's arguments. If they do not fit, decline the job, or else halt a workflow that has begun.
 
     Raises:
         WrongType: The arguments of a job that has not begun do not fit the function.
     """
+    routing = journal.record.routing
+    if routing is None or not routing.may_decline:
+        return _decode(journal, function, signature, arguments)
+    if routing.has_other_version and not journal.is_replay():
+        _decline_if_changed(journal, signature, arguments)
+    try:
+        args, kwargs = _decode(journal, function, signature, arguments)
+        signature.check_call(args, kwargs)
+    except Exception as error:
+        journal.decline_if_allowed(describe(error).error)
+        raise
+    return args, kwargs
+
+
+def _decline_if_changed(journal: Journal, signature: Signature, arguments: bytes) -> None:
+    """Decline a job that this code could run only by giving an argument to another name, or by dropping a field."""
+    record = journal.record
+    try:
+        names = record.parameters.split()[: count_positional(arguments)]
+        unknown = [name for name in names if signature.locate(name) is None]
+        if unknown:
+            journal.decline_if_allowed(f"{record.function} has no parameter {unknown[0]!r}")
+        if names:
+            arguments = signature.rebind(arguments, record.parameters.split())
+        label = signature.find_dropped_field(arguments)
+    except Exception:  # `_decode` judges arguments that cannot be converted
+        return
+    if label:
+        journal.decline_if_allowed(f"the class of argument {label} of {record.function} lacks a stored field")
+
+
+def _decode(
+    journal: Journal, function: Function, signature: Signature, arguments: bytes
+) -> tuple[list[Any], dict[str, Any]]:
     old_names, names = journal.record.parameters.split(), signature.positional_names
+    if journal.record.texts:
+        arguments = shell_arguments.resolve(function, arguments, journal.record.texts, old_names)
     if arguments == NO_ARGUMENTS or not journal.is_replay():
         if old_names != names and signature.has_moved(old_names):
             arguments = signature.rebind(arguments, old_names)

@@ -11,7 +11,6 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 from zcluster.errors import Busy, TooLarge
-from zcluster.jobs.calls import room
 from zcluster.jobs.calls.overview import listing
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import OLD_HISTORY
@@ -45,7 +44,7 @@ def delete_old_history(journal: Journal) -> None:
 
 
 def _delete_in_pages(journal: Journal, prefix: str) -> None:
-    page = min(PAGE, room.operations_max(journal.connect().kv.backend) - _OTHER_OPERATIONS)
+    page = min(PAGE, journal.connect().kv.backend.operations_max() - _OTHER_OPERATIONS)
 
     def delete(keys: list[str], transaction: Transaction) -> None:
         for key in keys:

@@ -29,6 +29,7 @@ from zcluster.databases.watching import watch_writes
 from zcluster.databases.writes import Block
 from zcluster.errors import TooLarge, WrongType
 from zcluster.jobs.model import records
+from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.values import Signature
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, enclosing_step, step_write
@@ -64,10 +65,11 @@ def encode_result(name: str, signature: Signature, result: object) -> Encoded:
 
 @contextmanager
 def reading(journal: Journal, what: str) -> Iterator[None]:
-    """Halt the job if the block cannot decode a stored value. The workflow would take that for a failed step."""
+    """Decline or halt the job if the block cannot decode a stored value. The workflow must not see a failed step."""
     try:
         yield
     except Exception as error:
+        journal.decline_if_allowed(f"{what} cannot be read: {describe(error).error}")
         unfit = WrongType(f"the code no longer fits {what}: {error}. Mend the code, deploy it, and retry the job")
         unfit.__cause__ = error
         journal.halt(unfit)
