@@ -238,6 +238,7 @@ def main(arguments: list[str]) -> int:
             application = Application(opened.enter_context(new_client(load_spec(directory))), contents, fork)
             if is_deploy:
                 application.prepare(report_progress)
+                warnings += application.backend_warnings()
         except Exception as error:
             _report_failure(directory, name, error, warnings)
             return 1

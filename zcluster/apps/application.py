@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Collection
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import partial
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
+from zcluster.apps import limits
 from zcluster.apps.consumer_part import ConsumerPart
 from zcluster.apps.contents import Contents
 from zcluster.apps.parts import Host, Part, on_thread
@@ -40,7 +42,7 @@ class Application(metaclass=HidesInternals):
         NotSupported: A service or consumer needs something that the client's systems lack, such as a timeout.
     """
 
-    _INTERNAL = ("consumers", "declared", "launch", "prepare", "start")
+    _INTERNAL = ("backend_warnings", "consumers", "declared", "launch", "prepare", "start")
 
     def __init__(self, client: Client, contents: Contents, fork: Fork | None = None, *, skip_delays: bool = False):
         self.contents = contents
@@ -56,6 +58,7 @@ class Application(metaclass=HidesInternals):
             host = Host(client, name, fork.program, execute.set_up_fork, fork.grace_s, application_id)
         self.parts: list[Part] = [one.part(target, host) for target, one in contents.declarations.items()]
         self._runs: list[Future[None]] = []
+        self._parts_may_run = threading.Event()
 
     def prepare(self, on_progress: Callable[[tuple[str, ...]], object] = lambda names: None) -> None:
         """Show that each service and consumer can run, without taking any work. The first error is passed on.
@@ -82,15 +85,21 @@ class Application(metaclass=HidesInternals):
     def start(self) -> None:
         """Take over the work. If one part ends with an error, the others are stopped."""
         self._client.call_at_close(self.stop)
+        if self._client.systems.store.spec is not None or self.contents.code is None:
+            self._parts_may_run.set()
         self._runs = [on_thread(partial(self._run_part, part)) for part in self.parts]
         if self._fork is not None and self.parts:
             self._runs.append(on_thread(partial(_watch_fork, self._fork, tuple(self._runs))))
         if self.contents.code is not None:
             try:
                 self.jobs = self._start_jobs()
+                if self.parts and not self._parts_may_run.is_set():
+                    self.jobs.ready.wait(START_S)  # other hosts must know of this code before its parts enqueue jobs
             except BaseException:
+                self._parts_may_run.set()
                 self.stop()
                 raise
+            self._parts_may_run.set()
             self._runs.append(on_thread(self.jobs.wait))
         for run in self._runs:
             run.add_done_callback(self._on_end_of_run)
@@ -108,6 +117,7 @@ class Application(metaclass=HidesInternals):
 
     def _run_part(self, part: Part) -> None:
         try:
+            self._parts_may_run.wait()
             part.run()
         finally:
             part.close()
@@ -123,6 +133,11 @@ class Application(metaclass=HidesInternals):
         """Describe the consumers, in the order of their names."""
         reports = (part.report() for part in self.parts if isinstance(part, ConsumerPart))
         return tuple(sorted(reports, key=lambda report: report.name))
+
+    def backend_warnings(self) -> list[str]:
+        """Return what a deploy should say about the limits of the store and the streams."""
+        consumers = [part.consumer for part in self.parts if isinstance(part, ConsumerPart)]
+        return limits.backend_warnings(self._client, consumers)
 
     def declared(self) -> Declared:
         """Describe the jobs, services and consumers."""

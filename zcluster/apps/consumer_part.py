@@ -1,6 +1,6 @@
 """`ConsumerPart`: keeps the members of one consumer alive, and knows their state.
 
-On a cluster, each member is a process of the program's own (`jobs.processes`). With the store in etcd there are no such
+On a cluster, each member is a process of the program's own (`jobs.processes`). Without a cluster there are no such
 processes, so each member is a thread, which cannot be interrupted.
 
 `apps.application` drives one part for each consumer of a module, and `testing.consumers` does so in tests:

@@ -319,6 +319,7 @@ def _run_in_foreground(
             opened.callback(fork.close)
             runner = Application(opened.enter_context(cluster.connect()), contents, fork)
             runner.prepare()
+            warnings += runner.backend_warnings()
         except Error as error:
             opened.close()
             text = f"{error}\n{job_runner.import_traceback(error)}".rstrip()
