@@ -222,7 +222,7 @@ FIRST: Final = {
     "shrink_etcd": "run etcdctl compact and etcdctl defrag, or raise --quota-backend-bytes; then etcdctl alarm disarm",
     "mend_policy": "correct the balancing policy (see {command} logs router), then: ",
     "mend_consumer": "correct the consumer, or give it dead_letters=, and deploy it again; see the blocked groups: ",
-    "mend_group": "correct the group's program, or give it dead_letters=; see the blocked groups: ",
+    "mend_group": "correct the group's program, or give it dead_letters= for bad records; see the blocked groups: ",
     "mend_cause": "correct the cause, then: ",
     "discard_jobs": "or, to discard the failed jobs: ",
     "discard_letters": "or, to discard the dead letters: ",

@@ -147,6 +147,9 @@ def _group_problems(group: GroupInfo, command: str) -> Iterator[str]:
         yield f"Fix: to go on without them: {command} streams skip-lost {shlex.join([group.stream, group.name])}"
     for record in group.blocked:
         times, error = plural(record.attempts, "time"), shorten(headline(record.error), ERROR_CHARACTERS_MAX)
+        if not record.attempts:
+            yield f"Blocked: {subject} waits at offset {record.offset}, and no record is at fault: {error}"
+            continue
         yield f"Blocked: {subject} has failed {times} at offset {record.offset}: {error}"
         read = f"{command} streams read {shlex.quote(group.stream)} --from {record.offset} --limit 1"
         yield f"Fix: correct the consumer, or give its group dead_letters=; see the record: {read}"

@@ -135,8 +135,10 @@ def _consumer_state(runner: JobRunner, report: ConsumerReport, group: GroupInfo 
     if report.problem:
         return "failing", headline(report.problem)
     if group is not None and group.blocked:
+        from zcluster.streams.groups.info import explain_block
+
         first = group.blocked[0]
-        return "blocked", f"the record at offset {first.offset} fails: {headline(first.error)}"
+        return "blocked" if first.attempts else "failing", explain_block(first._replace(error=headline(first.error)))
     if runner.paused:
         return "unknown", ""
     if report.running:

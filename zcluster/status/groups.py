@@ -11,7 +11,7 @@ from zcluster.errors import Compacted, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.status.open_problems import BEHIND_S
 from zcluster.status.records import GroupStatus
-from zcluster.streams.groups.info import GroupInfo, describe
+from zcluster.streams.groups.info import GroupInfo, describe, explain_block
 from zcluster.streams.groups.layout import ROOT, group_states
 from zcluster.streams.records import NO_STREAM, Page, StreamInfo
 
@@ -68,7 +68,7 @@ def _lagging_offset(group: GroupInfo, stream: StreamInfo) -> int | None:
 def _blocked_text(group: GroupInfo) -> str | None:
     if not group.blocked:
         return None
-    return f"the record at offset {group.blocked[0].offset} fails: {group.blocked[0].error}"
+    return explain_block(group.blocked[0])
 
 
 def _record_counts(names: Sequence[str], streams: Mapping[str, StreamInfo]) -> dict[str, int]:

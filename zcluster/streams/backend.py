@@ -35,7 +35,8 @@ class StreamBackend(ABC):
 
     Attributes:
         record_bytes_max: The limit on a record's key and value together, which the handles check.
-        refusals: The handles' count of appends that an outage or a full system has stopped.
+        refusals: The handles' count of appends that an outage, a full system or NotSupported has stopped.
+        unsupported: The message of the latest of those refusals, if it was NotSupported.
         appends_several: Whether one `append` takes more than one record.
         appends_in_transactions: Whether an append can be part of a transaction of the store.
         has_until_consumed: Whether retention can wait for the consumer groups.
@@ -43,6 +44,7 @@ class StreamBackend(ABC):
 
     record_bytes_max: int
     refusals = 0
+    unsupported = ""
     appends_several = True
     appends_in_transactions = True
     has_until_consumed = True

@@ -12,7 +12,7 @@ from zcluster.base.internals import HidesInternals
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
-from zcluster.errors import Busy, Closed, Compacted, Error, NoQuorum, Timeout, Unknown
+from zcluster.errors import Busy, Closed, Compacted, Error, NoQuorum, NotSupported, Timeout, Unknown
 from zcluster.platform.clock import monotonic
 from zcluster.streams.arguments import (
     Item,
@@ -74,10 +74,11 @@ class BaseStream(metaclass=HidesInternals):
         return self._send(backend, checked_records(records, backend), checked_expect(expect), timeout)
 
     def _send(self, backend: StreamBackend, records: NewRecords, expect: int | None, timeout: float) -> Steps[range]:
-        """Append checked records. A refusal by an outage or a busy cluster is counted in `backend.refusals`."""
+        """Append checked records. A refusal that is not their fault is counted in `backend.refusals`."""
         try:
             return (yield from backend.append(self.name, records, expect, timeout))
-        except (Busy, NoQuorum, Unknown):
+        except (Busy, NoQuorum, NotSupported, Unknown) as error:
+            backend.unsupported = str(error) if isinstance(error, NotSupported) else ""
             backend.refusals += 1  # a consumer may catch the error where its group cannot see it
             raise
 

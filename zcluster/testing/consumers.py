@@ -35,7 +35,8 @@ class ConsumersUnderTest:
         __tracebackhide__ = True
         while True:
             end, group = self._client.stream(part.consumer.stream).info().end, self._group(part)
-            blocked = set() if part.consumer.options.dead_letters else {record.partition for record in group.blocked}
+            has_letters = part.consumer.options.dead_letters is not None
+            blocked = {record.partition for record in group.blocked if not (has_letters and record.attempts)}
             behind = {partition.number for partition in group.partitions if partition.offset < end}
             if monotonic() > self._deadline:
                 report = part.report()

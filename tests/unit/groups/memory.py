@@ -161,6 +161,8 @@ class SeparateStreams(StreamBackend):
 class Streams(SeparateStreams):
     """Streams in the same system as the keys."""
 
+    appends_in_transactions = True
+
     def append_in(self, transaction, name, record, expect):
         return transaction.call(operations.APPEND, name, *record)
 

@@ -14,12 +14,13 @@ from tests.depth import SEED, deep
 from tests.unit.groups import memory
 from tests.unit.groups.consuming import WATCHDOG_S, drain, offsets
 from zcluster.coordination.steps import Sleep, run
-from zcluster.errors import Compacted, LeaseExpired, LimitReached, NoQuorum, Timeout, Unknown
+from zcluster.errors import Compacted, LeaseExpired, LimitReached, NoQuorum, NotSupported, Timeout, Unknown
 from zcluster.streams import operations
 from zcluster.streams.groups import admin, blame, letters, member, partition
 from zcluster.streams.groups.blame import Cause
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Member, Options
+from zcluster.streams.records import NewRecords
 
 KEYS = Keys("orders", "billing")
 
@@ -355,3 +356,37 @@ def test_a_group_goes_on_from_positions_without_the_optional_fields(client, orde
         group.next().commit()
         batch = group.next()
         assert (offsets(batch), batch.attempt, group.lag()) == ([3], 2, 4)
+
+
+@pytest.mark.parametrize("place", ["transaction", "wrapped", "caught outside"])
+def test_unsupported_call_blocks_the_group_and_buries_nothing(store, orders, monkeypatch, place):
+    client = memory.Client(store, memory.SeparateStreams)
+    monkeypatch.setattr(client.stream_backend, "append", raising(NotSupported("one record at a time")))
+    invoices = client.stream("invoices")
+    with client.stream("orders").group("billing", attempts=1, dead_letters="dead") as group:
+        for _ in range(3):
+            batch = group.next(WATCHDOG_S)
+            assert (len(batch), batch.attempt) == (10, 1)
+            with pytest.raises((NotSupported, RuntimeError)):
+                if place == "caught outside":
+                    invoices.append_all([b"1", b"2"])
+                with batch.transaction() as step:
+                    if place == "wrapped":
+                        raise RuntimeError from NotSupported("one record at a time")
+                    invoices.append(b"1", transaction=step)
+        (blocked,) = group.info().blocked
+        assert (blocked.offset, blocked.attempts) == (0, 0)
+        assert blocked.error.startswith("RuntimeError" if place == "wrapped" else "NotSupported: ")
+        assert drain(group) == list(range(10))
+        assert group.info().blocked == []
+    assert "dead" not in store.logs
+
+
+def test_letter_that_was_parked_before_a_move_reaches_separate_streams(store, orders):
+    client = memory.Client(store, memory.SeparateStreams)
+    transaction = client.kv.transaction()
+    letters.park(transaction, "dead", NewRecords(None, [b"bad"]), 1, 1 << 20)
+    transaction.commit()
+    with client.stream("orders").group("billing", dead_letters="dead") as group:
+        assert drain(group) == list(range(10))
+    assert (dead_letters(store), client.kv.list(letters.ROOT)) == ([b"bad"], {})

@@ -106,6 +106,7 @@ def test_tables_and_metrics_show_the_same_figures() -> None:
         ({"quorum": False}, ("unknown", "running"), []),
         ({"consumers": [CONSUMER | {"problem": "it hangs"}]}, ("running", "failing"), ["consumer_failing"]),
         ({"group": GROUP._replace(blocked=[Blocked(0, 30, 3, "no")])}, ("running", "blocked"), ["consumer_blocked"]),
+        ({"group": GROUP._replace(blocked=[Blocked(0, 30, 0, "no")])}, ("running", "failing"), ["consumer_failing"]),
         ({"state": "failed"}, ("down", "down"), ["job_runner_failed", "service_down", "consumer_down"]),
         ({"paused": True}, ("unknown", "unknown"), ["job_runner_paused"]),
         ({"paused": True, "service": None}, ("down", "unknown"), ["job_runner_paused", "service_down"]),

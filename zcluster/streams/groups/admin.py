@@ -40,7 +40,7 @@ from zcluster.streams.records import StreamInfo, compacted
 
 SeekTarget = int | datetime | Literal["start", "end"]
 DELETED_AT_ONCE: Final = 100
-"""Keys in one transaction; etcd allows 128 operations."""
+"""Keys in one transaction, on any backend. The lowest limit is etcd's 128 operations."""
 
 
 def _list(prefix: str) -> Steps[dict[str, bytes]]:

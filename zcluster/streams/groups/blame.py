@@ -4,6 +4,7 @@
     an exception of the handler, or no commit           yes, unless the cluster does not answer either
     a cancellation, or a Timeout of zcluster            from the second time on: one shutdown or election is no fault
     an outage, a full cluster, Ctrl-C                   no
+    NotSupported, which no record can cause             no, and the group is shown as blocked
     the end of the lease                                if the member's process has died, or cannot be seen from here
 
 `member` gathers the evidence, and `partition` stores the verdict.
@@ -21,7 +22,7 @@ from typing import Final
 
 from zcluster import platform
 from zcluster.client.lookup import random_number
-from zcluster.errors import Busy, Error, NoQuorum, Timeout, Unknown
+from zcluster.errors import Busy, Error, NoQuorum, NotSupported, Timeout, Unknown
 from zcluster.platform import Life
 from zcluster.system import process
 from zcluster.transport import marks
@@ -37,6 +38,7 @@ class Cause(Enum):
 
     HANDLER = auto()
     TIMEOUT = auto()
+    UNSUPPORTED = auto()
     CLUSTER = auto()
     INTERRUPT = auto()
 
@@ -45,6 +47,8 @@ def cause_of(error: BaseException | None, depth: int = CAUSES_MAX) -> Cause:
     """Classify an exception. One that was raised `from` an outage, or that groups only outages, is an outage too."""
     if isinstance(error, NoQuorum | Unknown | Busy):
         return Cause.CLUSTER
+    if isinstance(error, NotSupported):
+        return Cause.UNSUPPORTED
     if isinstance(error, KeyboardInterrupt | GeneratorExit) or (isinstance(error, SystemExit) and not error.code):
         return Cause.INTERRUPT
     if error is None or not depth:

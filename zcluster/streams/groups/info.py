@@ -26,7 +26,7 @@ class Blocked(NamedTuple):
     """A record that has used up its attempts. Its partition waits until it is committed or goes to the dead letters.
 
     Attributes:
-        attempts: How often it has failed.
+        attempts: How often it has failed. 0 means that the record is not at fault: its consumer has met NotSupported.
         error: The reason for its last failure.
     """
 
@@ -34,6 +34,13 @@ class Blocked(NamedTuple):
     offset: int
     attempts: int
     error: str
+
+
+def explain_block(record: Blocked) -> str:
+    """Return why a partition waits, as a clause that ends with the error."""
+    if not record.attempts:
+        return f"it waits at offset {record.offset}, because a call is not supported: {record.error}"
+    return f"the record at offset {record.offset} fails: {record.error}"
 
 
 class GroupInfo(NamedTuple):
@@ -82,10 +89,12 @@ def describe(state: GroupState, stream: StreamInfo) -> GroupInfo:
 
 
 def _blocked(number: int, position: Position, *, has_holder: bool) -> Blocked | None:
-    """Describe the record at a partition's position if it has used up its attempts; otherwise return None.
+    """Describe the record at a partition's position if it holds the partition up; otherwise return None.
 
     A try that a live member is still making does not count.
     """
+    if position.unsupported:
+        return Blocked(number, position.offset, 0, position.unsupported)
     undecided = position.running and has_holder
     if position.tries - undecided < 1 or position.attempts - undecided < position.limit:
         return None

@@ -11,7 +11,7 @@ from zcluster.coordination.trend import Reading
 from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin
-from zcluster.streams.groups.info import GroupInfo, describe
+from zcluster.streams.groups.info import GroupInfo, describe, explain_block
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.records import StreamInfo
 from zcluster.system import deployments, module_starts
@@ -49,7 +49,7 @@ def reading_of(group: GroupInfo, stream: StreamInfo, deployed: Deployed) -> Read
 
 def _reason(group: GroupInfo, deployed: Deployed) -> str:
     if group.blocked:
-        return f"the record at offset {group.blocked[0].offset} fails: {group.blocked[0].error}"
+        return explain_block(group.blocked[0])
     if group.compacted:
         return "retention has removed records that it has not read"
     report = next((one for one in deployed.consumers if (one.stream, one.group) == (group.stream, group.name)), None)

@@ -90,6 +90,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
         timed_out: One of these was a timeout, so further timeouts count.
         retry_ms: The time of day at which the pause after the last failure ends.
         unconfirmed: The first and last offset of a committed batch whose deployed function has not returned yet.
+        unsupported: The reason for the last setback, if the consumer needs something that the backend lacks.
 
     The fields from `holder` on are optional: earlier releases neither write nor keep them.
     """
@@ -111,6 +112,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
     timed_out: bool = False
     retry_ms: int = 0
     unconfirmed: tuple[int, int] | None = None
+    unsupported: str = ""
 
     @property
     def attempts(self) -> int:

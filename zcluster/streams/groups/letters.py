@@ -16,7 +16,7 @@ from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from zcluster.client.lookup import random_number
-from zcluster.coordination.steps import Steps
+from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Conflict, LimitReached
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.blocks import decode_payload, encode_payload
@@ -71,7 +71,10 @@ def _move(kv: Any, backend: StreamBackend, stream: str, parts: dict[str, bytes])
     last = max(parts)
     transaction.compare(last, parts[last])
     letter = NewRecords(*decode_payload(b"".join(parts.values())))
-    yield from origins.queue_letter(backend, transaction, stream, letter, _origin_of(last))
+    if backend.appends_in_transactions:
+        yield from origins.queue_letter(backend, transaction, stream, letter, _origin_of(last))
+    else:  # it was parked before a move. A crash or a second member leaves it twice, rather than not at all
+        yield from backend.append(stream, letter, None, CALL_S)
     for key in parts:
         transaction.delete(key)
     yield lambda _, seconds: transaction.commit(seconds)

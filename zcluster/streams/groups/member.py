@@ -76,7 +76,7 @@ REFRESH_S: Final = 0.5
 SLOW_S: Final = 1.0
 """Above REFRESH_S, so that a member learns after a slow batch which partitions it has left."""
 PARTITIONS_AT_ONCE: Final = 16
-"""Partitions in one transaction; etcd allows 128 operations."""
+"""Partitions in one transaction, on any backend. The lowest limit is etcd's 128 operations."""
 PROBE_S: Final = 1.0
 """A cluster that takes longer to answer after a failed batch counts as the cause of the failure."""
 ERROR_PAUSE_S_MAX: Final = 1.0
@@ -742,6 +742,8 @@ class Member:
         if delivery.error is None and self._backend.refusals != delivery.refusals:
             cause = Cause.CLUSTER
             reason = "an append was refused, and the batch was not committed"
+            if self._backend.unsupported:
+                cause, reason = Cause.UNSUPPORTED, reason_of(NotSupported(self._backend.unsupported))
         if cause in (Cause.HANDLER, Cause.TIMEOUT) and not (yield from self._cluster_answers()):
             cause = Cause.CLUSTER
         self._outstanding = None
@@ -753,7 +755,8 @@ class Member:
         if counts:
             position = partition.failed(len(delivery.records), reason, self._options.attempts)
         else:
-            position = partition.set_back(timed_out=cause is Cause.TIMEOUT)
+            unsupported = reason if cause is Cause.UNSUPPORTED else ""
+            position = partition.set_back(timed_out=cause is Cause.TIMEOUT, unsupported=unsupported)
         position = replace(position, retry_ms=self._host.time_ms() + round(1000 * self._pause_s(position)))
         try:
             if not (yield from self._store({partition: position})):

@@ -127,17 +127,19 @@ class Partition:
 
     def failed(self, count: int, error: str, attempts: int) -> Position:
         """The position after a failure of the next `count` records."""
-        position = replace(self.current(), running=False, limit=attempts, error=error)
+        position = replace(self.current(), running=False, limit=attempts, error=error, unsupported="")
         if self.position.running:
             return position
         if count == 1:
             return replace(position, tries=1)
         return replace(position, suspect_until=self.pending[count - 1].offset + 1)
 
-    def set_back(self, *, timed_out: bool) -> Position:
-        """The position after a setback."""
+    def set_back(self, *, timed_out: bool, unsupported: str = "") -> Position:
+        """The position after a setback. The arguments are as in a Position."""
         old = self.current()
-        position = replace(old, setbacks=old.setbacks + 1, timed_out=old.timed_out or timed_out)
+        position = replace(
+            old, setbacks=old.setbacks + 1, timed_out=old.timed_out or timed_out, unsupported=unsupported
+        )
         if position.running:
             return _excused(position)
         return position
