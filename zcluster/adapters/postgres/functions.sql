@@ -159,7 +159,8 @@ end $$;
 create function take_turn() returns head language plpgsql as $$
 declare
     h head;
-    this_server text := format('%s %s', date_part('epoch', pg_postmaster_start_time()), pg_relation_filenode('head'));
+    started_us int8 := date_part('epoch', pg_postmaster_start_time()) * 1000000;
+    this_server text := format('%s %s', started_us, pg_relation_filenode('head'));  -- pg_restore makes a new file
 begin
     perform pg_advisory_xact_lock(2053336181, 'head'::regclass::int4), commit_durably();
     select * into h from head where id = 1;

@@ -212,11 +212,13 @@ class Session:
     def _has_lost(self, before: Seen | None, position: Sequence[Any]) -> bool:
         """Compare the position in an answer with what was seen before its request, and report a loss."""
         era, commits = position[:2]
-        if before is None or (era == before.era and commits >= before.commits):
-            self.history.advance(before, position)
-            return False
-        if self.call("has_kept", before.era, before.commits)[0][0]:
-            self.history.advance(before, position)
+        if (
+            before is None
+            or (era == before.era and commits >= before.commits)
+            or self.call("has_kept", before.era, before.commits)[0][0]
+        ):
+            if not self.open().is_in_transaction:  # which may have begun an era that is never committed
+                self.history.advance(before, position)
             return False
         position = self.call_in_turn("note_loss", before.revision, self.is_direct)
         if self.history.advance(before, position, has_lost=True):
