@@ -223,6 +223,10 @@ def test_declined_job_comes_back_when_the_other_host_is_gone() -> None:
     world.kill(busy)
     world.expire_lease(busy)
     world.settle()
+    world.settle(29)
+    assert world.state("j") == "waiting"
+    world.settle(2)
+    world.finish("long")
     assert (world.jobs["j"].runner, world.jobs["j"].routing.may_decline) == (decliner.id, False)
 
 
@@ -262,11 +266,29 @@ def test_workflow_waits_for_a_busy_host_with_its_version(outcome, stays) -> None
     assert world.jobs["j"].runner == ("" if stays else other.id)
 
 
+@pytest.mark.parametrize("outcome", [Declined("no"), Suspended(None)])
+def test_job_waits_for_a_host_between_two_job_runners(outcome) -> None:
+    world, runners = hosts("old", "new")
+    first = start(world)
+    (second,) = (runner for runner in runners if runner is not first)
+    wanted = second if isinstance(outcome, Declined) else first
+    version = "old" if wanted is runners[0] else "new"
+    wanted.scheduler.drain()
+    world.settle()
+    world.finish("j", outcome)
+    world.settle(5)
+    assert world.started == ["j"]
+    successor = world.add_runner(1, site=wanted.site, version=version)
+    world.settle()
+    assert world.jobs["j"].runner == successor.id
+
+
 def test_workflow_moves_on_when_its_version_is_gone() -> None:
     world, runners = hosts("old", "new")
     own = start(world)
     world.finish("j", Suspended(Wait("nap", until=world.now + 60 * SECOND)))
     own.scheduler.drain()
+    world.settle()
     world.settle(61)
     assert [world.jobs["j"].runner] == [runner.id for runner in runners if runner is not own]
 

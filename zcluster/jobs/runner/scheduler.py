@@ -315,14 +315,18 @@ class Scheduler:
         owners = records.owners(runners)
         self.owned = [function for function in self._functions if owners.get(function) == self.id]
         self._peers.set_runners(runners)
-        if self.site and self._versions.set_runners(runners):
-            self.backlog.offer_all()
-            self._summary_is_stale = True
+        if self.site and self._versions.set_runners(runners, self.backlog.now):
+            self._route_again()
         self.claimable = list(dict.fromkeys([*self.owned, *sorted(self._peers.sharers)]))
         self._sites = {one.site for one in runners.values()}
         self._limit_keepers = {name: owner for name, owner in owners.items() if name in runners[owner].limited}
         ages = [(one.started, name) for name, one in runners.items() if not one.draining]
         self.is_senior = not self.draining and min(ages) == (self._identity.started, self.id)
+
+    def _route_again(self) -> None:
+        """Follow a change of the hosts that may claim each job."""
+        self.backlog.offer_all()
+        self._summary_is_stale = True
 
     # -- inputs -------------------------------------------------------------------------------------------------------
     @property
@@ -404,6 +408,8 @@ class Scheduler:
             return None
         self.set_time(now)
         self.backlog.advance(now)
+        if self.site and self._versions.maybe_end_absences(now):
+            self._route_again()
         if self._refused:
             self._refused = {key: until for key, until in self._refused.items() if until > now}
         batch = Batch(self._operations_max, self._writes_max, WRITE_OPERATIONS_MAX + 2 * len(self._hooks))

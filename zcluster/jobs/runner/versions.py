@@ -6,6 +6,7 @@ No version counts as newer than another, so the same rules hold for a rollback:
     no attempt. The last host cannot decline: it runs or fails the job as a single cluster does.
   * A job that has begun stays with its version while a host that claims its function has that version. A job without
     steps is free again after a failed attempt.
+  * A host with another version still counts for ABSENCE_MAX after its job runner has left, as at a deploy or restart.
 
 A job runner declines a job at most once. One of release 0.6.0 never declines, and drops a job's `Routing`.
 """
@@ -13,9 +14,20 @@ A job runner declines a job at most once. One of release 0.6.0 never declines, a
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final, NamedTuple
 
+from zcluster.base.types import SECOND
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import JobRecord, Routing, RunnerRecord
+
+ABSENCE_MAX: Final = 30 * SECOND
+
+
+class Absence(NamedTuple):
+    """The last record of a job runner that has drained or vanished, and has no successor yet."""
+
+    record: RunnerRecord
+    since: int
 
 
 class Versions:
@@ -24,28 +36,51 @@ class Versions:
     def __init__(self, runner_id: str, version: str) -> None:
         self._id = runner_id
         self._version = version
-        self._versions: dict[str, str] = {}  # by job runner
+        self._present: dict[str, RunnerRecord] = {}  # the job runners that are not draining
+        self._absent: dict[str, Absence] = {}
+        self._versions: dict[str, str] = {}  # of both kinds of job runners
         self._hosts: dict[str, list[str]] = {}  # function -> the job runner that has it on each host
         self._claimants: dict[str, list[str]] = {}
 
-    def set_runners(self, runners: Mapping[str, RunnerRecord]) -> bool:
+    def set_runners(self, runners: Mapping[str, RunnerRecord], now: int) -> bool:
         """Take the queue's job runners. Return whether that may change the `takers` of any job."""
         before = (self._hosts, self._claimants)
-        self._versions = {runner_id: record.version for runner_id, record in runners.items()}
-        self._hosts = records.owners_by_site(runners)
-        self._claimants = records.claimants(runners)
+        present = {runner_id: record for runner_id, record in runners.items() if not record.draining}
+        for runner_id, record in self._present.items():
+            if runner_id not in present and record.version not in ("", self._version):
+                self._absent[runner_id] = Absence(record, now)
+        places = {(record.site, record.modules) for record in present.values()}
+        self._present = present
+        self._absent = {
+            runner_id: absence
+            for runner_id, absence in self._absent.items()
+            if (absence.record.site, absence.record.modules) not in places and abs(now - absence.since) < ABSENCE_MAX
+        }
+        counted = present | {runner_id: absence.record for runner_id, absence in self._absent.items()}
+        self._versions = {runner_id: record.version for runner_id, record in counted.items()}
+        self._hosts = records.owners_by_site(counted)
+        self._claimants = records.claimants(present)
         return before != (self._hosts, self._claimants)
 
+    def maybe_end_absences(self, now: int) -> bool:
+        """Forget the hosts that have been absent for too long. Return as `set_runners` does."""
+        is_due = any(abs(now - absence.since) >= ABSENCE_MAX for absence in self._absent.values())
+        return is_due and self.set_runners(self._present, now)
+
     def takers(self, record: JobRecord) -> list[str]:
-        """Return the job runners that may claim a job. There is none if only a host that stands by has not tried it."""
+        """Return the job runners that may claim a job. There is none if it waits for a host that claims nothing."""
         claimants = self._claimants.get(record.function, [])
         routing = record.routing
         if routing is None:
             return claimants
-        if self._untried(record):
+        untried = self._untried(record)
+        if untried:
             claimants = [runner_id for runner_id in claimants if runner_id not in routing.declined_by]
         if record.started and routing.version:
-            return [runner_id for runner_id in claimants if self._versions[runner_id] == routing.version] or claimants
+            candidates = [*claimants, *(runner_id for runner_id in untried if runner_id in self._absent)]
+            same = [runner_id for runner_id in candidates if self._versions[runner_id] == routing.version]
+            if same:
+                return [runner_id for runner_id in same if runner_id not in self._absent]
         return claimants
 
     def is_for_others(self, record: JobRecord) -> bool:
@@ -53,8 +88,9 @@ class Versions:
         return self._id in self._claimants.get(record.function, ()) and self._id not in self.takers(record)
 
     def is_stranded(self, record: JobRecord) -> bool:
-        """Return whether a job has been declined by all job runners that claim its function."""
-        return record.function in self._claimants and not self.takers(record)
+        """Return whether all claimants have declined a job, and it does not merely wait for an absent host."""
+        is_temporary = any(runner_id in self._absent for runner_id in self._untried(record))
+        return record.function in self._claimants and not self.takers(record) and not is_temporary
 
     def routing_of_claim(self, record: JobRecord) -> Routing | None:
         """Return the `routing` with which this job runner claims a job."""
