@@ -70,7 +70,8 @@ def test_commands_for_data_take_the_address(
         client.stream("orders").append(b"earliest")
         client.stream("orders").group("billing").seek("start")
     for name, (arguments, expected) in FOR_DATA.items():
-        assert expected in command(f"-c {address} {name} {arguments}"), name
+        brief = "--for 1ms" if name.endswith("trend") else ""
+        assert expected in command(f"-c {address} {name} {arguments} {brief}"), name
     assert "up --kv postgresql://" in command("status", 2)
 
 
@@ -89,7 +90,10 @@ def test_every_client_of_a_host_uses_the_database(postgres: PostgreSQL, host: Cl
 def test_the_tools_show_the_database(postgres: PostgreSQL, host: Cluster, command: Command) -> None:
     status = host.describe()
     assert status.problems == [] and status.stream_count >= 1 and status.shared_data.size_bytes > 0
-    assert "fsync off" in command("status --strict", 8)
+    schema = shared_data.read_addresses(host.spec).kv.partition("schema=")[2]
+    postgres.execute(f"update {schema}.head set went_back_ms = extract(epoch from now() - interval '150 min') * 1000")
+    output = command("status --strict", 8)
+    assert "fsync off" in output and "older copy of the data, as a client noticed 2h" in output
     metrics = command("metrics")
     assert 'zcluster_shared_data_up{cluster="default",system="postgresql"} 1' in metrics
     assert "zcluster_postgresql_bytes{" in metrics and 'stream="bills"' in metrics and "zcluster_etcd" not in metrics
@@ -125,7 +129,7 @@ def test_variables_are_remembered_except_for_the_password(
     assert postgres.password not in (named("blue").directory / shared_data.FILE).read_text()
     command("-c blue down")
 
-    assert "cannot use its data" in command("up -c blue")
+    assert "PGPASSWORD is missing" in command("up -c blue")
     assert "postgresql_unusable" in command("-c blue status --json", 4)
     assert 'zcluster_shared_data_up{cluster="blue",system="postgresql"} 0' in command("-c blue metrics")
     monkeypatch.setenv("PGPASSWORD", postgres.password)

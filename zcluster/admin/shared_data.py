@@ -77,7 +77,7 @@ def read_shared_data(spec: ClusterSpec, *, has_leader: bool) -> Stored:
 
 
 def _read_postgres(postgres: PostgresBackend, shared: SharedData) -> None:
-    postgres.check_running()
+    postgres.check_running(ANSWER_S)
     health = postgres.health(ANSWER_S)
     shared.size_bytes, shared.durable = health.size_bytes, health.is_durable
     if health.went_back_at is not None:

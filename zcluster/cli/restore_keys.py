@@ -72,7 +72,7 @@ def restore_keys(app: App, file: str, source: Path | BinaryIO | Moment, prefix: 
 
 def _check_request(app: App, prefix: str) -> None:
     if app.has_address or app.cluster().spec.shares_data:
-        raise NotSupported("--keys needs a cluster that holds its own data, not etcd")
+        raise NotSupported("--keys needs a cluster that holds its own data, not a shared store")
     if prefix.startswith(RESERVED):
         raise InvalidInput(
             f"the keys below {RESERVED} hold zcluster's jobs, locks and tokens, which cannot be restored in part. "

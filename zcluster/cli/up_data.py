@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 from urllib.parse import parse_qsl, urlencode
 
 from zcluster.adapters import ADAPTERS, check_stream_address, holds_streams
@@ -18,6 +18,9 @@ from zcluster.system.guests import require_owner
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
 from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets
 from zcluster.text.formatting import plural
+
+if TYPE_CHECKING:
+    from zcluster.adapters.postgres.backend import PostgresBackend
 
 ANSWER_S: Final = 5.0
 
@@ -106,18 +109,21 @@ def _warn_of_variables(app: App, address: str) -> None:
 
 
 def warn_if_unusable(app: App, cluster: Cluster) -> None:
-    """Warn if a cluster that this process has just started, and which so has its variables, cannot use PostgreSQL."""
+    """Warn if a cluster that has just been started with this process's variables cannot use its PostgreSQL."""
     addresses = _readable_addresses(cluster)
     if addresses is None or not addresses.kv.startswith(POSTGRES_PREFIXES):
         return
     app.transient(f"   connecting to {addresses} …")
     try:
-        connect(addresses.kv).close()
-    except Error as error:
+        with Client(cluster.spec) as client:
+            cast("PostgresBackend", client.kv.backend).check_running(ANSWER_S)
+    except InvalidInput as error:
         app.warn(
             f"the cluster cannot use its data: {error}. Its processes have the variables of this command. If one such "
             f"as PGPASSWORD is missing, run `{app.command} down`, and `up` with it"
         )
+    except Error as error:
+        app.warn(f"the cluster cannot use its data: {error}")
 
 
 def _announce(app: App, cluster: Cluster, present: Addresses | None, wanted: Addresses) -> None:

@@ -187,7 +187,7 @@ class PostgresBackend(BasePostgresBackend, Backend):
             raise answer
         return finish(answer)
 
-    def check_running(self) -> None:
+    def check_running(self, timeout: float = 60) -> None:
         """Connect, and create the schema if it is missing.
 
         Raises:
@@ -201,7 +201,7 @@ class PostgresBackend(BasePostgresBackend, Backend):
             except Unavailable as error:
                 raise NotRunning(f"PostgreSQL at {self.address.shown} does not answer: {error}") from None
 
-        self.call(check, 60)
+        self.call(check, timeout)
 
     def health(self, timeout: float = 5) -> Health:
         health: Health = self.call(requests.read_health, timeout)
