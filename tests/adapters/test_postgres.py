@@ -19,6 +19,7 @@ from tests.adapters.conftest import require
 from tests.adapters.postgres_server import HOST, PostgreSQL, new_schema
 from tests.adapters.relay import Relay
 from tests.polling import until
+from zcluster.coordination import Lock
 
 
 @pytest.fixture
@@ -245,13 +246,14 @@ def test_client_follows_a_failover(own_server, schema):
 # -- processes --------------------------------------------------------------------------------------------------------
 FORKING = """
 import os, sys, zcluster
+from zcluster.coordination import Lock
 
 client = zcluster.connect(sys.argv[1])
 kv = client.kv
 kv.put("parent", b"", lease=(lease := client.lease(60)))
 watch = kv.watch("counter")
 if os.fork() == 0:
-    with zcluster.Lock(client, "door"):
+    with Lock(client, "door"):
         kv.increment("counter")
     client.close()
     sys.exit()
@@ -274,7 +276,7 @@ def test_process_has_three_connections_until_its_last_client_closes(postgres, sc
     clients = [zcluster.connect(f"{postgres.address(schema)}&application_name={schema}") for _ in range(4)]
 
     def work(number: int) -> None:
-        with zcluster.Lock(clients[number % 4], "door"):
+        with Lock(clients[number % 4], "door"):
             clients[number % 4].kv.get("a")
 
     with ThreadPoolExecutor(16) as pool:
