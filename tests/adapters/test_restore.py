@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import subprocess
 import tracemalloc
+from base64 import b64encode
 from contextlib import ExitStack, suppress
 from random import Random
 from typing import NamedTuple
@@ -13,7 +14,7 @@ import pytest
 
 import zcluster
 from tests.adapters.conftest import missing
-from tests.adapters.etcd_nodes import EtcdNodes
+from tests.adapters.etcd_nodes import EtcdNodes, administer
 from tests.adapters.mounted_gateway import mounted
 from tests.adapters.moved_data import Model, Tally, generate, observe
 from tests.adapters.nats_servers import NatsServers
@@ -350,6 +351,66 @@ def test_a_group_gets_what_it_has_not_committed_and_keeps_its_dead_letters(old, 
     assert sorted(values) == [b"bad", b"open"]
     streams = observe(target.client).streams
     assert (streams["dead/letters"], streams["absent"]) == ([None, ("eve", b"parked in parts")], [(None, b"first")])
+
+
+def test_a_check_names_all_refusals_and_changes_nothing(old, target, backup):
+    old.kv.put("fits", b"", ttl=3600)
+    old.stream("unread").configure(until_consumed=True)
+    fitting = backup()
+    command = ("-c", target.etcd.address, "restore", "--check", "--streams", target.nats.address)
+    before = target.client.kv.revision()
+
+    printed = z_json(*command, str(fitting))
+    changes = " ".join(printed["changes"])
+    assert (printed["keys"], printed["streams"], printed["refusals"]) == (1, 1, [])
+    assert "starts every ttl again" in changes and "'unread' now keeps all records" in changes
+    assert (target.client.kv.revision(), target.client.streams()) == (before, [])
+
+    old.kv.put("large", bytes(1_600_000))
+    old.kv.put("", b"")
+    old.stream("wide").append(bytes(1 << 20))
+    target.client.kv.put("theirs", b"")
+    _, refusals = moving.check(backup(), target.etcd.address, streams=target.nats.address)
+    assert list(map(type, refusals)) == [zcluster.NotSupported, zcluster.Conflict, zcluster.TooLarge, zcluster.TooLarge]
+    assert "such as 'theirs'" in z(*command, str(fitting), code=6).stdout
+
+
+def test_a_user_needs_permissions_only_for_the_keys_of_the_backup(old, backup, tmp_path):
+    with EtcdNodes(tmp_path, 1, "--bcrypt-cost=4") as etcd:
+        with zcluster.connect(etcd.address) as client:
+            client.kv.put("theirs", b"")
+        for name in ("root", "ada"):
+            administer(etcd, "user/add", name=name, password="word")
+            administer(etcd, "role/add", name=name)
+            administer(etcd, "user/grant", user=name, role=name)
+        for kind, first, end in [
+            ("READWRITE", b"zcluster/", b"zcluster0"),
+            ("READWRITE", b"shop/eu/", b"shop/eu0"),
+            ("READWRITE", b"order-", b"order."),
+            ("READWRITE", b"alone", b""),
+            ("READ", b"prices/", b"prices0"),
+        ]:
+            keys = {"key": b64encode(first).decode(), "range_end": b64encode(end).decode()}
+            administer(etcd, "role/grant", name="ada", perm={"permType": kind, **keys})
+        administer(etcd, "enable")
+        address = etcd.address.replace("//", "//ada:word@")
+        values = dict.fromkeys(["alone", "shop/eu/stock", *(f"order-{number}" for number in range(200))], b"7")
+        for key, value in values.items():
+            old.kv.put(key, value)
+
+        for action, key in [("read", "shop/us/stock"), ("write", "prices/tea")]:
+            old.kv.put(key, b"")
+            with pytest.raises(zcluster.InvalidInput, match=f"to {action} the key '{key}'"):
+                moving.restore(backup(), address)
+            old.kv.delete(key)
+        path = backup()
+        assert "only a part of etcd" in " ".join(moving.restore(path, address).changes)
+
+        with zcluster.connect(address) as client:
+            assert {key: client.kv.get(key) for key in values} == values
+            client.kv.put("shop/eu/new", b"")
+        with pytest.raises(zcluster.Conflict, match="'shop/eu/new' is new"):
+            moving.restore(path, address)
 
 
 @needs_gateway

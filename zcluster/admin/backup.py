@@ -4,36 +4,58 @@
     -> one node, a follower if there is one, writes a checkpoint at I or later, while it keeps serving
     -> the checkpoint and the files that it names are copied behind a manifest (`node.backup`, `storage.backup_file`)
 
-`restore` creates a cluster from a backup.
+For data in PostgreSQL, `postgres_checkpoint` makes the checkpoint. `restore` creates a cluster from a backup.
 """
 
 from __future__ import annotations
 
+import os
 import secrets
+import tempfile
 import time
-from collections.abc import Callable
-from contextlib import suppress
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import msgspec
 
 import zcluster
 from zcluster import config, events
+from zcluster.adapters import ADAPTERS, holds_streams, needs
 from zcluster.admin import redeploy
 from zcluster.admin.access import Access
 from zcluster.admin.operations import ask_leader, resolve
 from zcluster.base import wire
+from zcluster.base.owned_files import ReadFile
 from zcluster.base.types import Index
+from zcluster.client.requests import timeout_ns
+from zcluster.config import ClusterSpec
 from zcluster.errors import Degraded, InvalidInput, NotSupported, Timeout
 from zcluster.node.backup import BARRIER, manifest_of, open_for_backup
 from zcluster.platform.clock import monotonic
 from zcluster.storage import backup_file
 from zcluster.storage.backup_file import Manifest, Progress
+from zcluster.storage.checkpoint import CheckpointReader
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import guests
 from zcluster.system.ask import ask
+from zcluster.system.shared_data import read_addresses
+
+
+class Saved(NamedTuple):
+    """The parts of a backup that is ready to be written."""
+
+    manifest: Manifest
+    checkpoint: CheckpointReader
+    read_file: ReadFile
+
+
+Warn = Callable[[str], None]
+Reading = Callable[[str, int, int], None]
+"""Called while PostgreSQL is read, with the name of the present work, the amount done and the amount in all."""
 
 
 def backup(
@@ -44,6 +66,8 @@ def backup(
     force: bool = False,
     timeout: float = 30.0,
     progress: Progress = lambda done, size: None,
+    reading: Reading = lambda work, done, total: None,
+    warn: Warn = warnings.warn,
 ) -> Manifest:
     """Write a backup that holds every write acknowledged before the call; see `Cluster.backup`.
 
@@ -51,44 +75,120 @@ def backup(
         target: the path of a new file, or a stream such as a pipe that is open for writing.
     """
     guests.require_files(access.directory, "back it up")
-    if access.spec.shares_data:
-        raise NotSupported(
-            f"cluster {access.spec.name!r} keeps its data in etcd and NATS, so a backup of its nodes would lack that "
-            "data. Back up those systems, with `etcdctl snapshot save` and `nats account backup`"
-        )
+    address = read_addresses(access.spec).kv
+    if address and not holds_streams(address):
+        raise _refusal(f"cluster {access.spec.name!r} keeps its data in etcd and NATS, which a backup cannot read")
+    if address and node is not None:
+        raise InvalidInput(f"cluster {access.spec.name!r} keeps its data in PostgreSQL, not on a node; name no node")
+    began = monotonic()
+    with _opened(target, force=force) as opened:
+        if address:
+            source = _from_postgres(address, access.spec, opened, timeout, reading, warn)
+        else:
+            source = _from_node(access, node, timeout)
+        with source as saved:
+            manifest = msgspec.structs.replace(saved.manifest, deployments=redeploy.for_manifest(access.directory))
+            written = _write(saved._replace(manifest=manifest), opened, progress, force=force)
+    seconds = round(monotonic() - began, 3)
+    place = str(opened) if isinstance(opened, Path) else "a pipe"
+    process = None if address else written.node
+    events.record(
+        access.directory, "backup", process, file=place, keys=written.keys, index=written.index, seconds=seconds
+    )
+    return written
+
+
+def backup_address(
+    kv: str,
+    target: str | os.PathLike[str] | BinaryIO,
+    *,
+    force: bool = False,
+    timeout: float = 30.0,
+    progress: Reading = lambda work, done, total: None,
+    warn: Warn = warnings.warn,
+) -> Manifest:
+    """Write a backup of one moment of the data in PostgreSQL, while other programs keep writing.
+
+    Args:
+        kv: The address of PostgreSQL.
+        target: The path of a new file, or a file that is open for writing.
+        force: Replace an existing file.
+        timeout: The seconds that each request may take.
+        progress: Gets the name of the present work, the amount done and the amount in all.
+        warn: Gets a sentence for each part of the data that exceeds the highest limit of a cluster.
+
+    Raises:
+        Conflict: The file exists.
+        InvalidInput: The address is malformed, the login is refused, or the schema does not exist.
+        NotRunning: No server answers at the address.
+        NotSupported: The address is that of etcd, or psycopg is not installed.
+        Timeout: The server has stopped answering.
+        StorageError: The file cannot be written, as on a full disk.
+    """
+    if isinstance(kv, str) and kv.startswith("etcd://"):
+        raise _refusal("a backup cannot read etcd and NATS")
+    if not holds_streams(kv):
+        raise InvalidInput(f"a backup needs the address of PostgreSQL, such as {ADAPTERS['postgresql'].example}")
+    with (
+        _opened(Path(target) if isinstance(target, str | os.PathLike) else target, force=force) as opened,
+        _from_postgres(kv, None, opened, timeout, progress, warn) as saved,
+    ):
+        return _write(saved, opened, partial(progress, "writing the backup's bytes"), force=force)
+
+
+def _refusal(reason: str) -> NotSupported:
+    return NotSupported(f"{reason}. Back up those systems, with `etcdctl snapshot save` and `nats account backup`")
+
+
+@contextmanager
+def _opened(target: Path | BinaryIO, *, force: bool) -> Iterator[Path | BinaryIO]:
+    """Yield an open stream, or an absolute path that is free."""
     if isinstance(target, Path):
         target = target.expanduser().absolute()
         if target.is_fifo():
             with open(target, "wb") as pipe:
-                return backup(access, pipe, node=node, timeout=timeout, progress=progress)
+                yield pipe
+            return
         _check_free(target, force=force)
+    yield target
+
+
+@contextmanager
+def _from_node(access: Access, node: str | None, timeout: float) -> Iterator[Saved]:
     if node is not None:
         node = resolve(access, node)[0]
         access.require_answering(node, "be backed up")
-    began = monotonic()
-    give_up = began + timeout
+    give_up = monotonic() + timeout
     covering = max(1, read_barrier(access, give_up))  # an empty log needs a checkpoint too
     source = _write_checkpoint(access, node, covering, give_up)
-    disk = PosixDisk()
-    with open_for_backup(disk, access.spec, source, covering, secrets.token_hex(8)) as (checkpoint, read_file):
+    with open_for_backup(PosixDisk(), access.spec, source, covering, secrets.token_hex(8)) as (checkpoint, read_file):
         manifest = manifest_of(
             access.spec, source, checkpoint, zcluster=zcluster.__version__, created_ms=time.time_ns() // 1_000_000
         )
-        manifest = msgspec.structs.replace(manifest, deployments=redeploy.for_manifest(access.directory))
-        if isinstance(target, Path):
-            written = backup_file.write_backup(
-                disk, target, manifest, checkpoint, force=force, read_file=read_file, progress=progress
-            )
-        else:
-            written = backup_file.stream_backup(
-                partial(_send, target), manifest, checkpoint, read_file=read_file, progress=progress
-            )
-    seconds = round(monotonic() - began, 3)
-    place = str(target) if isinstance(target, Path) else "a pipe"
-    events.record(
-        access.directory, "backup", source, file=place, keys=written.keys, index=written.index, seconds=seconds
+        yield Saved(manifest, checkpoint, read_file)
+
+
+@contextmanager
+def _from_postgres(
+    address: str, host: ClusterSpec | None, target: Path | BinaryIO, timeout: float, reading: Reading, warn: Warn
+) -> Iterator[Saved]:
+    timeout_ns(timeout)
+    with needs(ADAPTERS["postgresql"]):
+        from zcluster.admin.postgres_checkpoint import checkpoint_of
+    scratch = target.parent if isinstance(target, Path) else Path(tempfile.gettempdir())
+    with checkpoint_of(address, host, scratch, timeout, reading, warn) as parts:
+        yield Saved(*parts)
+
+
+def _write(saved: Saved, target: Path | BinaryIO, progress: Progress, *, force: bool) -> Manifest:
+    manifest, checkpoint, read_file = saved
+    if isinstance(target, Path):
+        return backup_file.write_backup(
+            PosixDisk(), target, manifest, checkpoint, force=force, read_file=read_file, progress=progress
+        )
+    return backup_file.stream_backup(
+        partial(_send, target), manifest, checkpoint, read_file=read_file, progress=progress
     )
-    return written
 
 
 def _check_free(target: Path, *, force: bool) -> None:

@@ -520,7 +520,7 @@ class Cluster(Access):
     def backup(
         self, path: Path | str, *, node: str | None = None, force: bool = False, timeout: float = 30.0
     ) -> dict[str, Any]:
-        """Write a consistent backup of all keys to a file, without downtime.
+        """Write a consistent backup of all keys and streams to a file, without downtime. They may be in PostgreSQL.
 
         Args:
             node: the node whose checkpoint is copied; by default a follower.

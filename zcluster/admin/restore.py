@@ -52,6 +52,7 @@ from zcluster.machines.kv.store import KvStore
 from zcluster.machines.snapshot import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
+from zcluster.node.memory import default_quota
 from zcluster.platform.clock import monotonic
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
@@ -60,7 +61,7 @@ from zcluster.system import deployments, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.shared_data import OWN_DATA, Addresses, write_addresses
 from zcluster.text.addresses import hide_secrets
-from zcluster.text.formatting import plural
+from zcluster.text.formatting import plural, size_text
 
 DESCRIPTORS: Final = Path(platform.DESCRIPTORS)
 
@@ -98,7 +99,7 @@ def restore(
         source: a file's path, a stream such as a pipe that is open for reading, or a moment in an archive.
         settings_given: the explicit settings; the others are those of the original cluster.
         seeded: called when all data are in place, before anything is started.
-        replaying, warn: take the progress and the warnings of a restore from an archive.
+        replaying, warn: take the progress of a restore from an archive, and the warnings.
         found: called before the cluster is made. Without it, no revived tokens are looked for.
 
     Returns:
@@ -127,7 +128,9 @@ def restore(
         )
     else:
         with received(source, directory.parent, copying) as path:
-            _, manifest = seed_from_backup(path, name, directory, settings_given, copying=copying, found=found)
+            _, manifest = seed_from_backup(
+                path, name, directory, settings_given, copying=copying, warn=warn, found=found
+            )
     seeded(manifest)
     cluster, report = lifecycle.up(name, {}, wait_s, progress)
     return cluster, {**report, "created": True, "seconds": round(monotonic() - began, 3)}, manifest
@@ -141,6 +144,7 @@ def seed_from_backup(
     *,
     ephemeral: bool = False,
     copying: Copying = _silent,
+    warn: Tell = warnings.warn,
     found: Callable[[Findings], None] | None = None,
 ) -> tuple[ClusterSpec, Manifest]:
     """Create a stopped cluster in `directory` from the backup at `path`. After an error, no file is left."""
@@ -152,6 +156,7 @@ def seed_from_backup(
             inactive = redeploy.from_manifest(manifest)
         except ValueError as error:
             raise _unusable(path, error) from None
+    _warn_of_full_store(origin, settings, warn)
     if found is not None:
         found(Findings(revived_tokens(origin, manifest)))
     spec = seed_cluster(directory, name, settings, origin, inactive=inactive, ephemeral=ephemeral, copying=copying)
@@ -181,6 +186,7 @@ def seed_from_archive(
         settings = _settings_for(manifest, settings_given)
         inactive = redeploy.from_manifest(manifest)
         _warn_of_aged_records(origin, warn)
+        _warn_of_full_store(origin, settings, warn)
         if found is not None:
             tokens = revived_tokens(origin, manifest, partial(tokens_at_end, located, scratch, replaying))
             found(Findings(tokens, located.history.name, located.ends_before_gap))
@@ -197,6 +203,17 @@ def _warn_of_aged_records(origin: SeedState, warn: Tell) -> None:
         aged = stream.first_to_keep(time.time_ns() // MS, service.setbacks) - stream.head.first
         if aged > 0:
             warn(f"the new cluster removes {plural(aged, 'record')} of stream {name!r} at once, because of its max_age")
+
+
+def _warn_of_full_store(origin: SeedState, settings: Settings, warn: Tell) -> None:
+    """The data may come from PostgreSQL, or from a machine with more memory for each node."""
+    size_bytes = origin.machine.kv.usage.size_bytes
+    quota_bytes = settings.quota_bytes or default_quota(settings.nodes)
+    if size_bytes > quota_bytes:
+        warn(
+            f"the keys take {size_text(size_bytes)}, and the new cluster's quota is {size_text(quota_bytes)}, so it "
+            "refuses writes that add data. If the machine has the memory, raise it: config set quota_bytes N"
+        )
 
 
 def _record(spec: ClusterSpec, place: str, manifest: Manifest) -> None:

@@ -1,4 +1,4 @@
-"""The `backup` command, which saves a running cluster to a file, and the description of such a file."""
+"""The `backup` command, which saves a cluster or PostgreSQL to a file, and the description of such a file."""
 
 from __future__ import annotations
 
@@ -70,11 +70,13 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
     The backup contains every write that was acknowledged before the command started. An existing file is not replaced
     (exit 6) unless you pass --force. --verify and `restore` detect a modified or truncated backup (exit 8).
 
+    With -c postgresql://…, or after `up --kv postgresql://…`, save one moment of the data there, while hosts keep
+    writing. `restore` takes that file like any other.
+
     \b
     zcluster backup - | gzip > monday.zb.gz
     zcat monday.zb.gz | zcluster -c copy restore -
     """
-    from zcluster.admin.backup import backup as save
     from zcluster.admin.restore import check_backup
 
     if only_verify:
@@ -84,13 +86,8 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
         app.show(f"{'the backup' if file == STDIO else file} is intact: {manifest_text(manifest)}")
         return
     target = _target(app, file)
-    cluster = app.running_cluster()
-    os.nice(POLITE)
     began = time.monotonic()
-    app.transient("   writing a checkpoint …")
-
-    progress = partial(show_copying, app, "copying")
-    manifest = save(cluster, target, node=node, force=force or app.yes, timeout=timeout, progress=progress)
+    manifest = _save(app, target, node, timeout, force=force or app.yes)
     app.clear_transient()
     seconds = time.monotonic() - began
     app.emit({**manifest_fields(file, manifest), "seconds": round(seconds, 3)})
@@ -100,6 +97,26 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
         return
     app.show(f"{file}: {saved}")
     app.say(f"restore: {app.program} -c NEW_NAME restore {shlex.quote(file)}")
+
+
+def _save(app: App, target: Path | BinaryIO, node: str | None, timeout: float, *, force: bool) -> Manifest:
+    from zcluster.admin import backup as saving
+
+    reading = counted_progress(app)
+    if app.has_address:
+        if node is not None:
+            raise click.UsageError("--node is for a cluster, not for an address")
+        os.nice(POLITE)
+        return saving.backup_address(app.name, target, force=force, timeout=timeout, progress=reading, warn=app.warn)
+    cluster = app.cluster()
+    if not cluster.spec.shares_data:  # shared data can be read while the cluster is stopped
+        cluster = app.running_cluster()
+        app.transient("   writing a checkpoint …")
+    os.nice(POLITE)
+    progress = partial(show_copying, app, "copying")
+    return saving.backup(
+        cluster, target, node=node, force=force, timeout=timeout, progress=progress, reading=reading, warn=app.warn
+    )
 
 
 def show_copying(app: App, work: str, done: int, size: int) -> None:
@@ -119,6 +136,12 @@ def progress_lines(app: App) -> Callable[[str], None]:
             app.say(line)
 
     return show
+
+
+def counted_progress(app: App) -> Callable[[str, int, int], None]:
+    """Return a function that shows the name of the present work, the amount done and the amount in all."""
+    show = progress_lines(app)
+    return lambda work, done, total: show(f"{work}: {done:,} of {total:,}")
 
 
 def manifest_text(manifest: Manifest, when: str = "") -> str:

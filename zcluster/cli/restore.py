@@ -1,6 +1,6 @@
-"""The `restore` command, which creates a new cluster from a backup or an archive, or fills etcd and NATS.
+"""The `restore` command, which creates a new cluster from a backup or an archive, or fills a shared store.
 
-`restore_keys` has the work of --keys.
+`restore_keys` has the work of --keys, and `restore_shared` the work for an address.
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ from zcluster.cli.backup import (
     STDIO,
     backup_source,
     file_argument,
-    manifest_fields,
     manifest_text,
     progress_lines,
     show_copying,
 )
 from zcluster.cli.main import verb
 from zcluster.cli.restore_notes import Notes
+from zcluster.cli.restore_shared import check_move, move
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, parse_moment, quota_option
 from zcluster.cli.shared.settings import BALANCE_CHOICES, warn_of_unused
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
@@ -62,13 +61,14 @@ if TYPE_CHECKING:
 @click.option("--transport", metavar="KIND", help="Socket type: ipc, tcp.")
 @quota_option
 @click.option("--streams", metavar="ADDRESS", help="With -c etcd://…: the NATS that gets the streams.")
+@click.option("--check", "only_check", is_flag=True, help="With -c ADDRESS: only say what would change or be refused.")
 @click.option(
     "--wait",
     "wait_s",
     type=DURATION,
     default=30.0,
     metavar="TIME",
-    help="How long to wait for the cluster to be ready, or for each answer with --keys or etcd (default 30s).",
+    help="How long to wait for the cluster to be ready, or for each answer with --keys or an address (default 30s).",
 )
 @pass_app
 def restore(
@@ -80,6 +80,7 @@ def restore(
     history: str | None,
     prefix: str | None,
     streams: str | None,
+    only_check: bool,
     wait_s: float,
     **flags: Any,
 ) -> None:
@@ -100,12 +101,18 @@ def restore(
     a script needs --yes. Newer keys stay, and so does a key that changes after the listing (exit 6). It can be
     repeated. `archive --changes PREFIX` finds the moment.
 
-    With -c etcd://… and --streams nats://…, copy the backup into those servers instead, verify it, and name what
-    changes. They must hold no other data (exit 6). After an interruption, run the same command again.
+    With -c postgresql://…, or -c etcd://… and --streams nats://…, copy the backup there instead, verify it, and name
+    what changes. The target must hold no other data (exit 6). After an interruption, run the same command again.
+    --check changes nothing, and exits as the restore would.
     """
     from zcluster.adapters import is_address
 
     given = {name: value for name, value in flags.items() if value is not None}
+    if only_check and (prefix is not None or not is_address(app.name)):
+        raise click.UsageError(
+            "--check rehearses a whole restore to an address: -c postgresql://… restore FILE --check. "
+            "To check only the file: backup FILE --verify"
+        )
     if prefix is not None:
         from zcluster.cli.restore_keys import restore_keys
 
@@ -118,7 +125,7 @@ def restore(
     if is_address(app.name):
         if given:
             raise click.UsageError(f"--{min(given).replace('_', '-')} is for a new cluster, not for an address")
-        _restore_to_servers(app, file, streams, wait_s)
+        (check_move if only_check else move)(app, file, streams, wait_s)
         return
     if streams is not None:
         raise click.UsageError("--streams needs the address of etcd: -c etcd://… restore FILE --streams nats://…")
@@ -231,37 +238,6 @@ def _show_left_out(app: App, manifest: Manifest, settings: Settings) -> None:
             "\nThis backup is of an earlier release, and does not record what was deployed. No job, schedule, service "
             f"or consumer runs until you deploy its module again: {app.command} deploy MODULE"
         )
-
-
-def _restore_to_servers(app: App, file: str, streams: str | None, timeout: float) -> None:
-    from zcluster import moving
-    from zcluster.text.addresses import hide_secrets
-
-    began = time.monotonic()
-    show = progress_lines(app)
-
-    def progress(work: str, done: int, total: int) -> None:
-        show(f"{work}: {done:,} of {total:,}")
-
-    app.transient(f"   checking {file} …")
-    try:
-        restored = moving.restore(backup_source(file), app.name, streams=streams, timeout=timeout, progress=progress)
-    except KeyboardInterrupt:
-        app.say("interrupted; run the same command again to go on")
-        raise
-    seconds = round(time.monotonic() - began, 3)
-    fields = restored._asdict()
-    app.emit({"restored": manifest_fields(file, fields.pop("manifest")), **fields, "seconds": seconds})
-    copied = plural(restored.keys, "key")
-    up = ["up", "--kv", hide_secrets(app.name)]
-    if streams is not None:
-        copied += f", and {plural(restored.records, 'record')} in {plural(restored.streams, 'stream')}"
-        up += ["--streams", hide_secrets(streams)]
-    app.show(f"Restored and verified {copied} ({seconds:.1f}s). What changes:")
-    for change in restored.changes:
-        app.show(f"  * {change}")
-    app.say(f"Keep the original cluster stopped. On each host:\n  {app.program} {shlex.join(up)}")
-    app.say(f"  {app.program} deploy MODULE")
 
 
 def show_inactive_deployments(app: App, directory: Path) -> None:

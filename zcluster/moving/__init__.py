@@ -1,16 +1,19 @@
-"""Move a cluster's data to etcd and NATS: `restore` copies a backup there.
+"""Move a cluster's data to PostgreSQL, or to etcd and NATS: `restore` copies a backup there, and `check` rehearses it.
 
-    contents      a backup's keys and records, in the form that they need after the move
+    restoring     the entry points
+    contents      a backup's streams; its keys in the form that they need in etcd
+    differences   the sentences that name what the move changes
+    to_postgres   the move to PostgreSQL, in one transaction
+    to_etcd       the order of the steps for etcd and NATS, which are:
     mark          the key in etcd that says which backup is being restored, and how far that has come
     keys          check etcd's limits, write the keys, and compare them
     streams       the same for NATS and the records
-    differences   the sentences that name what the move changes
-    restoring     the order of these steps
 
-A restore only adds: it replaces no key and removes no record. It goes on after an interruption only if the target holds
-exactly what it had copied. So it cannot roll back data that programs have changed.
+A restore only adds: it replaces no key and removes no record. So it cannot roll back data that programs have changed.
+The way back from PostgreSQL, `backup`, is in `admin.backup`, where `Cluster.backup` can reach it.
 """
 
-from zcluster.moving.restoring import Restored, restore
+from zcluster.admin.backup import backup_address as backup
+from zcluster.moving.restoring import Checked, Restored, check, restore
 
-__all__ = ["Restored", "restore"]
+__all__ = ["Checked", "Restored", "backup", "check", "restore"]

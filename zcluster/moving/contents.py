@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import groupby, starmap
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import unquote
 
@@ -24,14 +24,13 @@ import msgspec
 
 from zcluster.base.owned_files import ReadFile
 from zcluster.base.wire import OP_GET_META
-from zcluster.config import Settings
 from zcluster.gateway import receipt_format
 from zcluster.jobs.calls.messages import key_in_new_store
 from zcluster.machines.kv.leases import OWN
 from zcluster.machines.kv.store import KvStore
-from zcluster.node.backup import from_backup
-from zcluster.storage.backup_file import Backup
-from zcluster.streams.blocks import Blocks, SegmentFile, decode_records
+from zcluster.node.backup import SeedState
+from zcluster.storage.backup_file import Manifest
+from zcluster.streams.blocks import ENTRY, Blocks, Entry, Index, SegmentFile, decode_records
 from zcluster.streams.groups import letters
 from zcluster.streams.records import Record
 from zcluster.streams.service import Streams
@@ -57,6 +56,7 @@ class SavedStream:
 
     def __init__(self, state: StreamState, read_file: ReadFile) -> None:
         self.head = state.head
+        self.holds = state.holds
         self.size_bytes = state.size_bytes
         self._state = state
         self._read_file = read_file
@@ -64,18 +64,32 @@ class SavedStream:
     def records(self, start: int) -> Iterator[Record]:
         """Yield the records that the stream holds, from this offset on."""
         start = max(start, self.head.first)
+        for index, payloads in self._pages(start):
+            while payloads:  # a block that cannot be decoded ends a list, and raises at the start of the next
+                records = decode_records(index, payloads, start)
+                yield from records
+                done = Index(index).holding(records[-1].offset + 1)
+                index, payloads = index[done * ENTRY.size :], payloads[done:]
+
+    def blocks(self) -> Iterator[tuple[Entry, bytes]]:
+        """Yield the blocks that the stream holds, each with its payload. The first may begin with trimmed records."""
+        for index, payloads in self._pages(self.head.first):
+            yield from zip(starmap(Entry, ENTRY.iter_unpack(index)), payloads, strict=True)
+
+    def _pages(self, start: int) -> Iterator[tuple[bytes, list[bytes]]]:
         for segment in self._state.segments:
             if segment.end > start:
                 file = SegmentFile(self._read_file(segment.file), segment.file.size_bytes, segment.block_count)
-                yield from _records_of(file, start)
-        yield from _records_of(self._state.tail, start)
+                yield from _pages_of(file, start)
+        yield from _pages_of(self._state.tail, start)
 
 
-def _records_of(blocks: Blocks | SegmentFile, start: int) -> Iterator[Record]:
-    while (number := blocks.index.holding(start)) < len(blocks.index):
-        records = decode_records(*blocks.slice(number, PAGE_BYTES), start)
-        yield from records
-        start = records[-1].offset + 1
+def _pages_of(blocks: Blocks | SegmentFile, start: int) -> Iterator[tuple[bytes, list[bytes]]]:
+    number = blocks.index.holding(start)
+    while number < len(blocks.index):
+        index, payloads = blocks.slice(number, PAGE_BYTES)
+        yield index, payloads
+        number += len(payloads)
 
 
 @dataclass
@@ -92,14 +106,14 @@ class Contents:
     streams: list[SavedStream] = field(default_factory=list)
 
 
-def read_contents(backup: Backup) -> Contents:
-    """Load a backup. The result depends on nothing else, so a repeated restore gets the same one.
+def streams_of(state: SeedState) -> Streams:
+    (service,) = (service for service in state.machine.services.values() if isinstance(service, Streams))
+    return service
 
-    Raises:
-        ValueError: Its state is malformed.
-    """
-    machine = from_backup(backup, Settings()).machine
-    store = machine.kv
+
+def contents_of(state: SeedState, manifest: Manifest) -> Contents:
+    """Convert a backup's state. The result depends on nothing else, so a repeated restore gets the same one."""
+    store = state.machine.kv
     contents = Contents()
     parked = {}
     for key, value in store.items():
@@ -110,9 +124,9 @@ def read_contents(backup: Backup) -> Contents:
         else:
             contents.pairs.append(_moved_pair(store, key, value))
     contents.pairs.sort()
-    (service,) = (service for service in machine.services.values() if isinstance(service, Streams))
-    _deliver(parked, service.streams, unused_id=backup.manifest.created_ms)
-    contents.streams = [SavedStream(state, backup.read_file) for state in service.streams.values()]
+    streams = streams_of(state).streams
+    _deliver(parked, streams, unused_id=manifest.created_ms)
+    contents.streams = [SavedStream(stream, state.read_file) for stream in streams.values()]
     return contents
 
 

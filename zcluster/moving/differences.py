@@ -1,8 +1,8 @@
-"""The differences between a backup and its copy in etcd and NATS, and the messages about them. Pure."""
+"""The differences between a backup and its copy in a shared backend, and the messages about them. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from zcluster.jobs.model import records
@@ -31,32 +31,40 @@ def retention_in_nats(stream: SavedStream, size_bytes: int) -> RetentionChange:
 
 
 def of_keys(contents: Contents, old_revision: int, new_revision: int) -> Iterator[str]:
+    """Name what changes for the keys in etcd."""
     yield (
-        f"Revisions and fencing tokens go on from {new_revision:,}; the backup ends at {old_revision:,}. Reset the "
-        "fencing tokens, ETags and watch positions that your programs have saved."
+        f"Revisions and fencing tokens are etcd's, now {new_revision:,}; the backup ends at {old_revision:,}. Reset "
+        "the fencing tokens, ETags and watch positions that your programs have saved."
     )
     if count := sum(bool(pair.ttl_s) for pair in contents.pairs):
         yield (
             f"For {plural(count, 'key')}, the time left has become the ttl, rounded up to whole seconds. "
             "To get the original one again, pass it to renew()."
         )
-    if contents.leased_keys:
-        example = min(contents.leased_keys, key=lambda key: key.startswith("zcluster/"))
+    yield "A restart or an election of etcd starts every ttl again, so a key can outlive its ttl by far."
+    yield "A transaction has at most 128 operations and 1.5 MiB, unless etcd's flags allow more."
+    yield from of_leases(contents.leased_keys)
+
+
+def of_leases(leased_keys: Sequence[str]) -> Iterator[str]:
+    if leased_keys:
+        example = min(leased_keys, key=lambda key: key.startswith("zcluster/"))
         yield (
-            f"Leases have ended, so locks are free. That leaves out {plural(len(contents.leased_keys), 'key')}, "
+            f"Leases have ended, so locks are free. That leaves out {plural(len(leased_keys), 'key')}, "
             f"such as {example!r:.200}."
         )
-    if any(key.startswith((records.ROOT, layout.ROOT)) for key in contents.leased_keys):
+    if any(key.startswith((records.ROOT, layout.ROOT)) for key in leased_keys):
         yield "Job runners or consumers were running during the backup. What they have done since will be done again."
 
 
 def of_streams(contents: Contents, retentions: Mapping[str, RetentionChange]) -> Iterator[str]:
+    """Name what changes for the streams in NATS. `retentions` lacks the streams that it refuses."""
     if contents.streams:
         yield "Records keep their offsets, but have the time of the restore, from which max_age counts."
         yield "NATS has no append in a transaction, no append_all of several records, and no replay of dead letters."
     for stream in contents.streams:
         head = stream.head
-        max_bytes = retentions[head.name]["max_bytes"]
+        max_bytes = retentions.get(head.name, {}).get("max_bytes")
         if head.until_consumed and not head.name.startswith(layout.REPLAYS_ROOT):
             yield f"Stream {head.name!r} now keeps all records, because NATS has no until_consumed. Trim or limit it."
         elif max_bytes == head.max_bytes:

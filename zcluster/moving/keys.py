@@ -1,11 +1,17 @@
-"""The keys' way into etcd: check its limits, write them in batches, and compare them."""
+"""The keys' way into etcd: check its limits, write them in batches, and compare them.
+
+The user needs permissions only for the backup's keys and those under `zcluster/`. etcd refuses to read a range that
+exceeds them, and tells them only to root. So the restore tries which prefixes it may read, and looks only at those.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -13,14 +19,15 @@ from msgspec.structs import replace
 from zcluster.adapters.etcd import calls
 from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.address import parse
-from zcluster.adapters.etcd.attempts import READ, REPEATABLE
+from zcluster.adapters.etcd.attempts import NOT_PERMITTED, READ, REPEATABLE
 from zcluster.adapters.etcd.threads import ThreadConnection
 from zcluster.adapters.etcd.usage import read_usage
 from zcluster.coordination.steps import run
-from zcluster.errors import Conflict, LeaseExpired, LimitReached, NotSupported, TooLarge
+from zcluster.errors import Conflict, InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
 from zcluster.moving import mark
 from zcluster.moving.contents import Pair, Progress, batches
 from zcluster.moving.mark import Mark
+from zcluster.storage.backup_file import DIGEST_BYTES
 from zcluster.text.formatting import plural, size_text
 
 BATCH_KEYS: Final = calls.OPS_MAX - 1  # the mark takes one operation
@@ -28,7 +35,17 @@ BATCH_BYTES: Final = 256 << 10
 GRANTS_IN_FLIGHT: Final = 16
 ROW_BYTES: Final = 64
 PAGE_BYTES: Final = 4_096
+RESERVED_KEYS: Final = ("", mark.KEY)
 LARGEST_NUMBER: Final = (1 << 63) - 1
+
+
+class KeyRange(NamedTuple):
+    start: bytes
+    end: bytes
+
+
+ALL_KEYS: Final = KeyRange(b"\0", b"\xff")
+"""As an end, the byte 255 follows all text. `KeyCopy._read` sends it as "no end"."""
 
 
 class KeyCopy:
@@ -40,6 +57,11 @@ class KeyCopy:
         self._pairs = pairs
         self._timeout = timeout
         self._progress = progress
+        self._readable = [ALL_KEYS]
+
+    @property
+    def sees_all_keys(self) -> bool:
+        return self._readable == [ALL_KEYS]
 
     def close(self) -> None:
         self._connection.close()
@@ -53,45 +75,97 @@ class KeyCopy:
     def revision(self) -> int:
         return self._connection.run(calls.revision(), self._timeout)
 
-    # -- checks -------------------------------------------------------------------------------------------------------
-    def earlier_mark(self, backup: str) -> Mark | None:
-        """Return the mark of an earlier attempt with this backup, or None if etcd is empty.
+    def _read(self, keys: KeyRange, limit: int) -> Any:
+        end = b"\0" if keys.end == ALL_KEYS.end else keys.end
+        return self._ask(m.RANGE, m.RangeRequest(key=keys.start, range_end=end, limit=limit), READ)
+
+    # -- permissions --------------------------------------------------------------------------------------------------
+    def connect(self) -> None:
+        """Find a node, and log in.
 
         Raises:
             NotRunning: No node takes a connection.
-            Conflict: etcd has other data.
+            InvalidInput: The login is refused.
         """
         run(None, self._connection.find_node())
+        self._may_read(ALL_KEYS)
+
+    def check_reading(self) -> None:
+        """Find the widest prefixes that hold the keys and that the user may read. Raise InvalidInput if one lacks."""
+        self._readable = []
+        for key in sorted([mark.KEY, *(pair.key for pair in self._pairs if pair.key)]):
+            if not self._readable or key.encode() >= self._readable[-1].end:
+                self._readable.append(self._readable_around(key))
+
+    def _readable_around(self, key: str) -> KeyRange:
+        if self._may_read(ALL_KEYS):
+            return ALL_KEYS
+        prefixes = range(1, len(key) + 1)
+        shortest = bisect_left(prefixes, True, key=lambda length: self._may_read(_prefix(key[:length])))
+        if shortest < len(prefixes):
+            return _prefix(key[: prefixes[shortest]])
+        alone = KeyRange(key.encode(), key.encode() + b"\0")
+        if not self._may_read(alone):
+            raise _not_permitted("read", key)
+        return alone
+
+    def _may_read(self, keys: KeyRange) -> bool:
+        return _is_permitted(partial(self._read, keys, 1))
+
+    def check_writing(self) -> None:
+        """Raise InvalidInput if the user may not write one of the keys."""
+        address = self._connection.address
+        if not address.name and "cert" not in address.files:
+            return
+        if not self._may_write([]):
+            raise _not_permitted("write", mark.KEY)
+        done = 0
+        for batch in _batches([Pair(pair.key, b"", 0) for pair in self._pairs if pair.key not in RESERVED_KEYS]):
+            if not self._may_write(batch):
+                raise _not_permitted("write", next(pair.key for pair in batch if not self._may_write([pair])))
+            done += len(batch)
+            self._progress("checking the permissions for keys", done, len(self._pairs))
+
+    def _may_write(self, batch: list[Pair]) -> bool:
+        return _is_permitted(partial(self._probe, batch))
+
+    # -- checks, which change nothing ---------------------------------------------------------------------------------
+    def earlier_mark(self, backup: str) -> Mark | None:
+        """Return the mark of an earlier attempt with this backup, or None if the user sees no key.
+
+        Raises:
+            Conflict: etcd has other data.
+        """
         found = mark.decode(self._connection.run(calls.get(mark.KEY), self._timeout))
         if found is not None and found.backup == backup:
             return found
-        answer = self._ask(m.RANGE, m.RangeRequest(key=b"\0", range_end=b"\0", limit=1), READ)
-        if not answer.count:
+        answers = [answer for keys in self._readable if (answer := self._read(keys, 1)).count]
+        if not answers:
             return None
-        origin = "from another backup" if found else f"such as {calls.key_text(answer.kvs[0].key)!r:.200}"
+        count = sum(answer.count for answer in answers)
+        origin = "from another backup" if found else f"such as {calls.key_text(answers[0].kvs[0].key)!r:.200}"
         raise Conflict(
-            f"etcd at {self._connection.address.shown} already has {plural(answer.count, 'key')}, {origin}. "
+            f"etcd at {self._connection.address.shown} already has {plural(count, 'key')}, {origin}. "
             "Nothing was changed; restore into an empty etcd"
         )
 
-    def check_limits(self, present: Mark) -> None:
-        """Check that etcd takes the keys that are still to be written. This changes nothing.
-
-        Raises:
-            NotSupported: A key cannot have its name there.
-            TooLarge: A request would be too large.
-            LimitReached: The keys exceed the quota.
-        """
-        pairs = self._pairs[present.keys :]
-        for pair in pairs:
-            if pair.key in ("", mark.KEY):
+    def check_names(self) -> None:
+        """Raise NotSupported if a key cannot have its name in etcd."""
+        for pair in self._pairs:
+            if pair.key in RESERVED_KEYS:
                 raise NotSupported(f"the key {pair.key!r} cannot move to etcd; rename it, and take another backup")
-        if pairs:
-            self._check_quota(pairs)
-            self._probe(present, max(_batches(pairs), key=len))
-            self._probe(present, max(_batches(pairs), key=lambda batch: sum(map(_request_bytes, batch))))
 
-    def _check_quota(self, pairs: Sequence[Pair]) -> None:
+    def check_sizes(self, present: Mark) -> None:
+        """Raise TooLarge if etcd would refuse a request for the keys that are still to be written."""
+        if pairs := [pair for pair in self._pairs[present.keys :] if pair.key not in RESERVED_KEYS]:
+            self._probe(max(_batches(pairs), key=len))
+            self._probe(max(_batches(pairs), key=lambda batch: sum(map(_request_bytes, batch))))
+
+    def check_quota(self, present: Mark) -> None:
+        """Raise LimitReached if etcd has no room for the keys that are still to be written."""
+        pairs = self._pairs[present.keys :]
+        if not pairs:
+            return
         usage = read_usage(self._connection.address, self._connection.current, self._timeout)
         if usage is None:
             self.is_quota_unknown = True
@@ -103,9 +177,9 @@ class KeyCopy:
                 f"{size_text(usage.quota_bytes)}. Nothing was changed; raise --quota-backend-bytes on all its nodes"
             )
 
-    def _probe(self, present: Mark, batch: list[Pair]) -> None:
+    def _probe(self, batch: list[Pair]) -> None:
         """Send a batch with a comparison that fails, because etcd does not tell its limits for requests."""
-        impossible = replace(present, keys=LARGEST_NUMBER)
+        impossible = Mark("0" * 2 * DIGEST_BYTES, LARGEST_NUMBER, LARGEST_NUMBER)
         try:
             self._ask(m.TXN, _transaction(impossible, impossible, batch, [LARGEST_NUMBER] * len(batch)), REPEATABLE)
         except TooLarge as error:
@@ -121,7 +195,7 @@ class KeyCopy:
         Raises:
             Conflict: It does not.
         """
-        start = b"\0"
+        start = ALL_KEYS.start
         done = 0
         for batch in _batches(self._pairs[: present.keys]):
             end = batch[-1].key.encode() + b"\0"
@@ -129,12 +203,13 @@ class KeyCopy:
             start = end
             done += len(batch)
             self._progress("verifying keys", done, present.keys)
-        self._compare([], start, b"\0", present.began_s)
+        self._compare([], start, ALL_KEYS.end, present.began_s)
 
     def _compare(self, batch: list[Pair], start: bytes, end: bytes, began_s: int) -> None:
         limit = len(batch) + 2  # room for the mark and one key too many
-        answer = self._ask(m.RANGE, m.RangeRequest(key=start, range_end=end, limit=limit), READ)
-        found = {calls.key_text(stored.key): stored for stored in answer.kvs}
+        parts = (KeyRange(max(start, keys.start), min(end, keys.end)) for keys in self._readable)
+        answers = [self._read(part, limit) for part in parts if part.start < part.end]
+        found = {calls.key_text(stored.key): stored for answer in answers for stored in answer.kvs}
         if others := found.keys() - {pair.key for pair in batch} - {mark.KEY}:
             raise mark.changed(f"the key {min(others)!r:.200} is new")
         for pair in batch:
@@ -184,6 +259,27 @@ class KeyCopy:
             return
         if mark.decode(self._connection.run(calls.get(mark.KEY), self._timeout)) != new:  # or else an answer was lost
             raise Conflict("another restore or another program is writing to this etcd; stop it, and try again")
+
+
+def _prefix(prefix: str) -> KeyRange:
+    return KeyRange(*calls.prefix_range(prefix))
+
+
+def _is_permitted(request: Callable[[], object]) -> bool:
+    try:
+        request()
+    except InvalidInput as error:
+        if str(error) != NOT_PERMITTED:
+            raise
+        return False
+    return True
+
+
+def _not_permitted(action: str, key: str) -> InvalidInput:
+    return InvalidInput(
+        f"etcd does not permit this user to {action} the key {key!r:.200}. Nothing was changed; grant readwrite for "
+        "the backup's keys and those under zcluster/: etcdctl role grant-permission ROLE readwrite PREFIX --prefix"
+    )
 
 
 def _transaction(old: Mark | None, new: Mark | None, batch: Sequence[Pair], leases: Sequence[int]) -> Any:

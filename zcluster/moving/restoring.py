@@ -1,36 +1,27 @@
-"""The steps of a restore into etcd and NATS.
-
-    check the file, the target and its limits -> mark etcd -> create the streams -> copy and verify the records
-    -> copy and verify the keys -> set the retention -> mark the restore as finished
-
-Keys and retention come last, so that little expires before the data can be used.
-"""
+"""`restore` and `check`: open a backup, and hand it to the `Move` for the target's address."""
 
 from __future__ import annotations
 
 import os
 import tempfile
-import time
-from contextlib import ExitStack, closing
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+from typing import BinaryIO, NamedTuple, Protocol
 
-from msgspec.structs import replace
-
-from zcluster.adapters import ADAPTERS, check_stream_address, needs
+from zcluster.adapters import ADAPTERS, check_stream_address, holds_streams, needs
 from zcluster.admin.restore import received
 from zcluster.client.requests import timeout_ns
-from zcluster.errors import Conflict, DamagedBackup, Error, InvalidInput, LimitReached
-from zcluster.moving import differences
-from zcluster.moving.contents import Contents, Progress, read_contents
-from zcluster.moving.mark import Mark
+from zcluster.config import Settings
+from zcluster.errors import DamagedBackup, Error, InvalidInput
+from zcluster.moving.contents import Progress, SavedStream, contents_of
+from zcluster.moving.to_etcd import EtcdMove
+from zcluster.node.backup import SeedState, from_backup
 from zcluster.storage.backup_file import Manifest, open_backup
 from zcluster.storage.disk import PosixDisk
-from zcluster.text.formatting import plural
+from zcluster.text.addresses import STORE_PREFIXES
 
-if TYPE_CHECKING:
-    from zcluster.moving.keys import KeyCopy
-    from zcluster.moving.streams import StreamCopy
+Source = str | os.PathLike[str] | BinaryIO
 
 
 class Restored(NamedTuple):
@@ -49,20 +40,49 @@ class Restored(NamedTuple):
     changes: list[str]
 
 
+class Checked(NamedTuple):
+    """The result of `check`.
+
+    Attributes:
+        outcome: The result that `restore` would have.
+        refusals: The errors that stand in its way. `restore` would raise the first.
+    """
+
+    outcome: Restored
+    refusals: list[Error]
+
+
+class Move(Protocol):
+    """The move of one backup to one target. Call the methods in this order; a check leaves out `run`."""
+
+    key_count: int
+    streams: list[SavedStream]
+
+    def refusals(self) -> Iterator[Error]:
+        """Yield the reasons why the target cannot take the backup. This changes nothing."""
+
+    def run(self) -> None:
+        """Copy the data that the target lacks, and verify it."""
+
+    def changes(self) -> Iterator[str]:
+        """Yield a sentence or two for each way in which the copy differs from the original."""
+
+
+def _silent(work: str, done: int, total: int) -> None:
+    pass
+
+
 def restore(
-    source: str | os.PathLike[str] | BinaryIO,
-    kv: str,
-    *,
-    streams: str | None = None,
-    timeout: float = 30.0,
-    progress: Progress = lambda work, done, total: None,
+    source: Source, kv: str, *, streams: str | None = None, timeout: float = 30.0, progress: Progress = _silent
 ) -> Restored:
-    """Copy a backup into an empty etcd and NATS, and verify the copy. After an interruption, call it again.
+    """Copy a backup into an empty schema of PostgreSQL, or an empty etcd and NATS, and verify the copy.
+
+    After an interruption, call it again.
 
     Args:
         source: The backup's path, or a file that is open for reading.
-        kv: The address of etcd.
-        streams: The address of NATS. It is needed if the backup has streams or replicated objects.
+        kv: The address of PostgreSQL or etcd.
+        streams: The address of NATS. With etcd, it is needed if the backup has streams or replicated objects.
         timeout: The seconds that each request may take.
         progress: Gets the name of the present work, the amount done and the amount in all.
 
@@ -72,40 +92,58 @@ def restore(
         LimitReached: The servers have too little room.
         NotSupported: A key has a name that etcd cannot take, or an adapter's packages are not installed.
         DamagedBackup: The file is not an intact backup.
-        InvalidInput: An address is malformed or missing, or a login is refused.
+        InvalidInput: An address is malformed or missing, a login is refused, or the user lacks a permission.
         NotRunning: No server answers at an address.
     """
-    if not isinstance(kv, str) or not kv.startswith("etcd://"):
-        raise InvalidInput(f"a backup's keys can move only to etcd, with an address like {ADAPTERS['etcd'].example}")
+    with _prepare(source, kv, streams, timeout, progress) as (manifest, move):
+        for refusal in move.refusals():
+            raise refusal
+        move.run()
+        return _outcome(manifest, move)
+
+
+def check(
+    source: Source, kv: str, *, streams: str | None = None, timeout: float = 30.0, progress: Progress = _silent
+) -> Checked:
+    """Tell what `restore` would change and refuse, and change nothing. The arguments are those of `restore`.
+
+    Raises:
+        DamagedBackup: The file is not an intact backup.
+        InvalidInput: An address is malformed or missing, or a login is refused.
+        NotSupported: An adapter's packages are not installed.
+        NotRunning: No server answers at an address.
+    """
+    with _prepare(source, kv, streams, timeout, progress) as (manifest, move):
+        refusals = list(move.refusals())
+        return Checked(_outcome(manifest, move), refusals)
+
+
+def _outcome(manifest: Manifest, move: Move) -> Restored:
+    records = sum(stream.head.end - stream.head.first for stream in move.streams)
+    return Restored(manifest, move.key_count, len(move.streams), records, list(move.changes()))
+
+
+@contextmanager
+def _prepare(
+    source: Source, kv: str, streams: str | None, timeout: float, progress: Progress
+) -> Iterator[tuple[Manifest, Move]]:
+    if not isinstance(kv, str) or not kv.startswith(STORE_PREFIXES):
+        examples = f"{ADAPTERS['postgresql'].example} or {ADAPTERS['etcd'].example}"
+        raise InvalidInput(f"a backup's keys can move only to etcd or PostgreSQL, with an address like {examples}")
     if streams is not None:
-        check_stream_address(streams)
+        check_stream_address(streams, kv)
     timeout_ns(timeout)
     with ExitStack() as stack:
-        manifest, contents = _open(source, stack, progress)
-        if contents.streams and streams is None:
-            raise InvalidInput(
-                f"the backup has {plural(len(contents.streams), 'stream')}, such as {contents.streams[0].head.name!r}, "
-                f"which etcd cannot hold; add --streams {ADAPTERS['nats'].example} (in Python, streams=)"
-            )
-        with needs(ADAPTERS["etcd"]):
-            from zcluster.moving.keys import KeyCopy
-        key_copy = stack.enter_context(closing(KeyCopy(kv, contents.pairs, timeout, progress)))
-        stream_copy = None
-        if streams is not None:
-            with needs(ADAPTERS["nats"]):
-                from zcluster.moving.streams import StreamCopy
-            stream_copy = stack.enter_context(closing(StreamCopy(streams, contents.streams, timeout, progress)))
-        _move(manifest.blake2b, key_copy, stream_copy)
-        changes = list(differences.of_keys(contents, manifest.revision, key_copy.revision()))
-        if key_copy.is_quota_unknown:
-            changes.append("etcd did not tell its quota. Check that it has room left: etcdctl endpoint status")
-        if stream_copy is not None:
-            changes += differences.of_streams(contents, stream_copy.retentions)
-    records = sum(stream.head.end - stream.head.first for stream in contents.streams)
-    return Restored(manifest, len(contents.pairs), len(contents.streams), records, changes)
+        manifest, state = _open(source, stack, progress)
+        if holds_streams(kv):
+            with needs(ADAPTERS["postgresql"]):
+                from zcluster.moving.to_postgres import PostgresMove
+            yield manifest, PostgresMove(manifest, state, kv, timeout, progress)
+        else:
+            yield manifest, EtcdMove(stack, manifest, contents_of(state, manifest), (kv, streams), timeout, progress)
 
 
-def _open(source: str | os.PathLike[str] | BinaryIO, stack: ExitStack, progress: Progress) -> tuple[Manifest, Contents]:
+def _open(source: Source, stack: ExitStack, progress: Progress) -> tuple[Manifest, SeedState]:
     def reading(done: int, size: int) -> None:
         progress("reading the backup's bytes", done, size)
 
@@ -113,54 +151,6 @@ def _open(source: str | os.PathLike[str] | BinaryIO, stack: ExitStack, progress:
     path = stack.enter_context(received(file, Path(tempfile.gettempdir()), lambda _, done, size: reading(done, size)))
     backup = stack.enter_context(open_backup(PosixDisk(), path, reading))
     try:
-        return backup.manifest, read_contents(backup)
+        return backup.manifest, from_backup(backup, Settings())
     except ValueError as error:
         raise DamagedBackup(f"{path}: {error}; use another backup") from None
-
-
-def _move(backup: str, keys: KeyCopy, streams: StreamCopy | None) -> None:
-    earlier = keys.earlier_mark(backup)
-    mark = earlier or Mark(backup, int(time.time()))
-    keys.verify(mark)
-    keys.check_limits(mark)
-    if streams is not None:
-        if earlier is None:
-            streams.require_empty()
-        else:
-            streams.verify(whole=mark.is_finished or mark.keys > 0)
-        streams.check_limits()
-    if mark.is_finished:
-        return
-    if earlier is None:
-        _begin(mark, keys, streams)
-    try:
-        _finish(mark, keys, streams)
-    except Conflict:
-        raise
-    except Error as error:
-        error.args = (f"{error}. The restore has not finished; run it again to go on",)
-        raise
-
-
-def _begin(mark: Mark, keys: KeyCopy, streams: StreamCopy | None) -> None:
-    """Mark an empty target, and reserve room for the streams. If NATS refuses, leave the target empty."""
-    keys.advance(None, mark)
-    if streams is not None:
-        try:
-            streams.create()
-        except (LimitReached, InvalidInput):
-            streams.undo_create()
-            keys.advance(mark, None)
-            raise
-
-
-def _finish(mark: Mark, keys: KeyCopy, streams: StreamCopy | None) -> None:
-    if streams is not None and not mark.keys:
-        streams.create()
-        streams.copy()
-        streams.verify(whole=True)
-    mark = keys.copy(mark)
-    keys.verify(mark)
-    if streams is not None:
-        streams.set_retentions()
-    keys.advance(mark, replace(mark, is_finished=True))

@@ -74,21 +74,26 @@ class StreamCopy:
         for name in self._streams:
             self._call(self._loader.info, name)
 
-    def check_limits(self) -> None:
+    def check_limits(self, stream: SavedStream) -> None:
         """Read all records, to learn how much room they need. Raise TooLarge for one that NATS would refuse."""
-        for name, stream in self._streams.items():
-            size_bytes = 0
-            largest_batch_bytes = 0
-            for batch in _batches(stream.records(0)):
-                batch_bytes = sum(self._stored_bytes(stream, record) for record in batch)
-                size_bytes += batch_bytes
-                largest_batch_bytes = max(largest_batch_bytes, batch_bytes)
-                self._report("checking", stream, batch[-1].offset + 1)
-            retention = self.retentions[name] = retention_in_nats(stream, size_bytes)
-            filler_count = min(stream.head.first, FILLERS_PER_PURGE) + BATCH_RECORDS
-            filler_bytes = filler_count * self._stored_bytes(stream, _filler(stream.head.first))
-            with_spare = size_bytes + 2 * largest_batch_bytes  # a cluster also counts the records in flight
-            self._room_bytes[name] = max(with_spare, filler_bytes, retention["max_bytes"] or 0)
+        name = stream.head.name
+        size_bytes = 0
+        largest_batch_bytes = 0
+        for batch in _batches(stream.records(0)):
+            batch_bytes = sum(self._stored_bytes(stream, record) for record in batch)
+            size_bytes += batch_bytes
+            largest_batch_bytes = max(largest_batch_bytes, batch_bytes)
+            self._report("checking", stream, batch[-1].offset + 1)
+        retention = self.retentions[name] = retention_in_nats(stream, size_bytes)
+        filler_count = min(stream.head.first, FILLERS_PER_PURGE) + BATCH_RECORDS
+        filler_bytes = filler_count * self._stored_bytes(stream, _filler(stream.head.first))
+        with_spare = size_bytes + 2 * largest_batch_bytes  # a cluster also counts the records in flight
+        self._room_bytes[name] = max(with_spare, filler_bytes, retention["max_bytes"] or 0)
+
+    @property
+    def room_bytes(self) -> int:
+        """The room that the checked streams need on each replica."""
+        return sum(self._room_bytes.values())
 
     def _stored_bytes(self, stream: SavedStream, record: Record) -> int:
         try:
@@ -149,7 +154,7 @@ class StreamCopy:
                 self._call(self._loader.create, name, stream.head.id, first, self._room_bytes[name])
             except LimitReached as error:
                 raise LimitReached(
-                    f"the streams need {size_text(sum(self._room_bytes.values()))} for each replica, of which "
+                    f"the streams need {size_text(self.room_bytes)} for each replica, of which "
                     f"{name!r} needs {size_text(self._room_bytes[name])}. {error}"
                 ) from None
             self._progress("creating streams", count, len(self._streams))

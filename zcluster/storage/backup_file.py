@@ -42,6 +42,8 @@ HEADER: Final = Struct("<8sHHII")
 MANIFEST_BYTES_MAX: Final = 1 << 20
 PIECE_BYTES: Final = 64 << 10
 DIGEST_BYTES: Final = 32
+FROM_POSTGRES: Final = "PostgreSQL"
+"""The `node` in the manifest of a backup that was read from there."""
 SYNC_EVERY_BYTES: Final = 256 << 10
 """The syncs of a serving cluster must not wait for a whole backup."""
 

@@ -98,6 +98,11 @@ class Streams(Service):
         self._tails_bytes = 0
         self._listing: msgspec.Raw | None = None  # the answer to LIST, until the next entry
 
+    @property
+    def last_id(self) -> int:
+        """The highest id that a stream has had."""
+        return self._last_id
+
     def set_version(self, version: int) -> None:
         """See Service.set_version."""
         super().set_version(version)

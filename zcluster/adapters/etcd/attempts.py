@@ -52,6 +52,7 @@ LAST_TRY_S: Final = 0.1
 
 CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
 NO_LOGIN: Final = "etcd did not answer the login in time; nothing was changed. Look at it: etcdctl endpoint status"
+NOT_PERMITTED: Final = "etcd does not permit this user to do that with these keys"
 UNREACHABLE: Final = "failed to connect to all addresses"
 """gRPC's message (pick_first) for a call that was never sent because no connection could be made."""
 _NOT_BEGUN: Final = (
@@ -93,7 +94,7 @@ _REFUSALS: Final[tuple[tuple[str, type[Error], str], ...]] = (
     ("authentication failed", InvalidInput, "etcd does not know this name and password"),
     ("user name is empty", InvalidInput, "etcd asks for a user: connect to etcd://NAME:PASSWORD@HOST:PORT"),
     ("authentication is not enabled", InvalidInput, "this etcd has no users: connect without name and password"),
-    ("permission denied", InvalidInput, "etcd does not permit this user to do that with these keys"),
+    ("permission denied", InvalidInput, NOT_PERMITTED),
 )
 
 

@@ -14,5 +14,6 @@ batch, and takes the turn before it loads. So a client normally holds no lock wh
     session             calls the schema's functions, and notices a server that has lost writes
     connection          one connection: timeouts, parameters and errors
     schema              creates and checks the schema of schema.sql and functions.sql
+    loading, dumping    fill and read a whole schema in one transaction, for a restore and a backup
     address             the postgresql:// address
 """

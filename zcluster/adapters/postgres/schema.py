@@ -37,8 +37,11 @@ def exists(connection: Connection, address: PostgresAddress) -> bool:
     return True
 
 
-def create(connection: Connection, address: PostgresAddress) -> None:
+def create(connection: Connection, address: PostgresAddress, *, end: str = "commit") -> None:
     """Create the schema, unless another client does so first. An empty schema of that name is used.
+
+    Args:
+        end: With "rollback", this only tries whether the schema could be created.
 
     Raises:
         NotSupported: The server is too old.
@@ -50,10 +53,12 @@ def create(connection: Connection, address: PostgresAddress) -> None:
         "begin isolation level read committed; set local idle_in_transaction_session_timeout = 5000; "
         f"select pg_advisory_xact_lock({LOCK_CLASS}, 0)"
     )
-    script = "commit"
+    script = end
     if not exists(connection, address):
         sources = [files(__package__).joinpath(name).read_text() for name in ("schema.sql", "functions.sql")]
-        script = "\n".join([f'set local search_path = "{address.schema}";', *sources, "select take_turn(); commit"])
+        script = "\n".join([f'set local search_path = "{address.schema}";', *sources, f"select take_turn(); {end}"])
         if not connection.execute(f"select from pg_catalog.pg_namespace where nspname = '{address.schema}'"):
             script = f'create schema "{address.schema}"; {script}'
+        else:  # search_path would skip a schema that is closed to this user, without naming the reason
+            script = f'create table "{address.schema}".trial (); drop table "{address.schema}".trial; {script}'
     connection.execute(script)

@@ -25,7 +25,7 @@ create table keys (
     rest bytea not null,
     value bytea not null,
     revision int8 not null,
-    created int8 not null,  -- the revision that created the key, or 0 for a key from a backup
+    created int8 not null,  -- the revision that created the key, or that of the restore which brought it
     touched int8 not null,  -- the number of the commit that last changed the row
     lease int8,
     ttl_ms int8,  -- this and the next are set for a key with a ttl of its own

@@ -44,7 +44,7 @@ def list_by_arrival(store: RevisionLister, keys: QueueKeys, timeout: float) -> L
             return revision + 1, 0
         # A retry sends a job to the end of its line. One that has been claimed since is at the front again.
         was_just_retried = record.queued != record.created and not record.started and not record.runner
-        arrived_at = version.mod_revision if was_just_retried else version.create_revision
-        return max(arrived_at, restored_at), record.queued
+        retried_at = version.mod_revision if was_just_retried else 0
+        return max(version.create_revision, retried_at, restored_at), record.queued
 
     return Listing(revision, {key: stored[key].value for key in sorted(stored, key=arrival)})
