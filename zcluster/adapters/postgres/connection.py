@@ -37,6 +37,11 @@ _ARRAY: Final = struct.Struct(">5i").pack
 _NULL: Final = _LENGTH(-1)
 
 
+def _one_line(message: str) -> str:
+    """Join the lines of libpq's message, without its hints, which it indents."""
+    return "; ".join(" ".join(line.split()) for line in message.splitlines() if line and not line.startswith("\t"))
+
+
 class Unavailable(Exception):
     """An attempt has failed, and another may succeed.
 
@@ -45,7 +50,7 @@ class Unavailable(Exception):
     """
 
     def __init__(self, text: str, sqlstate: str = "", *, was_silent: bool = False) -> None:
-        super().__init__(" ".join(text.split()))
+        super().__init__(_one_line(text))
         self.sqlstate = sqlstate
         self.was_silent = was_silent
 
@@ -86,7 +91,7 @@ def connect(address: PostgresAddress) -> Any:
     try:
         return psycopg.connect(**defaults | address.options, autocommit=True, prepare_threshold=None)
     except psycopg.Error as error:
-        text = " ".join(str(error).removeprefix("connection failed: ").split())
+        text = _one_line(str(error).removeprefix("connection failed: "))
     if any(words in text for words in _WRONG_LOGIN + _WRONG_OPTION):
         raise InvalidInput(f"cannot connect to PostgreSQL at {address.shown}: {text}. Check the address")
     raise Unavailable(text)

@@ -9,6 +9,9 @@ create function rest_of(key bytea) returns bytea language sql immutable as $$ se
 create function digest_of(key bytea) returns bytea language sql immutable
 as $$ select case when length(key) > 2000 then sha256(key) else ''::bytea end $$;
 
+create function size_of(key bytea, value bytea, previous bytea) returns int4 language sql immutable
+as $$ select length(key) + coalesce(length(value), 0) + coalesce(length(previous), 0) $$;
+
 create function keys_between(low bytea, high bytea)
 returns table (place tid, start bytea, rest bytea, value bytea, created int8, revision int8) language sql stable as $$
     select k.ctid, k.start, k.rest, k.value, k.created, k.revision from keys k
@@ -90,7 +93,7 @@ begin
             and (select true from unnest(prefixes) p where substr(c.key, 1, length(p)) = p limit 1)
         order by c.revision
     loop
-        total_bytes := total_bytes + length(key) + coalesce(length(value), 0) + coalesce(length(previous), 0);
+        total_bytes := total_bytes + size_of(key, value, previous);
         return next;
         exit when total_bytes >= bytes_max;
     end loop;
@@ -366,10 +369,12 @@ begin
     insert into blocks
     select (olds[b.stream]).id, (olds[b.stream]).next + b.next, b.count, greatest((olds[b.stream]).last_ms, now),
         (olds[b.stream]).next_bytes + b.start, b.payload
-    from unnest(block_streams, block_nexts, block_counts, block_starts, payloads) b (stream, next, count, start, payload);
+    from unnest(block_streams, block_nexts, block_counts, block_starts, payloads)
+        b (stream, next, count, start, payload);
     for h in
         select x.*, (select t.id from streams t where t.name = x.name) as present_id
-        from unnest(hold_names, hold_ids, hold_groups, hold_parts, hold_offsets) x (name, id, group_name, part, consumed)
+        from unnest(hold_names, hold_ids, hold_groups, hold_parts, hold_offsets)
+            x (name, id, group_name, part, consumed)
     loop
         if h.id is null then
             delete from holds where stream = h.present_id and group_name = h.group_name;
@@ -506,48 +511,60 @@ begin
     return cardinality(own) = 5000 or cardinality(ended) = 500;
 end $$;
 
+-- Delete a stream's oldest blocks up to an offset while there is room, and return the room that is left.
+create function delete_blocks(stream_id int8, upto int8, room int8) returns int8 language plpgsql as $$
+declare
+    b record;
+    places tid[] := '{}';
+begin
+    for b in select ctid, length(payload) from blocks where stream = stream_id and next <= upto order by next loop
+        places := places || b.ctid;
+        room := room - 4096 - b.length;
+        exit when room <= 0;
+    end loop;
+    delete from blocks where ctid = any(places);
+    return room;
+end $$;
+
 -- Delete a slice of the old changes, sessions and garbage, unless another client does. Return whether more is left.
 create function tidy(changes_max int8, bytes_max int8, pause_ms int8) returns bool language plpgsql as $$
 declare
-    slice constant int8 := 10000;
     latest int8 := (select revision from head where id = 1);
     u upkeep;
-    g garbage;
-    upto int8;
-    room int8 := slice;
+    c record;
+    cut int8;
+    places tid[] := '{}';
+    room int8 := 32 << 20;  -- in bytes, where a row counts as 4,096 more
 begin
     select * into u from upkeep where id = 1 and due_ms <= now_ms() for update skip locked;
     if not found then
         return false;
     end if;
-    upto := greatest(u.pruned, latest - changes_max);
-    if upto < u.pruned + slice and latest > u.tidied then
-        upto := greatest(upto, (
+    cut := greatest(u.pruned, latest - changes_max);
+    if latest > u.tidied and pg_table_size('changes') > bytes_max then
+        cut := greatest(cut, (
             select revision from (
-                select revision, sum(length(key) + coalesce(length(value), 0) + coalesce(length(previous), 0))
+                select revision, sum(size_of(key, value, previous))
                     over (order by revision desc rows unbounded preceding) as newer_bytes
-                from changes where revision > upto
-            ) c where newer_bytes > bytes_max limit 1
+                from changes where revision > cut
+            ) sizes where newer_bytes > bytes_max limit 1
         ));
     end if;
-    delete from changes
-    where ctid = any(array(select ctid from changes where revision <= upto order by revision limit slice));
-    get diagnostics room = row_count;
-    room := slice - room;
-    for g in select * from garbage order by stream for update skip locked loop
-        exit when room = 0;
-        with gone as (
-            delete from blocks where ctid = any(array(
-                select ctid from blocks where stream = g.stream and next <= g.upto order by next limit room
-            )) returning 1
-        )
-        select room - count(*) into room from gone;
-        delete from garbage where stream = g.stream and room > 0;
+    for c in select ctid, size_of(key, value, previous) from changes where revision <= cut order by revision loop
+        places := places || c.ctid;
+        room := room - 4096 - c.size_of;
+        exit when room <= 0;
+    end loop;
+    delete from changes where ctid = any(places);
+    for c in select * from garbage order by stream loop
+        exit when room <= 0;
+        room := delete_blocks(c.stream, c.upto, room);
+        delete from garbage g where g.stream = c.stream and g.upto = c.upto and room > 0;
     end loop;
     delete from sessions where day < (select now_ms() / 86400000 - 1);
-    update upkeep set pruned = upto, tidied = latest, due_ms = case when room > 0 then now_ms() + pause_ms else 0 end
+    update upkeep set pruned = cut, tidied = latest, due_ms = case when room > 0 then now_ms() + pause_ms else 0 end
     where id = 1;
-    return room = 0;
+    return room <= 0;
 end $$;
 
 -- Record that a client has seen writes which the server lacks. Revisions then jump far beyond those that it may have
@@ -563,7 +580,8 @@ begin
     return end_turn(0, notifies, null);
 end $$;
 
--- The plans are kept while the tables grow, so they must not depend on the tables' sizes.
+-- The plans are kept while the tables grow, so they must not depend on the tables' sizes. The functions that are
+-- left out get these settings from their callers.
 do $$
 declare
     f regprocedure;
@@ -573,7 +591,7 @@ begin
         where p.pronamespace = (select oid from pg_namespace where nspname = current_schema()) and l.lanname = 'plpgsql'
             and p.proname not in (
                 'commit_durably', 'earlier_outcome', 'remember', 'end_turn', 'delete_keys', 'open_stream',
-                'discard_blocks', 'is_unchanged', 'write_keys', 'write_streams'  -- they inherit their callers' settings
+                'discard_blocks', 'delete_blocks', 'is_unchanged', 'write_keys', 'write_streams'
             )
     loop
         execute format(

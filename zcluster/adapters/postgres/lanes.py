@@ -155,9 +155,10 @@ class Lane:
 
     def _tidy(self) -> None:
         self._tidy_at = None
+        began = monotonic()
         try:
             if self.session.call("tidy", SETTINGS.history_changes, HISTORY_BYTES, int(TIDY_S * 1000))[0][0]:
-                self._tidy_at = monotonic()
+                self._tidy_at = monotonic() + 2 * (monotonic() - began)  # callers get most of the time
         except (Unavailable, Error) as error:  # the next write leads to another attempt
             LOGGER.info("cannot prune the history in PostgreSQL: %s", error)
             self.session.close()
