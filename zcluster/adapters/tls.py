@@ -1,10 +1,12 @@
-"""The TLS context for the options `ca`, `cert` and `key` of an address."""
+"""The files for TLS that the options `ca`, `cert` and `key` of an address name."""
 
 from __future__ import annotations
 
 import os
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
 
 
 def tls_context(files: Mapping[str, str]) -> ssl.SSLContext:
@@ -14,3 +16,29 @@ def tls_context(files: Mapping[str, str]) -> ssl.SSLContext:
     if "cert" in paths:
         context.load_cert_chain(paths["cert"], paths["key"])
     return context
+
+
+class TlsFiles:
+    """The latest usable version of the files, which may be renewed while a program runs.
+
+    Attributes:
+        contents: The bytes of each file, by option.
+
+    Raises:
+        OSError: A file is unusable at the start.
+    """
+
+    def __init__(self, files: Mapping[str, str]) -> None:
+        self._files = files
+        self.contents = self._read()
+        self.context = tls_context(files)
+
+    def _read(self) -> dict[str, bytes]:
+        return {name: Path(os.path.expanduser(path)).read_bytes() for name, path in self._files.items()}
+
+    def reload(self) -> None:
+        """Read the files again. Keep the last version while one is missing, or the key does not fit the certificate."""
+        with suppress(OSError):
+            if (contents := self._read()) != self.contents:
+                self.context = tls_context(self._files)
+                self.contents = contents

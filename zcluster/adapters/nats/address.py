@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from zcluster.adapters.hosts import check_login, host_and_port
-from zcluster.adapters.tls import tls_context
+from zcluster.adapters.tls import TlsFiles
 from zcluster.errors import InvalidInput
 
 PORT: Final = 4222
@@ -37,18 +37,20 @@ class NatsAddress(NamedTuple):
         return f"<NATS at {self.shown}>"
 
     def connect_options(self) -> dict[str, Any]:
-        """Return the arguments of nats-py's `connect`.
+        """Return the arguments of nats-py's `connect`, except the context for TLS."""
+        scheme = "tls" if self.files else "nats"
+        return {"servers": [f"{scheme}://{target}" for target in self.targets], **self.login}
+
+    def tls_files(self) -> TlsFiles | None:
+        """Read the files for TLS, if the address names any.
 
         Raises:
-            InvalidInput: A file for TLS is unusable.
+            InvalidInput: A file is unusable.
         """
-        if not self.files:
-            return {"servers": [f"nats://{target}" for target in self.targets], **self.login}
         try:
-            context = tls_context(self.files)
+            return TlsFiles(self.files) if self.files else None
         except OSError as error:
             raise InvalidInput(f"NATS: cannot use {', '.join(self.files.values())} for TLS: {error}") from None
-        return {"servers": [f"tls://{target}" for target in self.targets], "tls": context, **self.login}
 
 
 def parse(text: object) -> NatsAddress:

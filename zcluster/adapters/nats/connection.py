@@ -17,9 +17,9 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 import nats.errors
-from nats.aio.client import Client as NatsClient
 
 from zcluster.adapters.nats.address import NatsAddress
+from zcluster.adapters.nats.client import LateGreeting, NatsClient
 from zcluster.client.session import CLOSED
 from zcluster.client.shield import Doorbell, interruptible, shielded
 from zcluster.errors import Closed, InvalidInput, NotRunning
@@ -63,6 +63,7 @@ class Connection:
     def __init__(self, address: NatsAddress) -> None:
         self.address = address
         self._options = _OPTIONS | address.connect_options()
+        self._tls_files = address.tls_files()
         self._client = NatsClient()
         self._reopening = asyncio.Lock()
         self._calls: set[asyncio.Task[Any] | None] = set()
@@ -161,13 +162,15 @@ class Connection:
             servers: URLs in the order in which to try them. The default is those of the address, in random order.
         """
         options = self._options
+        if self._tls_files is not None:
+            options = options | {"tls": self._tls_files.context}
         if servers is not None:
             options = options | {"servers": servers, "dont_randomize": True}
         failures: asyncio.Queue[Exception] = asyncio.Queue(len(options["servers"]))
-        client = NatsClient()
+        client = NatsClient(self._tls_files)
 
         async def note(error: Exception) -> None:
-            with suppress(asyncio.QueueFull):
+            if not failures.full() and not isinstance(error, LateGreeting):
                 failures.put_nowait(error)
 
         async def signal_all() -> None:
