@@ -55,6 +55,11 @@ class Relay:
                 end.shutdown(socket.SHUT_RDWR)
         self.passing.set()
 
+    def switch_to(self, port: int) -> None:
+        """Put another server in the place of the present one."""
+        self._target = ("127.0.0.1", port)
+        self.break_connections()
+
     def __enter__(self) -> Relay:
         return self
 

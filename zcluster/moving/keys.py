@@ -244,7 +244,7 @@ class KeyCopy:
     def _grant(self, pair: Pair) -> int:
         if not pair.ttl_s:
             return 0
-        return self._connection.run(calls.grant_at_least(pair.ttl_s), self._timeout)
+        return self._connection.run(calls.grant_at_least(pair.key, pair.ttl_s), self._timeout)
 
     def advance(
         self, old: Mark | None, new: Mark | None, batch: Sequence[Pair] = (), leases: Sequence[int] = ()

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from zcluster.adapters.hosts import check_login, host_and_port
+from zcluster.adapters.tls import TlsFiles
 from zcluster.errors import InvalidInput
 
 PORT: Final = 2379
@@ -48,23 +48,20 @@ class EtcdAddress(NamedTuple):
     def __repr__(self) -> str:
         return f"<etcd at {self.shown}>"
 
-    def credentials(self) -> Any:
-        """Return gRPC's TLS credentials, or None for an unencrypted connection.
+    def tls_files(self) -> TlsFiles | None:
+        """Read the files for TLS, or return None for an unencrypted connection.
 
         Raises:
-            InvalidInput: A file for TLS cannot be read.
+            InvalidInput: A file is unusable.
         """
-        if not self.files:
-            return None
-        import grpc
-
-        contents: dict[str, bytes | None] = dict.fromkeys(_FILES)
-        for name, path in self.files.items():
-            try:
-                contents[name] = Path(os.path.expanduser(path)).read_bytes()
-            except OSError as error:
-                raise InvalidInput(f"etcd: the file of {name}= cannot be read: {path}: {error.strerror}") from None
-        return grpc.ssl_channel_credentials(contents["ca"], contents["key"], contents["cert"])
+        try:
+            return TlsFiles(self.files) if self.files else None
+        except OSError as error:
+            for name, path in self.files.items():
+                if error.filename == os.path.expanduser(path):
+                    text = f"etcd: the file of {name}= cannot be read: {path}: {error.strerror}"
+                    raise InvalidInput(text) from None
+            raise InvalidInput(f"etcd: cannot use {', '.join(self.files.values())} for TLS: {error}") from None
 
 
 def parse(text: str) -> EtcdAddress:

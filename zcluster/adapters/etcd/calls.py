@@ -4,7 +4,7 @@ threads and event loops share them.
     put get delete cas list count revision one request each (a long list: one a page, all of one revision)
     append increment                       read, then compare-and-set what was read; after a conflict, back off and
                                            try again
-    put(ttl=) ttl renew                    a key with a ttl has a lease of its own
+    put(ttl=) ttl renew                    a key with a ttl has a lease of its own; see `key_leases`
     a pipeline                             as few transactions without comparisons as etcd allows
     a transaction                          one transaction; with `append` or `increment` in it, or a key that is written
                                            twice, which etcd does not take: read, computed here, and written if nothing
@@ -20,12 +20,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
+from zcluster.adapters.etcd import key_leases
 from zcluster.adapters.etcd import messages as m
-from zcluster.adapters.etcd.attempts import LOCAL, READ, REPEATABLE, WRITE, LeaseExists, LeaseGone
+from zcluster.adapters.etcd.attempts import LOCAL, NOT_PERMITTED, READ, REPEATABLE, WRITE, LeaseExists, LeaseGone
 from zcluster.base import wire
 from zcluster.base.operations import TABLE
 from zcluster.base.raising import copy_error
-from zcluster.client.lookup import random_number
 from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import (
     Busy,
@@ -53,8 +53,9 @@ RUN_BYTES: Final = 1 << 20
 PAGE_KEYS: Final = 100
 PAGE_KEYS_MAX: Final = 10_000
 PAGE_BYTES: Final = 1 << 20
-KEY_LEASE_MARK: Final = 0x7A
-"""The last byte of the id of a lease that is one key's ttl."""
+LEASE_PAGE_KEYS: Final = 1_000
+LEASE_PAGES_MAX: Final = 10
+"""`delete_prefix` looks for leases in this many pages of keys. Those of further keys end by themselves."""
 _READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_COUNT)
 _RANGES: Final = (wire.OP_LIST, wire.OP_COUNT, wire.OP_DELETE_PREFIX)
 _PLAIN: Final = frozenset((wire.OP_PUT, wire.OP_PUT_LEASE, wire.OP_DELETE, *_READS))
@@ -77,7 +78,13 @@ class LongerTtl(NamedTuple):
     """Yielded in place of a request to ask whether a ttl may be rounded up. The answer is a bool."""
 
 
-Calls = Generator[Request | Backoff | LongerTtl, Any, T]
+class Unused(NamedTuple):
+    """Yielded in place of a request to have leases revoked after the call. They must never have a key again."""
+
+    leases: list[int]
+
+
+Calls = Generator[Request | Backoff | LongerTtl | Unused, Any, T]
 
 
 def encoded(key: str) -> bytes:
@@ -112,15 +119,41 @@ def execute(op: Op) -> Calls[Any]:
     return _SINGLE[op[0]](*op[1:])
 
 
+def _change(method: m.Method, message: Any) -> Calls[Any]:
+    """Send a write and return its answer. Report the leases that it has left without their keys."""
+    key_leases.ask_for_previous(method, message, True)
+    try:
+        answer = yield Request(method, message, WRITE)
+    except InvalidInput as error:
+        if str(error) != NOT_PERMITTED:
+            raise
+        # A user may have the right to write keys, but not to read them.
+        key_leases.ask_for_previous(method, message, False)
+        answer = yield Request(method, message, WRITE)
+    if leases := key_leases.vacated_leases(method, answer):
+        yield Unused(leases)
+    return answer
+
+
+def _with_new_leases(leases: list[int], write: Calls[T]) -> Calls[T]:
+    """Run a write that is to use these leases. Report them if it has certainly not been applied."""
+    try:
+        return (yield from write)
+    except Unknown:
+        raise
+    except Error:
+        yield Unused(leases)
+        raise
+
+
 def _put(key: str, value: bytes, lease: int = 0) -> Calls[int]:
-    answer = yield Request(m.PUT, m.PutRequest(key=encoded(key), value=value, lease=lease), WRITE)
+    answer = yield from _change(m.PUT, m.PutRequest(key=encoded(key), value=value, lease=lease))
     return int(answer.header.revision)
 
 
 def _put_ttl(key: str, value: bytes, ttl_ms: int) -> Calls[int]:
-    encoded(key)
-    lease = yield from _grant_key_lease(ttl_ms)
-    return (yield from _put(key, value, lease))
+    lease = yield from _grant_key_lease(key, ttl_ms)
+    return (yield from _with_new_leases([lease], _put(key, value, lease)))
 
 
 def _range(message: Any) -> Request:
@@ -164,19 +197,36 @@ def revision(serializable: bool = False) -> Calls[int]:
 
 
 def _delete(key: str) -> Calls[bool]:
-    answer = yield Request(m.DELETE, m.DeleteRangeRequest(key=encoded(key)), WRITE)
+    answer = yield from _change(m.DELETE, m.DeleteRangeRequest(key=encoded(key)))
     return bool(answer.deleted)
 
 
 def _cas(key: str, expected: bytes | None, new: bytes | None) -> Calls[bool]:
     change = _request_op((wire.OP_DELETE, key) if new is None else (wire.OP_PUT, key, new))
-    answer = yield Request(m.TXN, m.TxnRequest(compare=[compare(key, expected)], success=[change]), WRITE)
+    answer = yield from _change(m.TXN, m.TxnRequest(compare=[compare(key, expected)], success=[change]))
     return bool(answer.succeeded)
 
 
 def _delete_prefix(prefix: str) -> Calls[int]:
+    leases = yield from _leases_below(prefix)
     answer = yield Request(m.DELETE, _request_op((wire.OP_DELETE_PREFIX, prefix)).request_delete_range, WRITE)
+    yield Unused(leases)
     return int(answer.deleted)
+
+
+def _leases_below(prefix: str) -> Calls[list[int]]:
+    """Return the leases that a later deletion of this prefix leaves unused. `prev_kv` would fetch all the values."""
+    first, end = prefix_range(prefix)
+    leases: list[int] = []
+    with suppress(InvalidInput):  # this user may not read the keys
+        for _ in range(LEASE_PAGES_MAX):
+            page = m.RangeRequest(key=first, range_end=end, limit=LEASE_PAGE_KEYS, serializable=True, keys_only=True)
+            answer = yield _range(page)
+            leases += [pair.lease for pair in answer.kvs if key_leases.has_own_lease(pair)]
+            if not answer.more:
+                break
+            first = answer.kvs[-1].key + b"\0"
+    return leases
 
 
 def count(prefix: str, serializable: bool = False) -> Calls[int]:
@@ -329,22 +379,13 @@ def _whole_seconds(ttl_ms: int) -> Calls[int]:
     return seconds + 1
 
 
-def is_key_lease(lease: int) -> bool:
-    return lease & 0xFF == KEY_LEASE_MARK
+def _grant_key_lease(key: str, ttl_ms: int) -> Calls[int]:
+    return grant(key_leases.new_key_lease(encoded(key)), ttl_ms)
 
 
-def _new_key_lease() -> int:
-    """Return a random id that ends with KEY_LEASE_MARK."""
-    return random_number() & ~0xFF | KEY_LEASE_MARK
-
-
-def _grant_key_lease(ttl_ms: int) -> Calls[int]:
-    return grant(_new_key_lease(), ttl_ms)
-
-
-def grant_at_least(seconds: int) -> Calls[int]:
+def grant_at_least(key: str, seconds: int) -> Calls[int]:
     """Grant a lease for the ttl of one key, and accept that etcd lengthens a short one."""
-    lease = _new_key_lease()
+    lease = key_leases.new_key_lease(encoded(key))
     with suppress(LeaseExists):
         yield Request(m.GRANT, m.LeaseGrantRequest(ID=lease, TTL=seconds), REPEATABLE)
     return lease
@@ -393,7 +434,7 @@ def _read_pair(key: str) -> Calls[Any]:
 
 def _put_if_unchanged(key: str, revision: int, **put: Any) -> Calls[bool]:
     change = m.RequestOp(request_put=m.PutRequest(key=encoded(key), **put))
-    answer = yield Request(m.TXN, m.TxnRequest(compare=[compare(key, revision)], success=[change]), WRITE)
+    answer = yield from _change(m.TXN, m.TxnRequest(compare=[compare(key, revision)], success=[change]))
     return bool(answer.succeeded)
 
 
@@ -402,11 +443,10 @@ def _put_with_new_ttl(key: str, revision: int, ttl_ms: int, **put: Any) -> Calls
 
     The lease is granted for this one attempt, so that no wait before the write shortens the ttl.
     """
-    lease = yield from _grant_key_lease(ttl_ms)
-    if (yield from _put_if_unchanged(key, revision, lease=lease, **put)):
+    lease = yield from _grant_key_lease(key, ttl_ms)
+    if (yield from _with_new_leases([lease], _put_if_unchanged(key, revision, lease=lease, **put))):
         return True
-    with suppress(Unknown):  # it has no key, and ends by itself
-        yield from revoke(lease)
+    yield Unused([lease])
     return False
 
 
@@ -430,7 +470,7 @@ def _renew(key: str, ttl_ms: int | None) -> Calls[bool]:
         pair = yield from _read_pair(key)
         if not pair.mod_revision:
             return False
-        if pair.lease and not is_key_lease(pair.lease):
+        if pair.lease and not key_leases.is_key_lease(pair.lease):
             raise InvalidInput(f"{key!r} belongs to a lease, and ends with it; to give it a ttl, put it with one")
         if not pair.lease and ttl_ms is None:
             raise InvalidInput(f"{key!r} has no ttl to start again; give it one: renew(key, ttl)")
@@ -551,7 +591,7 @@ def _run(ops: Ops) -> Calls[list[Any]]:
             return [(yield from execute(ops[0]))]
         reads = all(op[0] in _READS for op in ops)
         message = m.TxnRequest(success=[_request_op(op) for op in ops])
-        answer = yield Request(m.TXN, message, READ if reads else WRITE)
+        answer = (yield Request(m.TXN, message, READ)) if reads else (yield from _change(m.TXN, message))
     except (LeaseExpired, InvalidInput, NotSupported) as error:  # refused as a whole: find out which one it was
         if len(ops) == 1:
             return [error]
@@ -566,21 +606,28 @@ def transaction(blob: bytes) -> Calls[list[Any]]:
     if any(op[0] in (wire.OP_RENEW, wire.OP_INCREMENT_TTL) for op in [*ops, *otherwise]):
         raise NotSupported("etcd has no `renew` and no `increment(ttl=…)` in a transaction: use `put(ttl=…)` there")
     leases: list[int] = []
-    try:
+
+    def grant_and_transact() -> Calls[list[Any]]:
         for branch in (ops, otherwise):
             for place, op in enumerate(branch):
                 if op[0] == wire.OP_PUT_TTL:
-                    leases.append((yield from _grant_key_lease(op[3])))
+                    leases.append((yield from _grant_key_lease(op[1], op[3])))
                     branch[place] = [wire.OP_PUT_LEASE, op[1], op[2], leases[-1]]
         if _are_plain(ops) and _are_plain(otherwise):
             return (yield from _transact(comparisons, ops, otherwise))
         return (yield from _transact_computed(comparisons, ops, otherwise))
-    except Unknown:
-        raise
-    except Error:
-        for lease in leases:
-            yield from revoke(lease)
-        raise
+
+    succeeded, results = yield from _with_new_leases(leases, grant_and_transact())
+    if leases:
+        attached = _attached_leases(ops if succeeded else otherwise)
+        yield Unused([lease for lease in leases if lease not in attached])
+    return [succeeded, results]
+
+
+def _attached_leases(ops: Ops) -> set[int]:
+    """Return the leases that the puts among these operations have attached, and no later operation has detached."""
+    last_writes = {op[1]: op for op in ops if op[0] in (wire.OP_PUT, wire.OP_PUT_LEASE, wire.OP_DELETE)}
+    return {op[3] for op in last_writes.values() if op[0] == wire.OP_PUT_LEASE}
 
 
 def _transact(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Calls[list[Any]]:
@@ -590,8 +637,15 @@ def _transact(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Calls[list[An
         failure=[_request_op(op) for op in otherwise],
     )
     reads = all(op[0] in _READS for op in [*ops, *otherwise])
-    answer = yield Request(m.TXN, message, READ if reads else WRITE)
+    leases_below = {}
+    for op in [*ops, *otherwise]:
+        if op[0] == wire.OP_DELETE_PREFIX:
+            leases_below[op[1]] = yield from _leases_below(op[1])
+    answer = (yield Request(m.TXN, message, READ)) if reads else (yield from _change(m.TXN, message))
     applied = ops if answer.succeeded else otherwise
+    for op in applied:
+        if op[0] == wire.OP_DELETE_PREFIX:
+            yield Unused(leases_below[op[1]])
     at = answer.header.revision
     return [answer.succeeded, [_result(op, each, at) for op, each in zip(applied, answer.responses, strict=True)]]
 
@@ -630,7 +684,7 @@ def _transact_computed(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Call
         at = answer.header.revision
         if changes:
             guards = [compare(key, seen[key].revision) for key in keys]
-            answer = yield Request(m.TXN, m.TxnRequest(compare=guards, success=changes), WRITE)
+            answer = yield from _change(m.TXN, m.TxnRequest(compare=guards, success=changes))
             if not answer.succeeded:
                 conflicts += 1
                 yield Backoff(conflicts)

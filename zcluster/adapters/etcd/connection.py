@@ -10,7 +10,8 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, Protocol, TypeVar
+from contextlib import suppress
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
 
 import grpc
 import grpc.aio
@@ -29,6 +30,7 @@ from zcluster.adapters.etcd.attempts import (
     backoff,
     refusal,
 )
+from zcluster.adapters.etcd.history import History
 from zcluster.adapters.etcd.store import CHANCE, UPDATES, check_fork, warn_once_of_rounding
 from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Batch, Target, Update, UpdateQueues
 from zcluster.client.requests import Op, timeout_ns
@@ -44,11 +46,23 @@ Metadata = tuple[tuple[str, str], ...]
 REACH_S: Final = 2.0
 """The time a node gets to accept a connection before the next one is tried."""
 LOGIN_S: Final = 10.0
+RETIRED_S: Final = 3600.0
+"""A channel with outdated certificates stays open at least this long, because closing it would cancel its calls."""
+REVOKE_S: Final = 1.0
+REVOKES_IN_FLIGHT: Final = 64
 PROBE: Final = m.RangeRequest(key=b"\0", count_only=True, serializable=True)
 LEADER: Final = ("hasleader", "true")
 """Makes a node that knows no leader fail a request instead of holding it."""
 CHANNEL_CLOSED: Final = (ValueError, grpc.aio.UsageError)
 """The errors of a call on a closed channel, blocking and async."""
+
+
+class Channel(NamedTuple):
+    """A channel of gRPC to one node, the contents of the files for TLS that it was opened with, and its stubs."""
+
+    grpc: Any
+    certificates: dict[str, bytes] | None
+    stubs: dict[str, Any]
 
 
 class Event(Protocol):
@@ -79,27 +93,25 @@ class Connection(ABC):
         current: the index of the node in use.
         metadata: sent with each request. None while a login is needed.
         feeds: the feeds of the open watches.
+        history: tells whether etcd was restored.
     """
 
     grpc_api: ClassVar[Any]
     """The module that opens the channels: `grpc` or `grpc.aio`."""
 
-    def __init__(self, address: EtcdAddress) -> None:
+    def __init__(self, address: EtcdAddress, history: History | None = None) -> None:
         check_fork()
         self.address = address
+        self.history = history or History()
         self.closed = False
         self.current = 0
         self.metadata: Metadata | None = None if address.name else (LEADER,)
         self.feeds: set[object] = set()
         self._forks = liveness.forks
-        credentials, options = address.credentials(), [*CHANNEL_OPTIONS]
-        self._channels = [
-            self.grpc_api.insecure_channel(target, options)
-            if credentials is None
-            else self.grpc_api.secure_channel(target, credentials, options)
-            for target in address.targets
-        ]
-        self._stubs: dict[tuple[int, str], Any] = {}
+        self._tls_files = address.tls_files()
+        self._channels = [self._open_channel(target) for target in address.targets]
+        self._retired: list[tuple[float, Channel]] = []  # with the time of their replacement
+        self._renewing = threading.Lock()  # only tried, like the lock of the login
         self._reached = [False] * len(self._channels)
         self._updates = UpdateQueues()
         self._logging_in = threading.Lock()  # only tried, never waited for, so an event loop may use it too
@@ -126,6 +138,10 @@ class Connection(ABC):
         """Start a Watch call with its first request."""
 
     @abstractmethod
+    def close_channel(self, channel: Channel) -> None:
+        """Close a channel without waiting."""
+
+    @abstractmethod
     def start_writer(self, target: Target) -> None:
         """Have the waiting updates of a target written; see `write_batches`."""
 
@@ -137,16 +153,32 @@ class Connection(ABC):
     def exchange(self, requests: calls.Calls[T], timeout: float) -> Steps[T]:
         """Send each request that `requests` yields, and return its result or raise its error."""
         give_up = monotonic() + timeout_ns(timeout) / 1e9
+        restores = self.history.seen.restores
+        unused: list[int] = []
+        try:
+            result = yield from self._answer_all(requests, give_up, unused)
+        except Error:
+            yield from self._revoke(unused, restores, give_up)
+            raise
+        if unused:
+            yield from self._revoke(unused, restores, give_up)
+        return result
+
+    def _answer_all(self, requests: calls.Calls[T], give_up: float, unused: list[int]) -> Steps[T]:
+        """Carry out `requests`, and add the leases that they report to `unused`."""
         try:
             request = next(requests)
             while True:
                 try:
-                    if isinstance(request, calls.Backoff):
+                    if isinstance(request, calls.Request):
+                        answer = yield from self._ask(request, give_up)
+                    elif isinstance(request, calls.Backoff):
                         answer = yield Sleep(backoff(request.conflicts, CHANCE.random(), give_up - monotonic()))
                     elif isinstance(request, calls.LongerTtl):
                         answer = self._allow_longer_ttl()
                     else:
-                        answer = yield from self._ask(request, give_up)
+                        unused += request.leases
+                        answer = None
                 except Error as error:
                     request = requests.throw(error)
                 else:
@@ -154,6 +186,37 @@ class Connection(ABC):
         except StopIteration as done:
             result: T = done.value
             return result
+
+    def _revoke(self, leases: list[int], restores: int, give_up: float) -> Steps[None]:
+        """Revoke leases that have no key, as far as time allows. A failure is harmless: they end by themselves.
+
+        No request is repeated, and none is sent after a restore, which may have given a lease its key again.
+        """
+        for start in range(0, len(leases), REVOKES_IN_FLIGHT):
+            node, metadata, seconds = self.current, self.metadata, min(REVOKE_S, give_up - monotonic())
+            if seconds <= 0 or metadata is None or not self._reached[node] or restores != self.history.seen.restores:
+                return
+            messages = [m.LeaseRevokeRequest(ID=lease) for lease in leases[start : start + REVOKES_IN_FLIGHT]]
+            with suppress(grpc.RpcError, Closed, *CHANNEL_CLOSED):
+                if len(messages) == 1:  # a blocking call needs no thread
+                    yield from self._call(node, m.REVOKE, messages[0], seconds, metadata)
+                else:
+                    yield from self._call_all(self.stub(node, m.REVOKE), messages, seconds, metadata)
+
+    def _call_all(self, stub: Any, messages: list[Any], seconds: float, metadata: Metadata) -> Steps[None]:
+        """Send requests at once and wait for their end, whatever their outcome."""
+        ended = self.new_event()
+        failures: list[object] = []
+
+        def note(call: Any) -> None:
+            failures.append(call.cancelled() or call.exception())  # asyncio logs an exception that is never read
+            if len(failures) == len(messages):
+                ended.set()
+
+        started = [self.start_call(stub, message, seconds, metadata) for message in messages]
+        for call in started:
+            call.add_done_callback(note)
+        yield Sleep(seconds, ended)
 
     def _allow_longer_ttl(self) -> bool:
         if self.address.rounds_ttls:
@@ -172,7 +235,10 @@ class Connection(ABC):
             span = attempts.span(monotonic())
             try:
                 if self._reached[node] or (yield from self._reach(node, span)):
-                    return (yield from self._call(node, request.method, request.message, span, metadata))
+                    seen = self.history.seen
+                    answer = yield from self._call(node, request.method, request.message, span, metadata)
+                    self.history.note_answer(seen, request, answer)
+                    return answer
             except grpc.RpcError as error:
                 code, detail = error.code().name, error.details() or ""
             try:
@@ -198,10 +264,11 @@ class Connection(ABC):
             raise
 
     def stub(self, node: int, method: m.Method) -> Any:
-        stub = self._stubs.get((node, method.path))
+        channel = self._channels[node]
+        stub = channel.stubs.get(method.path)
         if stub is None:
-            make = self._channels[node].stream_stream if method is m.WATCH else self._channels[node].unary_unary
-            stub = self._stubs[node, method.path] = make(method.path, method.serialize, method.parse)
+            make = channel.grpc.stream_stream if method is m.WATCH else channel.grpc.unary_unary
+            stub = channel.stubs[method.path] = make(method.path, method.serialize, method.parse)
         return stub
 
     def open_watch(self, first: Any) -> Steps[tuple[int, WatchStream]]:
@@ -222,6 +289,36 @@ class Connection(ABC):
         except CHANNEL_CLOSED:
             self.check_open()
             raise
+
+    # -- channels -----------------------------------------------------------------------------------------------------
+    def _open_channel(self, target: str) -> Channel:
+        if self._tls_files is None:
+            return Channel(self.grpc_api.insecure_channel(target, [*CHANNEL_OPTIONS]), None, {})
+        contents = self._tls_files.contents
+        credentials = grpc.ssl_channel_credentials(contents.get("ca"), contents.get("key"), contents.get("cert"))
+        return Channel(self.grpc_api.secure_channel(target, credentials, [*CHANNEL_OPTIONS]), contents, {})
+
+    def maybe_renew_channel(self, node: int) -> bool:
+        """Replace the channel to a node that has failed, if the files for TLS have changed. gRPC never reloads them."""
+        if self._tls_files is None or self.closed or not self._renewing.acquire(blocking=False):
+            return False
+        try:
+            self._tls_files.reload()
+            if self._channels[node].certificates == self._tls_files.contents:
+                return False
+            now = monotonic()
+            while self._retired and now - self._retired[0][0] > RETIRED_S:
+                self.close_channel(self._retired.pop(0)[1])
+            self._retired.append((now, self._channels[node]))
+            self._channels[node] = self._open_channel(self.address.targets[node])
+            if self.closed:  # by another thread, meanwhile
+                self.close_channel(self._channels[node])
+            return True
+        finally:
+            self._renewing.release()
+
+    def all_channels(self) -> list[Channel]:
+        return [*self._channels, *(channel for _, channel in self._retired)]
 
     # -- the login ----------------------------------------------------------------------------------------------------
     def log_in(self, give_up: float) -> Steps[Metadata]:
@@ -270,6 +367,7 @@ class Connection(ABC):
         Unknown. An open connection is not enough: the process behind it may hang.
         """
         self.check_open()
+        self.maybe_renew_channel(node)
         try:
             yield from self._call(node, m.RANGE, PROBE, min(seconds, REACH_S), ())
         except grpc.RpcError as error:
@@ -282,6 +380,7 @@ class Connection(ABC):
     def leave(self, node: int) -> None:
         """Move on from a node that did not answer."""
         self._reached[node] = False
+        self.maybe_renew_channel(node)
         if self.current == node:
             self.current = (node + 1) % len(self._channels)
 

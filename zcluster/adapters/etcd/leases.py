@@ -19,8 +19,8 @@ import grpc
 
 from zcluster import platform
 from zcluster.adapters.etcd import messages as m
-from zcluster.adapters.etcd.calls import is_key_lease
 from zcluster.adapters.etcd.connection import CHANNEL_CLOSED, REACH_S, Connection
+from zcluster.adapters.etcd.key_leases import is_key_lease
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.lookup import random_number
@@ -53,11 +53,13 @@ class RemoteLease(HeldLease):
         deadline: `valid_until` on the clock of `boot_ns`.
         retry_at: no renewal is sent before this time, on the same clock.
         silent_node: the node that has not answered the last renewal.
+        restores: the count of etcd's restores at the grant. After a further one, the lease's keys may be gone or back.
     """
 
     deadline: Nanoseconds = 0
     retry_at: Nanoseconds = 0
     silent_node: int | None = None
+    restores = 0
 
     def __init__(self, *arguments: Any) -> None:
         self._suspended_at_first = _suspended_ns()
@@ -136,8 +138,8 @@ class Renewals:
         answered_at = None if lease.silent_node is None else self._answered_at.get(lease.silent_node)
         return answered_at is not None and now - answered_at < lease.ttl_ns // 6
 
-    def turn(self, renew: Callable[[RemoteLease], object]) -> float:
-        """End the leases whose time is over, and start `renew` for those that are due.
+    def turn(self, renew: Callable[[RemoteLease], object], restores: int = 0) -> float:
+        """End the leases that have run out or predate a restore, and start `renew` for those that are due.
 
         Returns:
             Seconds to sleep.
@@ -146,7 +148,7 @@ class Renewals:
             leases = list(self._leases)
         wake_at = boot_ns() + SLEEP_NS_MAX
         for lease in leases:
-            if not lease.alive:
+            if not lease.alive or lease.restores < restores:
                 lease.lose()
                 with self._lock:
                     self._leases.discard(lease)
@@ -174,6 +176,7 @@ class LeaseKeeper:
         self._runs = False
 
     def keep(self, lease: RemoteLease) -> None:
+        lease.restores = self._connection.history.seen.restores
         with self._lock:
             self._renewals.add(lease)
             self.changed.set()
@@ -189,7 +192,7 @@ class LeaseKeeper:
             self.changed.clear()  # before the turn: a lease that is granted during it ends the wait at once
             with suppress(Error):  # the renewals that are due then fail, and are retried
                 yield from self._connection.log_in(monotonic() + REACH_S)
-            pause = self._renewals.turn(self._renew)
+            pause = self._renewals.turn(self._renew, self._connection.history.seen.restores)
             with self._lock:
                 if not self._renewals or self._connection.closed:
                     self._runs = False

@@ -12,7 +12,8 @@ import grpc.aio
 from zcluster.adapters.etcd import calls
 from zcluster.adapters.etcd.address import EtcdAddress
 from zcluster.adapters.etcd.attempts import CLOSED
-from zcluster.adapters.etcd.connection import Connection, Metadata
+from zcluster.adapters.etcd.connection import Channel, Connection, Metadata
+from zcluster.adapters.etcd.history import History
 from zcluster.adapters.etcd.leases import AsyncEtcdLease, LeaseKeeper, RemoteLease
 from zcluster.adapters.etcd.progress import PROGRESS_REQUEST, ask_interval
 from zcluster.adapters.etcd.store import OPERATIONS_MAX, QUEUED_WAITERS_MAX, SETTINGS, read_steps
@@ -33,8 +34,8 @@ class LoopConnection(Connection):
 
     grpc_api = grpc.aio
 
-    def __init__(self, address: EtcdAddress) -> None:
-        super().__init__(address)
+    def __init__(self, address: EtcdAddress, history: History) -> None:
+        super().__init__(address, history)
         self.loop = asyncio.get_running_loop()
         self.keeper = LeaseKeeper(self)
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -63,6 +64,9 @@ class LoopConnection(Connection):
 
     def start_watch(self, stub: Any, first: Any, metadata: Metadata) -> LoopStream:
         return LoopStream(self, stub(metadata=metadata), first)
+
+    def close_channel(self, channel: Channel) -> None:
+        self.start_task(channel.grpc.close())
 
     def start_writer(self, target: Target) -> None:
         """A task writes, so that a cancelled caller disturbs no other."""
@@ -95,8 +99,8 @@ class LoopConnection(Connection):
         self.closed = True
         for task in self._tasks:
             task.cancel()
-        for channel in self._channels:
-            await channel.close()
+        for channel in self.all_channels():
+            await channel.grpc.close()
 
     def close_from_anywhere(self) -> None:
         """Close the connection from any thread, without waiting. If its loop is not running, only mark it closed."""
@@ -138,7 +142,11 @@ class AsyncEtcdBackend(AsyncBackend):
     def __init__(self, address: EtcdAddress) -> None:
         self._address = address
         self._closed = False
+        self._history = History()
         self._connections: dict[int, LoopConnection] = {}  # by id of the loop
+
+    def cluster_id(self) -> str:
+        return self._history.cluster_id()
 
     def _connected(self) -> LoopConnection:
         """Return the running loop's connection. When one is created, those of closed loops are dropped."""
@@ -150,7 +158,7 @@ class AsyncEtcdBackend(AsyncBackend):
             for key, other in tuple(self._connections.items()):
                 if other.loop.is_closed():
                     del self._connections[key]
-            connection = self._connections[id(loop)] = LoopConnection(self._address)
+            connection = self._connections[id(loop)] = LoopConnection(self._address, self._history)
         return connection
 
     async def write(self, op: Op, size_bytes: int, timeout: float) -> Any:

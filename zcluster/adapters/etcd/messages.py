@@ -22,13 +22,14 @@ _FIELDS: Final = {
     "KeyValue": "key:bytes=1 create_revision:int64=2 mod_revision:int64=3 value:bytes=5 lease:int64=6",
     "Event": "type:int64=1 kv:KeyValue=2 prev_kv:KeyValue=3",  # an enumeration there: 0 put, 1 delete
     "RangeRequest": (
-        "key:bytes=1 range_end:bytes=2 limit:int64=3 revision:int64=4 serializable:bool=7 count_only:bool=9"
+        "key:bytes=1 range_end:bytes=2 limit:int64=3 revision:int64=4 serializable:bool=7 keys_only:bool=8 "
+        "count_only:bool=9"
     ),
     "RangeResponse": "header:Header=1 kvs:KeyValue*=2 more:bool=3 count:int64=4",
-    "PutRequest": "key:bytes=1 value:bytes=2 lease:int64=3 ignore_value:bool=5 ignore_lease:bool=6",
-    "PutResponse": "header:Header=1",
-    "DeleteRangeRequest": "key:bytes=1 range_end:bytes=2",
-    "DeleteRangeResponse": "header:Header=1 deleted:int64=2",
+    "PutRequest": "key:bytes=1 value:bytes=2 lease:int64=3 prev_kv:bool=4 ignore_value:bool=5 ignore_lease:bool=6",
+    "PutResponse": "header:Header=1 prev_kv:KeyValue=2",
+    "DeleteRangeRequest": "key:bytes=1 range_end:bytes=2 prev_kv:bool=3",
+    "DeleteRangeResponse": "header:Header=1 deleted:int64=2 prev_kvs:KeyValue*=3",
     "Compare": "result:int64=1 target:int64=2 key:bytes=3 mod_revision:int64=6 value:bytes=7",
     "RequestOp": "request_range:RangeRequest=1 request_put:PutRequest=2 request_delete_range:DeleteRangeRequest=3",
     "ResponseOp": (

@@ -13,6 +13,7 @@ from typing import Any, Final
 from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.attempts import StaleToken, needs_login, refusal
 from zcluster.adapters.etcd.calls import key_text, prefix_range
+from zcluster.adapters.etcd.history import Fingerprint
 from zcluster.errors import Compacted, Unknown
 
 ASK_S: Final = 1.0
@@ -32,6 +33,7 @@ class WatchProgress:
 
     def __init__(self, prefix: str, revision: int, previous: bool) -> None:
         self.revision = revision
+        self.fingerprint = Fingerprint(prefix, revision)
         self._prefix = prefix
         self._previous = previous
         self._delivered = revision  # changes up to this one would be repetitions
@@ -80,6 +82,7 @@ class WatchProgress:
             pair, is_deletion = event.kv, event.type == m.EVENT_DELETE
             if pair.mod_revision <= self._delivered:  # a node that lags may go back in time (etcd-io/etcd#15271)
                 continue
+            self.fingerprint.note_change(pair, is_deletion)
             changes += (pair.mod_revision, key_text(pair.key), None if is_deletion else pair.value)
             if self._previous:
                 is_new = not is_deletion and pair.create_revision == pair.mod_revision

@@ -10,7 +10,7 @@ import grpc
 
 from zcluster.adapters.etcd import calls, messages
 from zcluster.adapters.etcd.address import EtcdAddress
-from zcluster.adapters.etcd.connection import LEADER, PROBE, Connection, Metadata
+from zcluster.adapters.etcd.connection import LEADER, PROBE, Channel, Connection, Metadata
 from zcluster.adapters.etcd.leases import EtcdLease, LeaseKeeper, RemoteLease
 from zcluster.adapters.etcd.progress import PROGRESS_REQUEST, ask_interval
 from zcluster.adapters.etcd.store import OPERATIONS_MAX, QUEUED_WAITERS_MAX, SETTINGS, read_steps
@@ -53,6 +53,9 @@ class ThreadConnection(Connection):
     def start_watch(self, stub: Any, first: Any, metadata: Metadata) -> ThreadStream:
         return ThreadStream(self, stub, first, metadata)
 
+    def close_channel(self, channel: Channel) -> None:
+        channel.grpc.close()
+
     def start_writer(self, target: Target) -> None:
         """The caller writes the first batch itself, so that a thread starts only if updates compete."""
         if batch := self._updates.take(target):
@@ -65,8 +68,8 @@ class ThreadConnection(Connection):
     def close(self) -> None:
         self.closed = True
         if self._forks == liveness.forks:
-            for channel in self._channels:
-                channel.close()
+            for channel in self.all_channels():
+                self.close_channel(channel)
 
 
 class ThreadStream:
@@ -102,6 +105,9 @@ class EtcdBackend(Backend):
         self._connection = ThreadConnection(address)
         self._keeper = LeaseKeeper(self._connection)
 
+    def cluster_id(self) -> str:
+        return self._connection.history.cluster_id()
+
     def check_running(self) -> None:
         """Check that etcd can be reached.
 
@@ -125,6 +131,8 @@ class EtcdBackend(Backend):
             if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
                 return f"no answer within {timeout:g} s"
             if error.code() == grpc.StatusCode.UNAVAILABLE:  # any other refusal, as for the missing login, is an answer
+                if self._connection.maybe_renew_channel(node):
+                    return self.server_error(target, timeout)
                 details = error.details() or ""
                 return details if details.startswith("etcdserver") else "it takes no connections"
         return None
