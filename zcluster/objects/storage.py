@@ -58,7 +58,7 @@ class Storage:
         self._stream = checked_name(f"zcluster/objects/{name}", "the name of an object's stream")
         self._head_key = self._prefix + "head"
         self._backends: dict[int, StreamBackend] = {}
-        self._cluster_id: str | None = None
+        self._history_id: str | None = None
         self._is_replaced = False
         self.origin = 0
 
@@ -76,11 +76,12 @@ class Storage:
         Raises:
             Conflict: The cluster was restored or replaced.
         """
-        cluster_id = self._backend.cluster_id()
-        if self._cluster_id is None:
-            self.origin = crc32(cluster_id.encode())  # first, so that an interruption cannot leave it unset
-            self._cluster_id = cluster_id
-        elif cluster_id != self._cluster_id:
+        history_id = self._backend.history_id(self._stream)
+        if self._history_id is None:
+            # First, so that an interruption cannot leave it unset.
+            self.origin = crc32(self._backend.cluster_id().encode())
+            self._history_id = history_id
+        elif history_id != self._history_id:
             self._is_replaced = True
             raise Conflict(
                 f"the cluster was restored or replaced after this handle of object {self.name!r} was made, so calls "

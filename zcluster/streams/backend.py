@@ -40,6 +40,7 @@ class StreamBackend(ABC):
         appends_several: Whether one `append` takes more than one record.
         appends_in_transactions: Whether an append can be part of a transaction of the store.
         has_until_consumed: Whether retention can wait for the consumer groups.
+        is_restored_apart: Whether a stream can go back to an older copy while the store keeps its groups' offsets.
     """
 
     record_bytes_max: int
@@ -48,6 +49,7 @@ class StreamBackend(ABC):
     appends_several = True
     appends_in_transactions = True
     has_until_consumed = True
+    is_restored_apart = False
 
     def check_record_size(self, size_bytes: int) -> None:
         """Check the size of a record that exceeded `record_bytes_max`. A subclass may first read that limit again.
@@ -64,6 +66,21 @@ class StreamBackend(ABC):
     def cluster_id(self) -> str:
         """Return a value that changes when another system takes this one's place, and may reuse ids and offsets."""
         return ""
+
+    def history_id(self, name: str) -> str:
+        """Return a value that changes with `cluster_id`, and when this one stream is found to have lost records."""
+        return self.cluster_id()
+
+    def time_before(self, name: str, offset: int, stream_id: int, timeout: float) -> Steps[int]:
+        """Return the time of the record just below an offset, in milliseconds, or 0 if it was removed.
+
+        Only a backend that `is_restored_apart` answers. Any later loss of that record changes `history_id`.
+
+        Raises:
+            Compacted: The offset is beyond the end.
+        """
+        yield from ()
+        return 0
 
     @abstractmethod
     def append(

@@ -115,7 +115,7 @@ class BaseReader:
         self._records: deque[Record] = deque()
         self._start = checked_start(start)  # of the next fetch
         self._stream_id = NO_STREAM
-        self._cluster_id: str | None = None  # at the first fetch
+        self._history_id: str | None = None  # at the first fetch
         self._end: int | None = None  # the stream's end at the first fetch
         self._closed = False
 
@@ -180,7 +180,7 @@ class BaseReader:
             yield from self._check_cluster(timeout)
             raise
         yield from self._check_cluster(timeout)
-        self._cluster_id = stream.backend.cluster_id()
+        self._history_id = stream.backend.history_id(stream.name)
         end = self._end
         if end is None:
             end = page.end
@@ -198,11 +198,12 @@ class BaseReader:
         """Raise Compacted in a restored or new cluster, where the same id and offsets may stand for other records."""
         backend = self._stream.backend
         name = self._stream.name
-        if self._cluster_id is not None and self._cluster_id != backend.cluster_id():
+        if self._history_id is not None and self._history_id != backend.history_id(name):
             info = yield from backend.info(name, timeout)
             raise Compacted(
-                text=f"the cluster was restored or replaced after this reader of stream {name!r} began, so the offsets "
-                f"that it has read may hold other records. Read from offset {info.first} to get all records",
+                text=f"the cluster was restored or replaced, or records were lost, after this reader of stream "
+                f"{name!r} began, so the offsets that it has read may hold other records. Read from offset "
+                f"{info.first} to get all records",
                 first=info.first,
                 end=info.end,
             )

@@ -32,6 +32,7 @@ class NatsBackend(StreamBackend):
     appends_several = False
     appends_in_transactions = False
     has_until_consumed = False
+    is_restored_apart = True
 
     def __init__(self, connection: Connection, run: Callable[[Work[Any]], object]) -> None:
         self.record_bytes_max = connection.payload_bytes_max
@@ -42,6 +43,23 @@ class NatsBackend(StreamBackend):
     def _step(self, work: Work[T]) -> Steps[T]:
         result: T = yield call(self._run, work)
         return result
+
+    def history_id(self, name: str) -> str:
+        return str(self._jetstream.history.losses[name] or "")
+
+    def time_before(self, name: str, offset: int, stream_id: int, timeout: float) -> Steps[int]:
+        return self._step(partial(self._jetstream.time_before, name, offset, stream_id, _deadline(timeout)))
+
+    def append_after(
+        self, name: str, value: bytes, stream_id: int, known: int, timeout: float
+    ) -> Steps[tuple[int, list[bytes]]]:
+        async def append(deadline: float) -> int:
+            offset = await self._jetstream.append(name, stream_id, None, value, None, deadline)
+            if offset < known:
+                self._jetstream.history.note_loss(name)
+            return offset
+
+        return (yield from self._step(partial(append, _deadline(timeout)))), []
 
     def append(
         self, name: str, records: NewRecords, expect: int | None, timeout: float, stream_id: int = NO_STREAM

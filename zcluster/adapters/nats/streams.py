@@ -17,6 +17,7 @@ import msgspec
 
 from zcluster.adapters.nats import messages
 from zcluster.adapters.nats.connection import ANSWER_S, RETRY_S, Connection, NoAnswer, NotDelivered
+from zcluster.adapters.nats.history import History
 from zcluster.adapters.nats.messages import NANOSECONDS, Code, Description, Reply, nats_name
 from zcluster.base.backoff import backoff
 from zcluster.errors import (
@@ -65,6 +66,7 @@ class _Position(NamedTuple):
     name: str
     stream_id: int
     offset: int
+    losses: int
 
 
 class JetStream:
@@ -73,6 +75,7 @@ class JetStream:
         self._replicas = connection.address.replicas or REPLICAS
         self._batch_bytes = BATCH_BYTES_MIN
         self._unclaimed: dict[_Position, asyncio.Task[list[Record]]] = {}
+        self.history = History(lambda name, offset: self._time_at(name, offset, monotonic() + UNCLAIMED_S))
 
     # -- streams ------------------------------------------------------------------------------------------------------
     async def info(self, name: str, deadline: float) -> StreamInfo:
@@ -111,6 +114,7 @@ class JetStream:
     async def delete(self, name: str, deadline: float) -> bool:
         if not (await self.info(name, deadline)).exists:
             return False
+        self.history.tips.pop(name, None)
         _checked(await self._ask(f"DELETE.{nats_name(name)}", None, Reply, deadline, changes=True), Code.NO_STREAM)
         return True
 
@@ -258,8 +262,8 @@ class JetStream:
 
     async def _page(self, name: str, start: int | datetime | None, stream_id: int, deadline: float) -> Page:
         while True:
-            description = await self._describe(name, deadline)
-            info = _info(name, description)
+            description = await self._describe_for_reader(name, deadline)
+            info, losses = _info(name, description), self.history.losses[name]
             if stream_id not in (NO_STREAM, info.id):
                 raise compacted(name, start, info.first, info.end, deleted=True)
             if isinstance(start, datetime):
@@ -271,19 +275,43 @@ class JetStream:
             if offset == info.end:
                 return Page(info.id, offset, [], info.end)
             records, latest = await self._read(info, offset, deadline)
-            if latest.id == info.id and records:
+            is_same = latest.id == info.id and self.history.losses[name] == losses
+            if is_same and records:
                 return Page(info.id, offset, records, latest.end)
-            if latest.id == info.id and latest.first <= offset:
+            if is_same and latest.first <= offset:
                 raise await self._gap(latest, offset, deadline)
-            # The stream was trimmed or deleted during the read. The next round reports that, or starts later.
+            # The stream was trimmed, deleted or restored during the read. The next round reports that, or goes on.
             await self._pause(deadline, "the stream changes faster than it can be read", seconds=0)
+
+    async def _describe_for_reader(self, name: str, deadline: float) -> Description:
+        """Describe a stream, and find out whether it has lost records since the last time."""
+        asked_at = monotonic()
+        description = await self._describe(name, deadline)
+        last_time = description.state.last_ts
+        last_ms = 0 if last_time is None else max(0, milliseconds_of(last_time))
+        seconds = max(RETRY_S, deadline - monotonic())
+        if not await self.history.compare(_info(name, description), last_ms, asked_at, seconds):
+            raise self._timeout("the records have not arrived")
+        return description
+
+    async def time_before(self, name: str, offset: int, stream_id: int, deadline: float) -> int:
+        info = _info(name, await self._describe_for_reader(name, deadline))
+        if info.id != stream_id or offset <= info.first:
+            return 0
+        if offset > info.end:
+            raise compacted(name, offset, info.first, info.end)
+        return await self._time_at(name, offset - 1, deadline)
+
+    async def _time_at(self, name: str, offset: int, deadline: float) -> int:
+        record = await self._next_record(name, offset, deadline)
+        return milliseconds_of(record.time) if record is not None and record.offset == offset else 0
 
     async def _read(self, info: StreamInfo, offset: int, deadline: float) -> tuple[list[Record], StreamInfo]:
         """Return records, and the stream's state after they were read.
 
         A call that runs out of time leaves its read to the next one, so short calls also get over a slow link.
         """
-        position = _Position(info.name, info.id, offset)
+        position = _Position(info.name, info.id, offset, self.history.losses[info.name])
         reading = self._unclaimed.pop(position, None)
         if reading is None or (reading.done() and (reading.exception() or not reading.result())):
             reading = asyncio.create_task(self._records(info, offset, deadline))
@@ -291,7 +319,7 @@ class JetStream:
             await asyncio.wait([reading], timeout=max(RETRY_S, deadline - monotonic()))
             if not reading.done():
                 raise self._timeout("the records have not arrived")
-            return reading.result(), await self.info(info.name, deadline)
+            return reading.result(), _info(info.name, await self._describe_for_reader(info.name, deadline))
         except (Timeout, asyncio.CancelledError):
             self._unclaimed[position] = reading
             reading.add_done_callback(partial(self._drop_later, position))

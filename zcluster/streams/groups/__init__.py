@@ -15,6 +15,7 @@ own. See docs/consumer-groups.md.
     lag          a group's lag and the reason for it, for a trend                        steps
     origins      which group each dead letter comes from                                 steps
     replay       giving a group its dead letters again                                   steps
+    restores     noticing that the stream has lost records that the group has read     steps
     rest         the notices that wake an idle member
     member       joining, fetching, handing out batches and committing them              steps
     replaying    a member that also hands out replayed letters                           steps

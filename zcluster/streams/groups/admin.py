@@ -30,6 +30,7 @@ from zcluster.streams.groups.layout import (
     Keys,
     Position,
     Settings,
+    Witness,
     encode,
     group_states,
     split,
@@ -190,7 +191,9 @@ def seek(backend: StreamBackend, keys: Keys, target: SeekTarget, partitions: int
         else:
             raise compacted(keys.stream, target, stream.first, stream.end)
         count = state.settings.partitions if state.belongs_to(stream.id) else partitions or 1
-        if (yield from _replace(backend, state, _starting_at(stream, offset, count))):
+        seen_ms = yield from backend.time_before(keys.stream, offset, stream.id, CALL_S)
+        settings = replace(_starting_at(stream, offset, count), witness=Witness(offset, seen_ms) if seen_ms else None)
+        if (yield from _replace(backend, state, settings)):
             return offset
 
 

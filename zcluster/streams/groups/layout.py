@@ -22,7 +22,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -37,6 +37,13 @@ ROOT: Final = "zcluster/streams/"
 REPLAYS_ROOT: Final = "zcluster/replays/"
 
 
+class Witness(NamedTuple):
+    """The record just below `offset` is not newer than `seen_ms`, or else it was replaced. 0: unknown."""
+
+    offset: int
+    seen_ms: int
+
+
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     """The part of a group's state that is common to its partitions.
 
@@ -46,6 +53,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
         start: The offset of each partition that has no position of this generation.
         done: The records that were committed or skipped before this generation, counted from offset 0.
         earlier: The offsets of the partitions before their number changed. Records below them are committed.
+        witness: Vouches for these offsets; see `restores`.
     """
 
     stream_id: int
@@ -54,6 +62,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     start: int
     done: int
     earlier: tuple[tuple[int, ...], ...] = ()
+    witness: Witness | None = None
 
 
 class Holder(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -90,6 +99,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
         timed_out: One of these was a timeout, so further timeouts count.
         retry_ms: The time of day at which the pause after the last failure ends.
         unconfirmed: The first and last offset of a committed batch whose deployed function has not returned yet.
+        seen_ms: The time of the newest record that was fetched, or 0; see `restores`.
         unsupported: The reason for the last setback, if the consumer needs something that the backend lacks.
 
     The fields from `holder` on are optional: earlier releases neither write nor keep them.
@@ -112,6 +122,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
     timed_out: bool = False
     retry_ms: int = 0
     unconfirmed: tuple[int, int] | None = None
+    seen_ms: int = 0
     unsupported: str = ""
 
     @property
@@ -361,11 +372,18 @@ class GroupState:
         """The offset from which no record is committed."""
         return max(map(max, ([position.offset for position in self.positions], *self.settings.earlier)))
 
+    @cached_property
+    def witness(self) -> Witness:
+        """The witness of the highest offset that has one."""
+        witnesses = [Witness(position.offset, position.seen_ms) for position in self.positions if position.seen_ms]
+        return max([self.settings.witness or Witness(0, 0), *witnesses])
+
     def repartitioned(self, partitions: int, generation: int) -> Settings:
         """Return settings with another number of partitions, under which exactly the same records are committed."""
         start = min(self.offsets)
         earlier = tuple(offsets for offsets in (*self.settings.earlier, tuple(self.offsets)) if max(offsets) > start)
-        return Settings(self.settings.stream_id, generation, partitions, start, self.done, earlier)
+        witness = self.witness if self.witness.seen_ms else None
+        return Settings(self.settings.stream_id, generation, partitions, start, self.done, earlier, witness)
 
 
 def group_states(values: Mapping[str, bytes]) -> list[GroupState]:

@@ -44,7 +44,7 @@ from zcluster.errors import (
 )
 from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend
-from zcluster.streams.groups import admin, letters, origins
+from zcluster.streams.groups import admin, letters, origins, restores
 from zcluster.streams.groups.balance import Balancer
 from zcluster.streams.groups.blame import Cause, Host, cause_of, reason_of
 from zcluster.streams.groups.layout import (
@@ -341,6 +341,8 @@ class Member:
             yield Sleep(wait)
         elif unserved[0].cursor != unserved[-1].cursor:
             wait = 0
+        assert self._state is not None
+        yield from restores.check(self._backend, self._state, unserved, call_seconds(deadline))
         while unserved:
             first = unserved[0]
             settings = self._settings
@@ -353,8 +355,9 @@ class Member:
                 return
             self._is_quiet &= not page.records
             records = split(page.records, settings)
+            newest_ms = restores.newest_ms(self._backend, page)
             for held in unserved:
-                held.accept(page, records[held.number])
+                held.accept(page, records[held.number], newest_ms)
             unserved = [held for held in unserved if held.cursor > page.start + len(page.records)]
 
     def _report_gap(self, partition: Partition, error: Compacted) -> Steps[None]:
@@ -492,7 +495,7 @@ class Member:
             yield from self._announce(Presence(holder_name(None), consumer=self._host.consumer), joining=True)
             return False
         for held in self._held.values():
-            held.cursor = max(held.cursor, state.offsets[held.number])
+            held.skip_to(state.offsets[held.number], state.witness)
         if not self._was_slow and not (yield from self._relieve_slow_members(state)):
             return False
         requests = {member_id: member.requests for member_id, member in state.members.items()}
@@ -1034,7 +1037,7 @@ class Member:
 
         A restored cluster may have the partition's keys unchanged, but other records at the buffered offsets.
         """
-        return partition.cluster_id != self._backend.cluster_id()
+        return partition.history_id != self._backend.history_id(self._keys.stream)
 
     def _forget(self, partitions: Iterable[Partition]) -> None:
         """Drop these partitions from memory. The next refresh takes again those that the store still lists as ours."""
@@ -1055,8 +1058,7 @@ class Member:
             seen = old.fetched
         position = replace(old, stalled=stalled)
         partition = Partition(number, holder, position, stored, died=died, seen=seen)
-        partition.cursor = state.offsets[number]
-        partition.cluster_id = self._backend.cluster_id()
+        restores.begin(self._backend, partition, state)
         partition.retry_at = self._clock() + min(
             (position.retry_ms - self._host.time_ms()) / 1000, self._pause_s(position)
         )

@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from zcluster.base.backoff import backoff
-from zcluster.streams.groups.layout import Holder, Position, encode
+from zcluster.streams.groups.layout import Holder, Position, Witness, encode
 from zcluster.streams.records import Page, Record
 
 BACKOFF_S: Final = 0.05
@@ -39,7 +39,9 @@ class Partition:
         cursor: The offset of the next fetch.
         pending: The partition's uncommitted records below `cursor`.
         turn: See Position.
-        cluster_id: The cluster in which the member took the partition.
+        history_id: That of the stream when the member took the partition.
+        seen_ms: See Position.
+        unchecked: The witnesses to check before the next fetch.
         retry_at: The monotonic time before which a failed record is not tried again.
     """
 
@@ -58,7 +60,9 @@ class Partition:
         self.cursor = position.offset
         self.pending: list[Record] = []
         self.turn = position.turn
-        self.cluster_id = ""
+        self.history_id = ""
+        self.seen_ms = position.seen_ms
+        self.unchecked: set[Witness] = set()
         self.retry_at = 0.0
         # A holder that died outside of the suspects may have been working on the partition's next batch.
         self._orphaned = died and not position.attempts and position.offset < seen
@@ -67,13 +71,23 @@ class Partition:
             position = replace(position, running=False, error=DIED) if died else _excused(position)
         self.position = replace(position, held=True, holder=holder, fetched=position.offset)
 
-    def accept(self, page: Page, records: list[Record]) -> None:
+    def skip_to(self, offset: int, witness: Witness) -> None:
+        """Move the cursor past records that other partitions have committed, on the word of their witness."""
+        if offset > self.cursor:
+            self.cursor = offset
+            self.seen_ms = 0
+            if witness.offset >= offset:  # members of earlier releases leave none
+                self.seen_ms = witness.seen_ms
+                self.unchecked.add(witness)
+
+    def accept(self, page: Page, records: list[Record], newest_ms: int = 0) -> None:
         """Buffer the partition's `records` of a page, unless the buffer is in use or the page does not fit on."""
         page_end = page.start + len(page.records)
         if self.pending or not page.start <= self.cursor <= page_end:
             return
         self.pending = records[bisect_left(records, self.cursor, key=attrgetter("offset")) :]
         self.cursor = page_end
+        self.seen_ms = max(self.seen_ms, newest_ms)
         if self._offset_after(0) >= self._seen or (not self.pending and page_end >= page.end):
             self._orphaned = False
 
@@ -105,7 +119,7 @@ class Partition:
 
     def noted(self) -> Position:
         """The position that notes the fetched records, and moves past none."""
-        return replace(self.position, fetched=self.cursor)
+        return replace(self.position, fetched=self.cursor, seen_ms=self.seen_ms)
 
     def trying(self, batch_size: int, attempts: int) -> Position | None:
         """The position to store before the next records are handed out, or None if they are not under suspicion."""
@@ -123,7 +137,7 @@ class Partition:
         offset = self._offset_after(count)
         suspect_until = old.suspect_until if offset < old.suspect_until else 0
         position = Position(old.generation, offset, old.done + count, held=True, suspect_until=suspect_until)
-        return replace(position, holder=old.holder, fetched=self.cursor, turn=self.turn)
+        return replace(position, holder=old.holder, fetched=self.cursor, turn=self.turn, seen_ms=self.seen_ms)
 
     def failed(self, count: int, error: str, attempts: int) -> Position:
         """The position after a failure of the next `count` records."""
