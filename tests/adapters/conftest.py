@@ -13,6 +13,7 @@ import pytest
 import zcluster
 from tests.adapters.etcd_nodes import ETCD, EtcdNodes
 from tests.adapters.nats_servers import NATS, NatsServers
+from tests.adapters.postgres_cluster import ClusterOnPostgres
 from tests.adapters.postgres_server import PGBOUNCER, PROGRAMS, PgBouncer, PostgreSQL
 
 PACKAGES = {
@@ -71,7 +72,9 @@ def home_for_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def connect(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], zcluster.Client]]:
+def connect(
+    tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> Iterator[Callable[[str], zcluster.Client]]:
     """Gives the client of a backend."""
     clients: dict[str, Any] = {}
     with ExitStack() as stack:
@@ -81,14 +84,21 @@ def connect(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str]
                 if reason := missing(backend.removesuffix("+etcd")):
                     pytest.skip(reason)
                 clients[backend] = stack.enter_context(
-                    start(backend, tmp_path_factory.mktemp("nodes"), stack, client_of)
+                    start(backend, tmp_path_factory.mktemp("nodes"), stack, client_of, request)
                 )
             return clients[backend]
 
         yield client_of
 
 
-def start(backend: str, directory: Path, stack: ExitStack, client_of: Callable[[str], Any]) -> zcluster.Client:
+def start(
+    backend: str, directory: Path, stack: ExitStack, client_of: Callable[[str], Any], request: pytest.FixtureRequest
+) -> zcluster.Client:
+    if backend == "postgres":
+        address = request.getfixturevalue("postgres").address()
+        return stack.enter_context(ClusterOnPostgres(directory / "cluster", address, nodes=1, workers=2)).connect()
+    if backend == "pgbouncer":
+        return zcluster.connect(request.getfixturevalue("pgbouncer").address())
     if backend == "dask+etcd":
         return zcluster.connect(client_of("dask").pool.backend.address, kv=client_of("etcd").address)
     if backend == "ray+etcd":  # the clients of a program share its Ray

@@ -13,6 +13,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -61,6 +62,14 @@ def make_switch(address: str) -> None:
     ip("link set switch up")
 
 
+def name_address(name: str, address: str) -> None:
+    """Give an address a name, for this program and for the hosts that boot later. Call `make_switch` first."""
+    assert "switch" in psutil.net_if_addrs(), "this program must be started by run_isolated"
+    names = Path("names").absolute()
+    names.write_text(f"127.0.0.1 localhost\n{address} {name}\n")
+    subprocess.run(["mount", "--bind", names, "/etc/hosts"], check=True)  # only in this program's mount namespace
+
+
 class Host:
     """A host with its own directory, which it keeps when it is killed."""
 
@@ -97,6 +106,20 @@ class Host:
         self._process.kill()
         self._process.wait()
         self._init.wait()
+
+    def pause(self) -> None:
+        """Freeze all its processes. Its kernel still keeps their connections open."""
+        self._paused: set[psutil.Process] = set()
+        while running := set(self._init.children(recursive=True)) - self._paused:
+            self._paused |= running
+            for process in running:
+                with suppress(psutil.NoSuchProcess):
+                    process.suspend()
+
+    def resume(self) -> None:
+        for process in self._paused:
+            with suppress(psutil.NoSuchProcess):
+                process.resume()
 
     def cut_off(self) -> None:
         """Drop its packets in both directions, while its own link stays up."""

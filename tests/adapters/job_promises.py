@@ -224,7 +224,7 @@ def controls(client: zcluster.Client) -> None:
     jobs.cancel_all(running=True)
 
 
-@promise("`timeout=…`", JOBS, refused=dict.fromkeys(JOBS[1:], "limit the time in the function"))
+@promise("`timeout=…`", JOBS, refused=dict.fromkeys(("dask+etcd", "ray+etcd"), "limit the time in the function"))
 def time_limit(client: zcluster.Client) -> None:
     @zcluster.job(timeout=0.2, name=fresh())
     def endless() -> None:

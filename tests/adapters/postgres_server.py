@@ -1,4 +1,4 @@
-"""A private PostgreSQL and a PgBouncer on loopback, from the system's programs.
+"""A private PostgreSQL and a PgBouncer from the system's programs, on loopback or in the network of `hosts`.
 
 Both refuse to run as root, so root runs them as the user `nobody`. This module can be imported without psycopg.
 """
@@ -43,9 +43,19 @@ def new_schema() -> str:
     return f"test_{secrets.token_hex(6)}"
 
 
+def is_only_user() -> bool:
+    """Return whether this is root of a user namespace that has no other user, as after `unshare --map-root-user`."""
+    mapping = Path("/proc/self/uid_map")
+    return os.geteuid() == 0 and mapping.exists() and mapping.read_text().split()[2:] == ["1"]
+
+
+WITHOUT_ROOT = ["unshare", "--user"] if is_only_user() else []
+"""In a user namespace without a mapping, a process counts as `nobody` and keeps its files."""
+
+
 def server_account() -> dict[str, Any]:
     """Return the arguments of `subprocess.Popen` that choose a server's user."""
-    if os.geteuid() != 0:
+    if os.geteuid() != 0 or WITHOUT_ROOT:
         return {}
     user = pwd.getpwnam("nobody")
     return {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
@@ -73,16 +83,17 @@ class Server:
 
     directory: Path
 
-    def __init__(self, password: str) -> None:
+    def __init__(self, password: str, host: str, port: int | None) -> None:
         self.password = password
-        (self.port,) = free_ports(1)
+        self.host = host
+        self.port = port or free_ports(1)[0]
         self._process: subprocess.Popen[bytes] | None = None
         self._paused: list[psutil.Process] = []
 
     @property
     def url(self) -> str:
         """The address for psycopg, as an ordinary user who owns the database."""
-        return f"postgresql://{USER}:{self.password}@{HOST}:{self.port}/{DATABASE}"
+        return f"postgresql://{USER}:{self.password}@{self.host}:{self.port}/{DATABASE}"
 
     def address(self, schema: str | None = None) -> str:
         """Return an address for zcluster. Without `schema`, each call names a new one."""
@@ -99,7 +110,7 @@ class Server:
         log = self.directory / "log"
         with log.open("a") as output:
             self._process = subprocess.Popen(
-                self._command(),
+                [*WITHOUT_ROOT, *self._command()],
                 cwd=self.directory,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -182,8 +193,8 @@ class Server:
 class PostgreSQL(Server):
     """A new, empty server. `settings` are those of postgresql.conf, and apply from each `start`."""
 
-    def __init__(self, *, fsync: bool = False, **settings: object) -> None:
-        super().__init__(secrets.token_hex(16))
+    def __init__(self, *, fsync: bool = False, host: str = HOST, port: int | None = None, **settings: object) -> None:
+        super().__init__(secrets.token_hex(16), host, port)
         self.settings = {"fsync": fsync, **settings}
 
     @property
@@ -199,7 +210,7 @@ class PostgreSQL(Server):
             "NAME": DATABASE,
             "USER": USER,
             "PASSWORD": self.password,
-            "HOST": HOST,
+            "HOST": self.host,
             "PORT": self.port,
         }
 
@@ -211,12 +222,14 @@ class PostgreSQL(Server):
         self._write("password", self.password)
         access = [f"--username={SUPERUSER}", "--pwfile=password", "--auth=scram-sha-256"]
         self._run("initdb", *access, "--no-locale", "--encoding=UTF8", "--no-sync", "data")
+        with open(self.data_directory / "pg_hba.conf", "a") as rules:
+            rules.write("host all all samenet scram-sha-256\n")
         statements = f"create user {USER} password '{self.password}'\ncreate database {DATABASE} owner {USER}\n"
         self._run("postgres", "--single", "-D", "data", "-F", "--exit_on_error=on", "postgres", stdin=statements)
 
     def _run(self, program: str, *arguments: str, stdin: str = "") -> None:
         done = subprocess.run(
-            [PROGRAMS / program, *arguments],
+            [*WITHOUT_ROOT, PROGRAMS / program, *arguments],
             cwd=self.directory,
             input=stdin,
             capture_output=True,
@@ -227,18 +240,18 @@ class PostgreSQL(Server):
         assert done.returncode == 0, done.stdout + done.stderr
 
     def _command(self) -> list[str]:
-        settings = {"listen_addresses": HOST, "port": self.port, "unix_socket_directories": "", **self.settings}
+        settings = {"listen_addresses": self.host, "port": self.port, "unix_socket_directories": "", **self.settings}
         return [str(PROGRAMS / "postgres"), "-D", "data", *(f"--{name}={value}" for name, value in settings.items())]
 
 
 class PgBouncer(Server):
     """A pooler in transaction mode in front of `server`. `settings` are those of pgbouncer.ini."""
 
-    def __init__(self, server: PostgreSQL, **settings: object) -> None:
-        super().__init__(server.password)
+    def __init__(self, server: PostgreSQL, *, port: int | None = None, **settings: object) -> None:
+        super().__init__(server.password, server.host, port)
         self._server_port = server.port
         self._settings = {
-            "listen_addr": HOST,
+            "listen_addr": self.host,
             "listen_port": self.port,
             "unix_socket_dir": "",
             "auth_type": "scram-sha-256",
@@ -255,7 +268,7 @@ class PgBouncer(Server):
             self.crash()
 
     def _prepare(self) -> None:
-        lines = ["[databases]", f"{DATABASE} = host={HOST} port={self._server_port}", "[pgbouncer]"]
+        lines = ["[databases]", f"{DATABASE} = host={self.host} port={self._server_port}", "[pgbouncer]"]
         lines += [f"{name} = {value}" for name, value in self._settings.items()]
         self._write("pgbouncer.ini", "\n".join(lines) + "\n")
         self._write("users", f'"{USER}" "{self.password}"\n')

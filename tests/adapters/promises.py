@@ -25,12 +25,12 @@ import zcluster
 from zcluster.coordination import AsyncLock, Dict, Election, Lock, ReadWriteLock, Semaphore
 
 Check = Callable[[Any], None]
-STORES = ("zcluster", "etcd")
+STORES = ("zcluster", "postgres", "etcd")
 POOLS = ("zcluster", "dask", "ray")
-JOBS = ("zcluster", "dask+etcd", "ray+etcd")
-STREAMS = ("zcluster", "nats")
+JOBS = ("zcluster", "postgres", "dask+etcd", "ray+etcd")
+STREAMS = ("zcluster", "postgres", "nats")
 TITLES = {"zcluster": "zcluster", "dask": "Dask", "ray": "Ray", "etcd": "etcd", "nats": "NATS and etcd"}
-TITLES |= {"dask+etcd": "Dask and etcd", "ray+etcd": "Ray and etcd"}
+TITLES |= {"postgres": "PostgreSQL", "dask+etcd": "Dask and etcd", "ray+etcd": "Ray and etcd"}
 
 
 @dataclass(frozen=True)

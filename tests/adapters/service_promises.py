@@ -8,7 +8,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 import pytest
@@ -63,8 +63,8 @@ def service(client: zcluster.Client) -> None:
     "… replicas follow the load, and are replaced", JOBS, NOT_ON_DASK, {"ray+etcd": "a death fails all sent calls"}
 )
 def service_replicas(client: zcluster.Client) -> None:
-    with running(client) as parser:
-        until(lambda: [info.replicas for info in describe_services(client.kv)] == [0], PATIENCE_S)
+    with running(client) as parser, closing(client.service_backend.open_store()) as records:
+        until(lambda: [info.replicas for info in describe_services(records)] == [0], PATIENCE_S)
         assert isinstance(parser.die().exception(PATIENCE_S), zcluster.ActorDied)
         assert parser.pid().result(PATIENCE_S)
 

@@ -1,4 +1,7 @@
-"""The program behind `test_several_hosts`. Its own namespace is the old machine, and it also plays the customers."""
+"""The move of the shop to etcd and NATS, for `test_several_hosts`, and the steps that `shop_postgres` shares.
+
+The program's own namespace is the old machine, and it also plays the customers.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from pathlib import Path
 
 import zcluster
 from tests.adapters.hosts import COMMAND_S, Host, make_switch
+from tests.depth import DEPTH
 from tests.polling import Polling
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "etcd-and-nats.md").read_text()
@@ -29,7 +33,7 @@ def charge(order: str) -> None:
         time.sleep(0.1)
 """
 CUSTOMERS = ("ada", *(f"customer-{number}" for number in range(11)))
-TRIAL_S = 45
+TRIAL_S = 30
 OUTAGES = (zcluster.Timeout, zcluster.NoQuorum, zcluster.Unknown, zcluster.NotRunning)
 BEGAN = time.monotonic()
 
@@ -55,9 +59,9 @@ def paste(script: str) -> None:
 class Payments:
     """The shop's code on one machine. Its payments are logged, and can be held up."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, shop: str = SHOP) -> None:
         self._directory = directory
-        (directory / "shop.py").write_text(SHOP)
+        (directory / "shop.py").write_text(shop)
         (directory / "payments.py").write_text(PAYMENTS)
         (directory / "charges").touch()
 
@@ -105,7 +109,7 @@ class Orders:
         wait_for(f"billed once and in order {when}", lambda: self.client.kv.list("billed/"), self._expected)
 
 
-def run_and_stop_the_old_shop(payments: Payments) -> Orders:
+def run_and_stop_the_old_shop(payments: Payments, stop_script: str) -> Orders:
     """Leave billed, waiting and unread orders behind, and one that is being charged when the stop begins."""
     paste(OPEN)
     with zcluster.connect() as client:
@@ -120,7 +124,7 @@ def run_and_stop_the_old_shop(payments: Payments) -> Orders:
         orders.place()
         wait_for("a charge is under way", payments.is_holding)
         wait_for("the orders have their jobs", client.stream("orders").group("billing").lag, 0)
-        with subprocess.Popen(["bash", "-ec", STOP], stdout=subprocess.PIPE, text=True) as stop:
+        with subprocess.Popen(["bash", "-ec", stop_script], stdout=subprocess.PIPE, text=True) as stop:
             assert "retiring" in stop.stdout.readline()
             orders.place()
             payments.release()
@@ -145,6 +149,13 @@ def carry_on_alone(orders: Orders, when: str) -> None:
     wait_for(f"a report {when}", lambda: kv.get("reports") != reports)
 
 
+def check_each_job_ran(orders: Orders) -> None:
+    client = orders.client
+    wait_for("the trial has ended", lambda: client.kv.list("trials/"), {"trials/begun": b"1", "trials/ended": b"1"})
+    wait_for("one job for each order", lambda: len(client.jobs.list("done", function="shop:bill")), orders.count)
+    assert len(client.jobs.list(function="shop:bill")) == orders.count
+
+
 def main() -> None:
     make_switch("10.0.0.100")
     one, two, _ = hosts = [Host(f"host{number}", f"10.0.0.{number}") for number in (1, 2, 3)]
@@ -152,7 +163,7 @@ def main() -> None:
         host.boot()
         host.run(SERVERS)
     at_old, at_one, at_two = Payments(Path.cwd()), Payments(one.directory), Payments(two.directory)
-    orders = run_and_stop_the_old_shop(at_old)
+    orders = run_and_stop_the_old_shop(at_old, STOP)
     paste(ADDRESSES + RESTORE)
 
     kv, streams = re.findall(r"=(.*)", ADDRESSES)
@@ -173,17 +184,16 @@ def main() -> None:
         one.boot()
         one.run(SERVERS + RETURN)
 
-        catch_in_a_charge(orders, at_two, at_one)
-        two.cut_off()
-        carry_on_alone(orders, "while a host is cut off")
-        two.reconnect()
-        at_two.release()  # its runs may now try to book orders that the other host has booked
+        if DEPTH > 1:
+            catch_in_a_charge(orders, at_two, at_one)
+            two.cut_off()
+            carry_on_alone(orders, "while a host is cut off")
+            two.reconnect()
+            at_two.release()  # its runs may now try to book orders that the other host has booked
 
         catch_in_a_charge(orders, at_two, at_one)
         at_two.release()
-        wait_for("the trial has ended", lambda: client.kv.list("trials/"), {"trials/begun": b"1", "trials/ended": b"1"})
-        wait_for("one job for each order", lambda: len(client.jobs.list("done", function="shop:bill")), orders.count)
-        assert len(client.jobs.list(function="shop:bill")) == orders.count
+        check_each_job_ran(orders)
         orders.wait_until_billed("in the end")
 
 

@@ -47,7 +47,7 @@ def append_and_read(client: zcluster.Client) -> None:
     assert info in client.streams()
     assert offsets(pickle.loads(pickle.dumps(client)).stream(stream.name).read()) == [0, 1, 2]
     with pytest.raises(zcluster.TooLarge):
-        stream.append(bytes(2 << 20))
+        stream.append(bytes(stream.backend.record_bytes_max + 1))
 
 
 @promise("… from many callers at once", STREAMS)

@@ -41,6 +41,20 @@ def test_backend_keeps_promise(backend: str, promise: Promise, connect: Callable
         promise.check(client)
 
 
+DATA_PROMISES = [
+    promise
+    for promise in PROMISES
+    if promise.backends in (STORES, STREAMS) and promise.check is not stream_promises.consumer_timeout
+]
+"""The promises that need no workers."""
+
+
+@pytest.mark.deep(keep=["watch", "async_store", "computed_transaction", "follow", "append_in_transaction", "groups"])
+@pytest.mark.parametrize("promise", DATA_PROMISES, ids=lambda promise: promise.check.__name__)
+def test_address_behind_pgbouncer_keeps_promise(promise: Promise, connect: Callable[[str], zcluster.Client]) -> None:
+    promise.check(connect("pgbouncer"))
+
+
 def second_client(client: zcluster.Client, backend: str) -> zcluster.Client:
     return zcluster.connect("ray://" if backend == "ray" else client.pool.backend.address)
 

@@ -1,17 +1,31 @@
-"""The commands of docs/reference/etcd-and-nats.md move a shop to two hosts, where it survives the loss of either."""
+"""The manual's commands move a running shop to two hosts, where it survives the loss of either.
+
+The pages are docs/postgresql.md and docs/reference/etcd-and-nats.md.
+"""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.adapters.conftest import missing
+from tests.adapters.conftest import require
 from tests.adapters.hosts import missing_namespaces, run_isolated
 from tests.skips import linux_only
 
 pytestmark = [pytest.mark.slow, linux_only("network namespaces")]
 
 
-def test_each_order_is_billed_once_through_a_move_a_death_and_a_partition(tmp_path_factory):
-    if reason := missing("etcd") or missing("nats") or missing_namespaces():
+def walk(module, directory):
+    if reason := missing_namespaces():
         pytest.skip(reason)
-    assert run_isolated("tests.adapters.shop_move", tmp_path_factory.mktemp("hosts"), timeout_s=600) == 0
+    assert run_isolated(module, directory, timeout_s=600) == 0
+
+
+def test_each_order_is_billed_once_on_postgresql_through_faults_and_the_move_back(tmp_path_factory):
+    require("postgres", "pgbouncer")
+    walk("tests.adapters.shop_postgres", tmp_path_factory.mktemp("hosts"))
+
+
+def test_each_order_is_billed_once_on_etcd_and_nats_through_a_move_and_a_death(tmp_path_factory):
+    """A deep run also cuts a host off."""
+    require("etcd", "nats")
+    walk("tests.adapters.shop_move", tmp_path_factory.mktemp("hosts"))

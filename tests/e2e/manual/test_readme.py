@@ -15,23 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.manual.pages import ROOT, blocks, paste
+from tests.e2e.manual.pages import ROOT, blocks, paste, programs, run
 
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 UNIT = ROOT / "examples" / "systemd" / "zcluster.service"
 ZCLUSTER = [sys.executable, "-m", "zcluster"]
 
 pytestmark = pytest.mark.slow
-
-
-def programs(page: str) -> dict[str, str]:
-    """Return a page's programs by name. A block that imports zcluster begins one, and other blocks continue it."""
-    sources: list[str] = []
-    for block in blocks(page, "python"):
-        if re.search("^import zcluster$", block, re.MULTILINE):
-            sources.append("")
-        sources[-1] += block
-    return {f"{Path(page).stem}_{number}": source for number, source in enumerate(sources, 1)}
 
 
 TYPED = {
@@ -52,15 +42,6 @@ PROGRAMS = {
     **programs("docs/checking.md"),
     **programs("docs/operations.md"),
 }
-
-
-def run(script: Path, directory: Path) -> str:
-    """Run a script, which must succeed without warnings, and return its output."""
-    command = [sys.executable, "-W", "error", str(script)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=directory, check=False)
-    assert done.returncode == 0, done.stderr
-    assert done.stderr == ""
-    return done.stdout
 
 
 def shortened(commands: str) -> str:
