@@ -1,45 +1,158 @@
-"""Hosts that share etcd and NATS, for `adapters.py`, and the module that they deploy. All are on this machine."""
+"""Jobs and consumers on hosts that share PostgreSQL, or three etcd nodes and three NATS servers.
+
+All are on this machine. Each host is a cluster of one node with two workers. Celery has two workers and a Redis, and
+procrastinate two workers and the same kind of PostgreSQL server. Redis, PostgreSQL and etcd sync every write.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import NamedTuple
 
-import zcluster
-from benchmarks.job_probe import probe
+from benchmarks import host_application, jobs, streams
+from benchmarks.job_probe import PATIENCE_S, Starts
 from benchmarks.job_queue import OwnQueue
-from benchmarks.peers import etcd, nats
+from benchmarks.jobs import CELERY, PROCRASTINATE
+from benchmarks.peers import etcd, nats, postgresql
+from benchmarks.scorecard import OWN, Experiment, Figures, Target, beside, measure_one
 
+ONE_ON_POSTGRES, TWO_ON_POSTGRES = "zcluster-postgres-host", "zcluster-postgres-hosts"
+ONE_ON_ETCD, TWO_ON_ETCD = "zcluster-host", "zcluster-hosts"
+EMPTY_JOBS, NAPS_PER_HOST, RECORDS = 10_000, 120, 20
 NAP_S = 0.1
-PARTITIONS = 2
+
+BACKLOG = "empty jobs per second from a backlog"
+NAPS = f"jobs per second that each sleep {NAP_S * 1000:.0f} ms"
+JOBS_RESUME = "the jobs of a killed host run again, s"
+CONSUMER_RESUMES = "the partitions of a killed host are consumed again, s"
 
 
-@zcluster.job
-def nap(path: str, seconds: float) -> None:
-    probe(path)
-    time.sleep(seconds)
+class Setup(NamedTuple):
+    """`start_servers` returns the flags for `zcluster up`."""
+
+    hosts: int
+    start_servers: Callable[[ExitStack], tuple[str, ...]]
 
 
-@zcluster.consumer("paths", group="notes", partitions=PARTITIONS)
-def note(batch: Any) -> None:
-    for record in batch:
-        probe(record.value.decode())
+def start_postgres(stack: ExitStack) -> tuple[str, ...]:
+    return "--kv", stack.enter_context(postgresql.server()).url
+
+
+def start_etcd_and_nats(stack: ExitStack) -> tuple[str, ...]:
+    store = "etcd://" + stack.enter_context(etcd.EtcdCluster()).endpoints.replace("http://", "")
+    urls = stack.enter_context(nats.NatsCluster()).urls.values()
+    return "--kv", store, "--streams", "nats://" + ",".join(url.removeprefix("nats://") for url in urls)
+
+
+SETUPS = {
+    ONE_ON_POSTGRES: Setup(1, start_postgres),
+    TWO_ON_POSTGRES: Setup(2, start_postgres),
+    ONE_ON_ETCD: Setup(1, start_etcd_and_nats),
+    TWO_ON_ETCD: Setup(2, start_etcd_and_nats),
+}
 
 
 @contextmanager
-def running(count: int) -> Iterator[list[OwnQueue]]:
-    """Provide hosts with two workers each, on three etcd nodes and three NATS servers."""
+def running(system: str) -> Iterator[list[OwnQueue]]:
+    """Provide the hosts of a system, on new servers."""
+    setup = SETUPS[system]
     with ExitStack() as stack:
-        store = "etcd://" + stack.enter_context(etcd.EtcdCluster()).endpoints.replace("http://", "")
-        urls = stack.enter_context(nats.NatsCluster()).urls.values()
-        streams = "nats://" + ",".join(url.removeprefix("nats://") for url in urls)
+        flags = setup.start_servers(stack)
         hosts = []
-        for _ in range(count):
+        for _ in range(setup.hosts):
             directory = Path(stack.enter_context(TemporaryDirectory()))
-            host = OwnQueue(directory, 1, deployed=True, flags=("--kv", store, "--streams", streams))
-            hosts.append(stack.enter_context(closing(host)))
+            hosts.append(stack.enter_context(closing(OwnQueue(directory, 1, deployed=True, flags=flags))))
         yield hosts
+
+
+def backlog(system: str, scale: float) -> Figures:
+    if system not in SETUPS:
+        return {BACKLOG: jobs.backlog(system, scale)[jobs.BACKLOG]}
+    count = int(EMPTY_JOBS * scale)
+    with TemporaryDirectory() as scratch, running(system) as hosts:
+        starts = Starts(Path(scratch))
+        for host in hosts:
+            host.start_workers()
+        hosts[0].command("jobs", "pause", "default")
+        hosts[0].fill(starts.path, count)
+        hosts[0].command("jobs", "resume", "default")
+        return {BACKLOG: jobs.starts_per_s(starts, count, PATIENCE_S)}
+
+
+def sharing(system: str, scale: float) -> Figures:
+    count = int(NAPS_PER_HOST * SETUPS[system].hosts * scale)
+    with TemporaryDirectory() as scratch, running(system) as hosts:
+        starts = Starts(Path(scratch))
+        for host in hosts:
+            host.command("deploy", host_application.__name__)
+        hosts[0].client.jobs.enqueue_many(host_application.nap, [(starts.path, NAP_S)] * count)
+        return {NAPS: jobs.starts_per_s(starts, count, PATIENCE_S)}
+
+
+def loss(system: str, scale: float) -> Figures:
+    """Kill the older of two hosts while it runs a job and holds a partition."""
+    with TemporaryDirectory() as first, TemporaryDirectory() as second, running(system) as (lost, survivor):
+        runs, records = Starts(Path(first)), Starts(Path(second))
+        lost.command("deploy", host_application.__name__)
+        lost.client.jobs.enqueue(host_application.nap, runs.path, 3600)
+        runs.require(1)
+        survivor.command("deploy", host_application.__name__)
+        killed_ns = time.monotonic_ns()
+        lost.kill_everything()
+        for number in range(RECORDS):
+            survivor.client.stream("paths").append(records.path.encode(), key=str(number))
+        runs.require(2)
+        records.require(RECORDS)
+        resumed = {JOBS_RESUME: runs.read()[-1], CONSUMER_RESUMES: records.read()[-1]}
+        return {title: (start.at_ns - killed_ns) / 1e9 for title, start in resumed.items()}
+
+
+def throughput(system: str, scale: float) -> Figures:
+    """Append and consume as `streams.small` does, with a client of the server's address."""
+    with postgresql.server() as server:
+        return asyncio.run(streams.small_records(OWN, server.url, 2 * scale))
+
+
+EXPERIMENTS = {
+    "backlog": Experiment(
+        backlog,
+        (*SETUPS, CELERY, PROCRASTINATE),
+        rounds=2,
+        once=(TWO_ON_POSTGRES, ONE_ON_ETCD, TWO_ON_ETCD),
+        targets=[
+            beside(BACKLOG, CELERY, 3, ONE_ON_POSTGRES),
+            beside(BACKLOG, PROCRASTINATE, 1, ONE_ON_POSTGRES),
+            *(beside(BACKLOG, CELERY, 1, system) for system in (TWO_ON_POSTGRES, ONE_ON_ETCD, TWO_ON_ETCD)),
+        ],
+    ),
+    "sharing": Experiment(
+        sharing,
+        tuple(SETUPS),
+        rounds=1,
+        targets=[beside(NAPS, ONE_ON_POSTGRES, 1.8, TWO_ON_POSTGRES), beside(NAPS, ONE_ON_ETCD, 1.8, TWO_ON_ETCD)],
+    ),
+    "records": Experiment(
+        throughput,
+        (ONE_ON_POSTGRES,),
+        rounds=2,
+        targets=[Target(streams.CONSUMED, (streams.CONSUMED, ONE_ON_POSTGRES), None, 30_000)],
+    ),
+    "loss": Experiment(
+        loss,
+        (TWO_ON_POSTGRES, TWO_ON_ETCD),
+        rounds=1,
+        targets=[
+            Target(title, (title, system), None, 15)
+            for system in (TWO_ON_POSTGRES, TWO_ON_ETCD)
+            for title in (JOBS_RESUME, CONSUMER_RESUMES)
+        ],
+    ),
+}
+
+if __name__ == "__main__":
+    measure_one(EXPERIMENTS)

@@ -59,6 +59,7 @@ def measure(arguments: list[str], limit_s: float, checkout: Path, inputs: Path, 
     Descendants().adopt()
     scratch = Path(tempfile.mkdtemp(prefix="zcb-"))  # short, because it holds sockets
     try:
+        scratch.chmod(0o711)  # root runs PostgreSQL as another user
         # Without this file in HOME, Ray queries the clouds' metadata services even if its usage statistics are off.
         (scratch / "ray_bootstrap_config.yaml").write_text("{}")
         with _time_limit(limit_s), log.open("wb") as output:

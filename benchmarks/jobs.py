@@ -23,8 +23,8 @@ from benchmarks.job_queue import OwnQueue
 from benchmarks.peers import queues, redis
 from benchmarks.scorecard import ONE_NODE, OWN, REDIS, Experiment, Figures, beside, limits, measure_one
 
-HUEY, CELERY, ARQ = "huey", "Celery", "arq"
-BACKLOGS = {OWN: 15_000, ONE_NODE: 20_000, HUEY: 4_000, CELERY: 1_200}
+HUEY, CELERY, ARQ, PROCRASTINATE = "huey", "Celery", "arq", "procrastinate"
+BACKLOGS = {OWN: 15_000, ONE_NODE: 20_000, HUEY: 4_000, CELERY: 1_200, PROCRASTINATE: 1_500}
 """Enough jobs for about two seconds."""
 CROWD, OVERLAPPING, PURGED = 200_000, 3_000, 20_000
 ITERATIONS = 100

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from benchmarks import adapters, backup, chart, failover, gateway, jobs, map_reduce, store, streams, tasks
+from benchmarks import adapters, backup, chart, failover, gateway, hosts, jobs, map_reduce, store, streams, tasks
 from benchmarks.isolation import ROOT, uninterrupted
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES
 from benchmarks.scorecard import (
@@ -113,8 +113,15 @@ TABLES = {
     "streams": Table(["streams"], NODES | {REDIS: "Redis", streams.JETSTREAM: "JetStream"}),
     "adapters": Table(["adapters.calls"], dict.fromkeys(adapters.SYSTEMS, ""), pivot="calls"),
     "hosts": Table(
-        ["adapters.backlog", "adapters.sharing", "adapters.loss"],
-        {adapters.ONE_HOST: "one host", adapters.TWO_HOSTS: "two hosts", jobs.CELERY: "Celery"},
+        ["hosts"],
+        {
+            hosts.ONE_ON_POSTGRES: "PostgreSQL, one host",
+            hosts.TWO_ON_POSTGRES: "two hosts",
+            hosts.ONE_ON_ETCD: "etcd and NATS, one host",
+            hosts.TWO_ON_ETCD: "two hosts",
+            jobs.CELERY: "Celery",
+            jobs.PROCRASTINATE: "procrastinate",
+        },
     ),
     "operations": Table(["failover", "recovery", "startup"], NODES | {ETCD: "etcd"}),
     "backup": Table(["backup.load"], OURS, pivot="background work"),

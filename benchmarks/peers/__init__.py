@@ -6,9 +6,20 @@ import shutil
 from collections.abc import Collection
 from importlib.metadata import version
 
-from benchmarks.peers import etcd, nats, redis
+from benchmarks.peers import etcd, nats, postgresql, redis
 
-_PYTHON_PEERS = ("etcd-sdk-python", "redis", "hiredis", "huey", "celery", "arq", "dask", "ray", "joblib")
+_PYTHON_PEERS = (
+    "etcd-sdk-python",
+    "redis",
+    "hiredis",
+    "huey",
+    "celery",
+    "arq",
+    "procrastinate",
+    "dask",
+    "ray",
+    "joblib",
+)
 _TITLES = {"redis": "redis-py", "celery": "Celery", "dask": "Dask", "ray": "Ray"}
 
 
@@ -22,6 +33,8 @@ def missing(systems: Collection[str]) -> list[str]:
         packages.append("nats-server")
     if ("etcd-json" in systems or has_hosts) and not shutil.which("etcd") and "etcd-server" not in packages:
         packages.append("etcd-server")
+    if any("postgres" in system or system == "procrastinate" for system in systems) and not postgresql.is_installed():
+        packages.append("postgresql")
     if {"etcd-json", "Ray-proxy"}.intersection(systems) and not shutil.which("wrk"):
         packages.append("wrk")
     return packages
@@ -37,4 +50,6 @@ def build(systems: Collection[str]) -> None:
 def versions() -> str:
     programs = {"etcd": etcd, redis.PROGRAMS[0]: redis, nats.PROGRAM: nats}
     servers = [peer.version() for program, peer in programs.items() if shutil.which(program)]
+    if postgresql.is_installed():
+        servers.append(postgresql.version())
     return ", ".join([*servers, *(f"{_TITLES.get(name, name)} {version(name)}" for name in _PYTHON_PEERS)])

@@ -1,11 +1,13 @@
-"""Two job queues for Python: huey on SQLite and Celery on Redis. Both sync every write and have two worker processes.
+"""Job queues for Python: huey on SQLite, Celery on Redis and procrastinate on PostgreSQL.
 
+All sync every write and have two worker processes.
 Each has the settings that make it safest (retries, late acknowledgement), and otherwise its defaults.
 `python -m benchmarks.peers.queues NAME ADDRESS` runs the workers.
 """
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -20,7 +22,9 @@ import psutil
 
 from benchmarks.job_probe import probe
 from benchmarks.loads import WORKERS
-from benchmarks.peers import redis
+from benchmarks.peers import postgresql, redis
+
+PROCRASTINATE_CONCURRENCY = 8
 
 
 class Application(NamedTuple):
@@ -46,7 +50,32 @@ def celery_application(socket: str) -> Application:
     return Application(task.delay, lambda: application.worker_main(command))
 
 
-APPLICATIONS = {"huey": huey_application, "Celery": celery_application}
+def procrastinate_application(url: str) -> Application:
+    """The task is async, so it needs no thread. A worker runs several at once, so that their commits overlap."""
+    import procrastinate
+    import psycopg
+
+    application = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=url))
+
+    @application.task(name="probe", retry=3)
+    async def task(path: str, hold: bool) -> None:
+        probe(path, hold)
+
+    def enqueue(path: str, hold: bool = False) -> None:
+        application.open()  # connects only at the first call
+        task.defer(path=path, hold=hold)
+
+    def work() -> None:
+        with psycopg.connect(url, autocommit=True) as connection:
+            connection.execute("analyze")  # as autovacuum would after a minute
+        fork = multiprocessing.get_context("fork")
+        for _ in range(WORKERS):
+            fork.Process(target=application.run_worker, kwargs={"concurrency": PROCRASTINATE_CONCURRENCY}).start()
+
+    return Application(enqueue, work)
+
+
+APPLICATIONS = {"huey": huey_application, "Celery": celery_application, "procrastinate": procrastinate_application}
 
 
 class PeerQueue:
@@ -98,6 +127,12 @@ def running(name: str, directory: Path) -> Iterator[PeerQueue]:
 def _storage(name: str, directory: Path) -> Iterator[str]:
     if name == "huey":
         yield str(directory / "huey.db")
+    elif name == "procrastinate":
+        from procrastinate.schema import SchemaManager
+
+        with postgresql.server() as server:
+            server.execute(SchemaManager.get_schema())
+            yield server.url
     else:
         with redis.RedisServer() as server:
             yield str(server.socket)
