@@ -20,11 +20,12 @@ from tests.adapters.test_restore import Interrupted, emptied, start_target
 from tests.depth import SEED, deep
 from tests.e2e.cli.commands import z, z_json
 from tests.e2e.gateway.calling import needs_gateway
-from zcluster import moving
+from tests.polling import until
+from zcluster import config, moving
 from zcluster.admin.cluster import Cluster
-from zcluster.admin.restore import check_backup
-from zcluster.config import find_directory
+from zcluster.admin.restore import check_backup, seed_from_backup
 from zcluster.coordination import Lock
+from zcluster.moving import restoring
 from zcluster.objects import Replicated, snapshot
 from zcluster.streams.groups import letters
 from zcluster.streams.records import NewRecords
@@ -46,8 +47,9 @@ def old(cluster):
 
 
 @pytest.fixture
-def backup(cluster, tmp_path):
+def backup(cluster, tmp_path, monkeypatch):
     """Takes a backup of the cluster or of an address, and returns its path."""
+    monkeypatch.setattr("zcluster.storage.backup_file.REST", 0)
     numbers = itertools.count()
 
     def take(address=None, **options):
@@ -79,7 +81,9 @@ def new_cluster(stack, path) -> zcluster.Client:
 
 def details(client) -> dict:
     """Return what `observe` leaves out, because etcd and NATS do not keep it."""
-    found = {key: client.kv.get(key, meta=True) for key in client.kv.list("")}
+    with client.kv.pipeline() as pipeline:
+        reads = {key: pipeline.get(key, meta=True) for key in client.kv.list("")}
+    found = {key: read.result() for key, read in reads.items()}
     for info in client.streams():
         retention = info.max_age, info.max_bytes, info.until_consumed
         found["stream", info.name] = info.id, info.first, info.end, retention, list(client.stream(info.name).read())
@@ -210,8 +214,13 @@ def test_a_ttl_keeps_its_length_and_its_time_left(backup, postgres, stack):
     client.kv.put("session", b"", ttl=10 * DAY_S)
     client.kv.put("over", b"", ttl=DAY_S)
     postgres.execute(f"update {name}.keys set expires_ms = expires_ms - %s", 3 * DAY_S * 1000)
-    path = backup(postgres.address(name))
-    for copy in (new_cluster(stack, path), moved(stack, path, postgres.address())):
+    with client.kv.lease(DAY_S) as lease:
+        client.kv.put("leased", b"", lease=lease)
+        path = backup(postgres.address(name))
+    back = new_cluster(stack, path)
+    assert round(back.kv.ttl("leased") / DAY_S) == 1
+    back.kv.delete("leased")
+    for copy in (back, moved(stack, path, postgres.address())):
         assert observe(copy).ttl_days == {"session": 7}
         copy.kv.renew("session")
         assert observe(copy).ttl_days == {"session": 10}
@@ -247,6 +256,25 @@ def test_an_interrupted_restore_leaves_nothing_and_a_repeat_overwrites_nothing(o
         assert details(client) == before
 
 
+def test_a_lost_connection_and_a_second_restore_get_clear_errors(old, backup, postgres):
+    old.kv.put("key", b"value")
+    path, name = backup(), new_schema()
+    address = f"{postgres.address(name)}&application_name={name}"
+
+    def disconnect(work, done, total):
+        if work == "copying keys":
+            postgres.execute("select pg_terminate_backend(pid) from pg_stat_activity where application_name = %s", name)
+            until(lambda: not postgres.execute("select 1 from pg_stat_activity where application_name = %s", name))
+
+    with pytest.raises(zcluster.Timeout, match="Nothing was restored"):
+        moving.restore(path, address, progress=disconnect)
+    with restoring._prepare(path, address, None, 60, lambda *_: None) as (_, late):
+        assert list(late.refusals()) == []
+        assert moving.restore(path, address).keys == 1
+        with pytest.raises(zcluster.Conflict, match="another restore"):
+            late.run()
+
+
 def test_a_copy_that_reads_back_differently_is_not_committed(old, backup, postgres):
     old.kv.put("key", b"value")
     name = new_schema()
@@ -280,7 +308,6 @@ def test_a_check_changes_nothing_and_names_a_missing_permission(old, backup, pos
 
 
 def test_times_are_put_in_order_after_the_clock_was_set_back(old, backup, postgres, stack, monkeypatch):
-    from zcluster.moving import restoring
     from zcluster.moving.contents import streams_of
     from zcluster.streams.setbacks import Setback
 
@@ -328,7 +355,7 @@ def test_a_backup_is_one_moment_while_a_client_writes(backup, postgres, stack, m
     assert details(moved(stack, pipe, postgres.address())) == before
 
 
-def test_a_cluster_takes_what_only_postgres_has_allowed(backup, postgres, stack):
+def test_a_cluster_takes_what_only_postgres_has_allowed(backup, postgres, stack, monkeypatch):
     name = new_schema()
     client = stack.enter_context(zcluster.connect(postgres.address(name)))
     client.kv.put("k" * 5000, bytes(2 << 20))
@@ -344,23 +371,27 @@ def test_a_cluster_takes_what_only_postgres_has_allowed(backup, postgres, stack)
     assert transaction.commit()
     assert back.stream("another").append(next(back.stream("wide").read()).value) == 0
 
-    postgres.execute(
-        f"insert into {name}.streams (name, id) select n::text::bytea, n from generate_series(1001, 10000) n"
-    )
-    with pytest.warns(UserWarning, match="streams_max of 10,001"):
+    monkeypatch.setitem(config._RANGES, "streams_max", (1, 1000))
+    with pytest.warns(UserWarning, match="streams_max of 1,001"):
         backup(postgres.address(name))
 
 
-def test_records_are_not_held_in_memory(backup, postgres, stack, monkeypatch):
-    monkeypatch.setattr("zcluster.storage.backup_file.REST", 0)
+def test_a_new_cluster_warns_if_its_quota_is_too_low(old, backup, tmp_path, monkeypatch):
+    monkeypatch.setattr("zcluster.admin.restore.default_quota", lambda nodes: 1000)
+    old.kv.put("large", bytes(2000))
+    with pytest.warns(UserWarning, match="config set quota_bytes"):
+        seed_from_backup(backup(), "copy", tmp_path / "copy", {})
+
+
+def test_records_are_not_held_in_memory(backup, postgres, stack):
     address = postgres.address()
     stream = stack.enter_context(zcluster.connect(address)).stream("large")
-    for _ in range(40):
-        stream.append(bytes(1 << 20))
+    for _ in range(80):
+        stream.append(bytes(1 << 18))
     tracemalloc.start()
     try:
-        assert moving.restore(backup(address), postgres.address()).records == 40
-        assert tracemalloc.get_traced_memory()[1] < 25_000_000
+        assert moving.restore(backup(address), postgres.address()).records == 80
+        assert tracemalloc.get_traced_memory()[1] < 16_000_000
     finally:
         tracemalloc.stop()
 
@@ -375,7 +406,7 @@ def test_the_commands_move_there_and_back_although_a_host_was_started_first(old,
     done = z("-c", address, "restore", path)
     assert "Restored and verified 1 key" in done.stdout and postgres.password not in done.stdout + done.stderr
 
-    of_host = Cluster(find_directory(host)).backup(tmp_path / "host.zb")
+    of_host = Cluster(config.find_directory(host)).backup(tmp_path / "host.zb")
     assert (of_host["keys"], of_host["settings"]["durability"]) == (1, "none")
     assert z_json("-c", address, "backup", str(tmp_path / "back.zb"))["keys"] == 1
     assert postgres.password.encode() not in (tmp_path / "host.zb").read_bytes() + (tmp_path / "back.zb").read_bytes()

@@ -63,7 +63,7 @@ def connected(address: PostgresAddress, timeout: float, consequence: str) -> Ite
             raise Busy(
                 f"another restore or client holds a lock in the schema {address.schema}. {consequence}"
             ) from None
-        raise Timeout(f"PostgreSQL at {address.shown} has stopped answering: {error}. {consequence}") from None
+        raise Timeout(f"PostgreSQL at {address.shown} did not complete a request: {error}. {consequence}") from None
 
 
 def begin(connection: Connection, address: PostgresAddress, mode: str) -> None:
