@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from nats.aio.client import Client
@@ -49,13 +50,15 @@ class NatsClient(Client):
 
 
 def _close_without_waiting(transport: Any) -> None:
-    close, tcp = transport.close, transport._io_writer.transport
+    """Replace two methods of a transport that has just connected. Older versions of nats-py reuse the transport."""
+    tcp = transport._io_writer.transport
 
     def close_and_abort() -> None:
-        close()
+        type(transport).close(transport)
         tcp.abort()
 
     transport.close = close_and_abort
+    transport.wait_closed = partial(asyncio.sleep, 0)  # in older versions it never ends after a failed handshake
 
 
 async def _greets(reader: asyncio.StreamReader, seconds: float) -> bool:
