@@ -85,6 +85,7 @@ nav: # in the order of docs/README.md
       - docs/reference/operations.md
       - docs/reference/platforms.md
       - docs/reference/tracing.md
+      - docs/reference/postgresql.md
       - docs/reference/adapters.md
       - docs/reference/etcd-and-nats.md
       - docs/reference/testing.md

@@ -16,7 +16,7 @@ from tests.adapters.conftest import missing, require
 from tests.adapters.mounted_gateway import mounted
 from tests.adapters.moved_data import DAY_S, Model, Tally, generate, observe
 from tests.adapters.postgres_server import new_schema
-from tests.adapters.test_restore import Interrupted, emptied, start_target
+from tests.adapters.restore_target import Interrupted, emptied, start_target
 from tests.depth import SEED, deep
 from tests.e2e.cli.commands import z, z_json
 from tests.e2e.gateway.calling import needs_gateway

@@ -8,7 +8,6 @@ import tracemalloc
 from base64 import b64encode
 from contextlib import ExitStack, suppress
 from random import Random
-from typing import NamedTuple
 
 import pytest
 
@@ -17,7 +16,7 @@ from tests.adapters.conftest import missing
 from tests.adapters.etcd_nodes import EtcdNodes, administer
 from tests.adapters.mounted_gateway import mounted
 from tests.adapters.moved_data import Model, Tally, generate, observe
-from tests.adapters.nats_servers import NatsServers
+from tests.adapters.restore_target import Interrupted, emptied, start_target
 from tests.depth import SEED, deep
 from tests.e2e.cli.commands import z, z_json
 from tests.e2e.gateway.calling import needs_gateway
@@ -30,41 +29,6 @@ from zcluster.streams.records import NewRecords
 
 MISSING = missing("etcd") or missing("nats")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(MISSING is not None, reason=str(MISSING))]
-
-
-class Interrupted(BaseException):
-    """Ends a restore past all its handlers, as the death of its process would."""
-
-
-class Target(NamedTuple):
-    etcd: EtcdNodes
-    nats: NatsServers
-    client: zcluster.Client
-
-    def restore(self, backup, **options) -> moving.Restored:
-        return moving.restore(backup, self.etcd.address, streams=self.nats.address, **options)
-
-    def interrupt(self, backup, during: str) -> None:
-        def progress(work, done, total):
-            if work == during:
-                raise Interrupted
-
-        with pytest.raises(Interrupted):
-            self.restore(backup, progress=progress)
-
-
-def start_target(stack, directory, *etcd_options, **nats_options) -> Target:
-    etcd = stack.enter_context(EtcdNodes(directory, 1, *etcd_options))
-    nats = stack.enter_context(NatsServers(directory, **nats_options))
-    client = stack.enter_context(zcluster.connect(etcd.address, streams=nats.address))
-    return Target(etcd, nats, emptied(client))
-
-
-def emptied(client):
-    client.kv.delete_prefix("")
-    for info in client.streams(timeout=60):
-        client.stream(info.name).delete()
-    return client
 
 
 @pytest.fixture(scope="module")
