@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
+from operator import methodcaller
 from typing import Any
 
 import pytest
@@ -20,8 +21,10 @@ from tests.adapters.etcd_nodes import EtcdNodes, administer
 if reason := missing("etcd"):
     pytest.skip(reason, allow_module_level=True)
 
-from zcluster.adapters.etcd import connection
+from zcluster.adapters.etcd import calls, connection
+from zcluster.adapters.etcd.history import History
 from zcluster.adapters.etcd.key_leases import KEY_LEASE_MARK
+from zcluster.base import wire
 
 DAY_S = 86_400
 
@@ -178,3 +181,24 @@ def test_user_who_may_not_read_can_still_write(tmp_path: Any) -> None:
             assert client.kv.delete("k/1")
             put(client.kv)
             assert client.kv.delete_prefix("k/") == 1
+
+
+@pytest.mark.parametrize("holds", [True, False])
+def test_many_deletions_do_not_fetch_their_values(
+    node: EtcdNodes, client: zcluster.Client, monkeypatch: pytest.MonkeyPatch, holds: bool
+) -> None:
+    keys = [f"large/{number}" for number in range(20)]
+    for key in keys:
+        client.kv.put(key, bytes(10_000), ttl=DAY_S)
+    sizes: list[int] = []
+    monkeypatch.setattr(History, "note_answer", lambda _, seen, request, answer: sizes.append(answer.ByteSize()))
+    in_transaction(*(methodcaller("delete", key) for key in keys), holds=holds)(client.kv)
+    assert 0 < sum(sizes) < 10_000
+    assert client.kv.count("large/") == len(leases(node)) == (0 if holds else 20)
+
+
+def test_deletion_of_a_prefix_in_an_outage_says_that_nothing_was_changed() -> None:
+    steps = calls.execute((wire.OP_DELETE_PREFIX, "k/"))
+    next(steps)
+    with pytest.raises(zcluster.NoQuorum, match="nothing was changed"):
+        steps.throw(zcluster.Timeout("etcd did not answer in time"))

@@ -122,6 +122,11 @@ def execute(op: Op) -> Calls[Any]:
 def _change(method: m.Method, message: Any) -> Calls[Any]:
     """Send a write and return its answer. Report the leases that it has left without their keys."""
     key_leases.ask_for_previous(method, message, True)
+    if method is m.TXN:
+        if_succeeded = yield from _leases_in(key_leases.take_bulk_deletions(message.success))
+        if_failed = yield from _leases_in(key_leases.take_bulk_deletions(message.failure))
+    else:
+        if_succeeded = if_failed = yield from _leases_in([message] if method is m.DELETE and message.range_end else [])
     try:
         answer = yield Request(method, message, WRITE)
     except InvalidInput as error:
@@ -130,9 +135,31 @@ def _change(method: m.Method, message: Any) -> Calls[Any]:
         # A user may have the right to write keys, but not to read them.
         key_leases.ask_for_previous(method, message, False)
         answer = yield Request(method, message, WRITE)
-    if leases := key_leases.vacated_leases(method, answer):
+    leases = if_succeeded if method is m.TXN and answer.succeeded else if_failed
+    if leases := leases + key_leases.vacated_leases(method, answer):
         yield Unused(leases)
     return answer
+
+
+def _leases_in(deletions: list[Any]) -> Calls[list[int]]:
+    """Return the leases that these deletions will leave unused. Unlike `prev_kv`, this fetches no values."""
+    ranges = [(deletion.key, deletion.range_end) for deletion in deletions]
+    leases: list[int] = []
+    for _ in range(LEASE_PAGES_MAX):
+        if not ranges:
+            break
+        page = partial(m.RangeRequest, limit=LEASE_PAGE_KEYS, serializable=True, keys_only=True)
+        reads = [m.RequestOp(request_range=page(key=first, range_end=end)) for first, end in ranges]
+        try:
+            answer = yield Request(m.TXN, m.TxnRequest(success=reads), LOCAL)
+        except InvalidInput:  # this user may not read the keys
+            break
+        except Timeout as error:  # the caller has asked for a write
+            raise NoQuorum(f"{error}; nothing was changed") from None
+        pages = [response.response_range for response in answer.responses]
+        leases += [pair.lease for each in pages for pair in each.kvs if key_leases.has_own_lease(pair)]
+        ranges = [(each.kvs[-1].key + b"\0", end) for each, (_, end) in zip(pages, ranges, strict=True) if each.more]
+    return leases
 
 
 def _with_new_leases(leases: list[int], write: Calls[T]) -> Calls[T]:
@@ -208,25 +235,8 @@ def _cas(key: str, expected: bytes | None, new: bytes | None) -> Calls[bool]:
 
 
 def _delete_prefix(prefix: str) -> Calls[int]:
-    leases = yield from _leases_below(prefix)
-    answer = yield Request(m.DELETE, _request_op((wire.OP_DELETE_PREFIX, prefix)).request_delete_range, WRITE)
-    yield Unused(leases)
+    answer = yield from _change(m.DELETE, _request_op((wire.OP_DELETE_PREFIX, prefix)).request_delete_range)
     return int(answer.deleted)
-
-
-def _leases_below(prefix: str) -> Calls[list[int]]:
-    """Return the leases that a later deletion of this prefix leaves unused. `prev_kv` would fetch all the values."""
-    first, end = prefix_range(prefix)
-    leases: list[int] = []
-    with suppress(InvalidInput):  # this user may not read the keys
-        for _ in range(LEASE_PAGES_MAX):
-            page = m.RangeRequest(key=first, range_end=end, limit=LEASE_PAGE_KEYS, serializable=True, keys_only=True)
-            answer = yield _range(page)
-            leases += [pair.lease for pair in answer.kvs if key_leases.has_own_lease(pair)]
-            if not answer.more:
-                break
-            first = answer.kvs[-1].key + b"\0"
-    return leases
 
 
 def count(prefix: str, serializable: bool = False) -> Calls[int]:
@@ -637,15 +647,8 @@ def _transact(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Calls[list[An
         failure=[_request_op(op) for op in otherwise],
     )
     reads = all(op[0] in _READS for op in [*ops, *otherwise])
-    leases_below = {}
-    for op in [*ops, *otherwise]:
-        if op[0] == wire.OP_DELETE_PREFIX:
-            leases_below[op[1]] = yield from _leases_below(op[1])
     answer = (yield Request(m.TXN, message, READ)) if reads else (yield from _change(m.TXN, message))
     applied = ops if answer.succeeded else otherwise
-    for op in applied:
-        if op[0] == wire.OP_DELETE_PREFIX:
-            yield Unused(leases_below[op[1]])
     at = answer.header.revision
     return [answer.succeeded, [_result(op, each, at) for op, each in zip(applied, answer.responses, strict=True)]]
 

@@ -49,6 +49,7 @@ LOGIN_S: Final = 10.0
 RETIRED_S: Final = 3600.0
 """A channel with outdated certificates stays open at least this long, because closing it would cancel its calls."""
 REVOKE_S: Final = 1.0
+"""The longest that a write waits for the revocation of its leases."""
 REVOKES_IN_FLIGHT: Final = 64
 PROBE: Final = m.RangeRequest(key=b"\0", count_only=True, serializable=True)
 LEADER: Final = ("hasleader", "true")
@@ -192,8 +193,9 @@ class Connection(ABC):
 
         No request is repeated, and none is sent after a restore, which may have given a lease its key again.
         """
+        give_up = min(give_up, monotonic() + REVOKE_S)
         for start in range(0, len(leases), REVOKES_IN_FLIGHT):
-            node, metadata, seconds = self.current, self.metadata, min(REVOKE_S, give_up - monotonic())
+            node, metadata, seconds = self.current, self.metadata, give_up - monotonic()
             if seconds <= 0 or metadata is None or not self._reached[node] or restores != self.history.seen.restores:
                 return
             messages = [m.LeaseRevokeRequest(ID=lease) for lease in leases[start : start + REVOKES_IN_FLIGHT]]

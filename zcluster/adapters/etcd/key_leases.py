@@ -20,6 +20,8 @@ from zcluster.client.lookup import random_number
 
 KEY_LEASE_MARK: Final = 0x7A
 """The last byte of the id of a lease that is one key's ttl. The ids of `client.lease()` never have it."""
+DELETED_VALUES_MAX: Final = 16
+"""A transaction with more deletions does not ask for their values, which could be too large to arrive in time."""
 
 
 def is_key_lease(lease: int) -> bool:
@@ -49,6 +51,16 @@ def ask_for_previous(method: m.Method, message: Any, is_wanted: bool) -> None:
                 ask_for_previous(m.DELETE, op.request_delete_range, is_wanted)
     elif not (message.ignore_lease if method is m.PUT else message.range_end):
         message.prev_kv = is_wanted
+
+
+def take_bulk_deletions(branch: Any) -> list[Any]:
+    """Return the deletions of a branch whose leases must be read beforehand, and clear their `prev_kv`."""
+    deletions = [op.request_delete_range for op in branch if op.HasField("request_delete_range")]
+    if sum(not deletion.range_end for deletion in deletions) <= DELETED_VALUES_MAX:
+        return [deletion for deletion in deletions if deletion.range_end]
+    for deletion in deletions:
+        deletion.prev_kv = False
+    return deletions
 
 
 def vacated_leases(method: m.Method, answer: Any) -> list[int]:
