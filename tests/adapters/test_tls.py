@@ -25,6 +25,7 @@ from tests.polling import until
 if reason := missing("etcd") or missing("nats"):
     pytest.skip(reason, allow_module_level=True)
 
+from zcluster.adapters.etcd import address as etcd_address
 from zcluster.adapters.nats import client as nats_client
 from zcluster.adapters.nats import connection, health
 from zcluster.adapters.nats.address import parse
@@ -189,3 +190,22 @@ def test_late_greeting_is_not_taken_for_handshake_first(
         with connected(address) as link:
             until(lambda: answers(link))
         assert health.server_error(parse(address), relay.address, 60) is None
+
+
+def test_greeting_that_arrives_while_the_loop_is_held_up_counts() -> None:
+    async def main() -> None:
+        reader = asyncio.StreamReader()
+        greets = asyncio.create_task(nats_client._greets(reader, 0.01))
+        await asyncio.sleep(0)
+        time.sleep(0.02)
+        asyncio.get_running_loop().call_soon(reader.feed_data, b"INFO {}\r\n")  # in the same turn as the timeout
+        assert await greets
+        assert await reader.readline() == b"INFO {}\r\n"
+
+    asyncio.run(main())
+
+
+def test_key_that_only_python_finds_too_weak_is_left_to_grpc(tmp_path: Path) -> None:
+    certificate, key = certify(tmp_path / "weak", bits=1024)
+    files = etcd_address.parse(f"etcd://127.0.0.1?cert={certificate}&key={key}").tls_files()
+    assert files.contents["key"] == Path(key).read_bytes()

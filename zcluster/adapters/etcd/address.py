@@ -55,7 +55,7 @@ class EtcdAddress(NamedTuple):
             InvalidInput: A file is unusable.
         """
         try:
-            return TlsFiles(self.files) if self.files else None
+            return TlsFiles(self.files, allows_weak=True) if self.files else None
         except OSError as error:
             for name, path in self.files.items():
                 if error.filename == os.path.expanduser(path):

@@ -63,10 +63,11 @@ def _close_without_waiting(transport: Any) -> None:
 
 async def _greets(reader: asyncio.StreamReader, seconds: float) -> bool:
     """Return whether the server sends anything, or hangs up, within this time. Leave the data in the reader."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            greeting = await reader.read(GREETING_BYTES_MAX)
-        if not reader.at_eof():
-            reader.feed_data(greeting)
-        return True
+    for limit_s in (seconds, 0):  # a loop that was held up gets the greeting and the timeout together
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                greeting = await reader.read(GREETING_BYTES_MAX)
+            if not reader.at_eof():
+                reader.feed_data(greeting)
+            return True
     return False
