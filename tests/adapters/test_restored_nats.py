@@ -7,6 +7,7 @@ import shutil
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -56,7 +57,8 @@ def cluster() -> Iterator[Path]:
 
 
 @pytest.fixture
-def scene(cluster: Path, tmp_path: Path) -> Iterator[Scene]:
+def scene(cluster: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
+    monkeypatch.setattr("zcluster.adapters.nats.history.LAG_S", 0.1)
     with NatsServers(tmp_path) as servers:
         yield Scene(cluster, servers, tmp_path)
 
@@ -155,3 +157,30 @@ def test_object_refuses_to_build_on_lost_calls(scene: Scene) -> None:
         with pytest.raises(zcluster.Unknown, match="new handle"):
             tally.add()
         assert Replicated(client, scene.name, Tally).add() == 3
+
+
+def test_new_leader_that_still_applies_its_log_has_lost_nothing(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    from zcluster.adapters.nats.streams import JetStream
+
+    monkeypatch.setattr("zcluster.adapters.nats.history.LAG_S", 60)
+    describe, stale = JetStream._describe, []
+
+    async def describe_with_lag(*arguments: Any) -> Any:
+        return stale.pop() if stale else await describe(*arguments)
+
+    async def describe_and_keep(*arguments: Any) -> Any:
+        old[:] = [await describe(*arguments)]
+        return old[0]
+
+    old: list[Any] = []
+    with scene.connect() as client:
+        stream = client.stream(scene.name)
+        monkeypatch.setattr(JetStream, "_describe", describe_and_keep)
+        stream.info()
+        monkeypatch.setattr(JetStream, "_describe", describe_with_lag)
+        stream.append(b"committed")
+        reader = stream.read(follow=True)
+        assert [reader.next(60).offset for _ in range(7)] == list(range(7))
+        stream.append(b"next")
+        stale += 3 * old
+        assert (reader.next(60).value, stale) == (b"next", [])

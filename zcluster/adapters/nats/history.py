@@ -1,12 +1,13 @@
 """Notice that a stream has lost its newest records: by a restore from an older copy, or a crash before a sync.
 
 The stream keeps its id then, and hands out the lost offsets again. So each description that a reader gets is compared
-with the last one. Records were lost if the end has moved back, or if the record before the last end is now a newer one.
+with the last one. Records were lost if the end stays lower, or if the record before the last end is now a newer one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple
@@ -14,6 +15,8 @@ from typing import Any, Final, NamedTuple
 from zcluster.platform.clock import monotonic
 from zcluster.streams.records import StreamInfo
 
+LAG_S: Final = 2.0
+"""The end may be lower for this long: before NATS 2.11, a new leader answers while it still applies its log."""
 LARGE_RECORD_BYTES: Final = 64 << 10
 TRUST_S: Final = 2.0
 """A large record is read again only after this long without a description. It would halve the speed of a slow link."""
@@ -23,12 +26,17 @@ TimeReader = Callable[[str, int], Coroutine[Any, Any, int]]
 
 
 class Tip(NamedTuple):
-    """The end of a stream, the time of its last record or 0, and the monotonic time at which both were seen."""
+    """The end of a stream, the time of its last record or 0, and the monotonic time at which both were seen.
+
+    Attributes:
+        lower_since: The monotonic time since which the descriptions have had a lower end.
+    """
 
     stream_id: int
     end: int
     last_ms: int
     seen_at: float
+    lower_since: float = math.inf
 
 
 class History:
@@ -49,7 +57,7 @@ class History:
         self.tips.pop(name, None)
 
     async def compare(self, info: StreamInfo, last_ms: int, asked_at: float, seconds: float) -> bool:
-        """Take a description that was requested at the monotonic time `asked_at`. Return False if time has run out.
+        """Take a description that was requested at the monotonic time `asked_at`. Return False if it must be repeated.
 
         A check that outlasts its call goes on for the next one, so short calls also get over a slow link.
         """
@@ -59,6 +67,9 @@ class History:
             if new.end <= old.end and old.seen_at >= asked_at:  # a later description has overtaken this one
                 return True
             if new.end < old.end:
+                if asked_at < old.lower_since + LAG_S:
+                    self.tips[name] = old._replace(lower_since=min(old.lower_since, new.seen_at))
+                    return False
                 self.note_loss(name)
             elif _needs_check(info, old, new):
                 if name not in self._checks:

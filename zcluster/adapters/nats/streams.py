@@ -285,14 +285,15 @@ class JetStream:
 
     async def _describe_for_reader(self, name: str, deadline: float) -> Description:
         """Describe a stream, and find out whether it has lost records since the last time."""
-        asked_at = monotonic()
-        description = await self._describe(name, deadline)
-        last_time = description.state.last_ts
-        last_ms = 0 if last_time is None else max(0, milliseconds_of(last_time))
-        seconds = max(RETRY_S, deadline - monotonic())
-        if not await self.history.compare(_info(name, description), last_ms, asked_at, seconds):
-            raise self._timeout("the records have not arrived")
-        return description
+        while True:
+            asked_at = monotonic()
+            description = await self._describe(name, deadline)
+            last_time = description.state.last_ts
+            last_ms = 0 if last_time is None else max(0, milliseconds_of(last_time))
+            seconds = max(RETRY_S, deadline - monotonic())
+            if await self.history.compare(_info(name, description), last_ms, asked_at, seconds):
+                return description
+            await self._pause(deadline, "the records have not arrived")
 
     async def time_before(self, name: str, offset: int, stream_id: int, deadline: float) -> int:
         info = _info(name, await self._describe_for_reader(name, deadline))
