@@ -382,6 +382,14 @@ def test_unsupported_call_blocks_the_group_and_buries_nothing(store, orders, mon
     assert "dead" not in store.logs
 
 
+def test_not_supported_is_an_exception_like_any_other_on_a_single_cluster(store, orders):
+    with orders.group("billing", attempts=1, dead_letters="dead", batch_size=1) as group:
+        with pytest.raises(NotSupported), group.next(WATCHDOG_S).transaction():
+            raise NotSupported("a record of an unknown format")
+        assert drain(group) == list(range(1, 10))
+    assert dead_letters(store) == [b"0"]
+
+
 def test_letter_that_was_parked_before_a_move_reaches_separate_streams(store, orders):
     client = memory.Client(store, memory.SeparateStreams)
     transaction = client.kv.transaction()

@@ -160,7 +160,7 @@ class Attempt:
 
     def _has_abandoned_transaction(self) -> bool:
         """Whether an error of the function has ended a transaction. After an outage, the next one may be its repeat."""
-        return self._transaction_error is not None and cause_of(self._transaction_error) is Cause.HANDLER
+        return self._transaction_error is not None and self._transaction_cause() is Cause.HANDLER
 
     def settle(self, timeout: float) -> Steps[None]:
         """Commit or confirm the batch if that is due. After an outage, it is safe to call again."""
@@ -177,9 +177,12 @@ class Attempt:
         """Return an error that forbids the commit even though the function has caught it."""
         if self._state is State.REFUSED:
             return InvalidInput(REFUSAL)
-        if self._state is State.SHARED and cause_of(self._transaction_error) is not Cause.HANDLER:
+        if self._state is State.SHARED and self._transaction_cause() is not Cause.HANDLER:
             return self._transaction_error
         return None
+
+    def _transaction_cause(self) -> Cause:
+        return cause_of(self._transaction_error, has_adapter=self._member.has_adapter)
 
     def _doubt(self) -> str:
         """Return why a committed batch may have unhandled records, or an empty string."""

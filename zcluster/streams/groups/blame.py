@@ -4,7 +4,7 @@
     an exception of the handler, or no commit           yes, unless the cluster does not answer either
     a cancellation, or a Timeout of zcluster            from the second time on: one shutdown or election is no fault
     an outage, a full cluster, Ctrl-C                   no
-    NotSupported, which no record can cause             no, and the group is shown as blocked
+    NotSupported, unless all data is in one cluster     no, and the group is shown as blocked
     the end of the lease                                if the member's process has died, or cannot be seen from here
 
 `member` gathers the evidence, and `partition` stores the verdict.
@@ -43,21 +43,26 @@ class Cause(Enum):
     INTERRUPT = auto()
 
 
-def cause_of(error: BaseException | None, depth: int = CAUSES_MAX) -> Cause:
-    """Classify an exception. One that was raised `from` an outage, or that groups only outages, is an outage too."""
+def cause_of(error: BaseException | None, depth: int = CAUSES_MAX, *, has_adapter: bool = False) -> Cause:
+    """Classify an exception. One that was raised `from` an outage, or that groups only outages, is an outage too.
+
+    Args:
+        has_adapter: The keys or the streams are outside a cluster, in a system that may lack a call.
+    """
     if isinstance(error, NoQuorum | Unknown | Busy):
         return Cause.CLUSTER
-    if isinstance(error, NotSupported):
+    if has_adapter and isinstance(error, NotSupported):
         return Cause.UNSUPPORTED
     if isinstance(error, KeyboardInterrupt | GeneratorExit) or (isinstance(error, SystemExit) and not error.code):
         return Cause.INTERRUPT
     if error is None or not depth:
         return Cause.HANDLER
     if isinstance(error, BaseExceptionGroup):
-        return min((cause_of(part, depth - 1) for part in error.exceptions), key=lambda cause: cause.value)
+        causes = (cause_of(part, depth - 1, has_adapter=has_adapter) for part in error.exceptions)
+        return min(causes, key=lambda cause: cause.value)
     if isinstance(error, Timeout) or not isinstance(error, Exception | SystemExit):
         return Cause.TIMEOUT
-    return cause_of(error.__cause__, depth - 1)
+    return cause_of(error.__cause__, depth - 1, has_adapter=has_adapter)
 
 
 def reason_of(error: BaseException | None) -> str:

@@ -205,6 +205,12 @@ class Member:
         return self._state.settings
 
     @property
+    def has_adapter(self) -> bool:
+        """Whether the keys or the streams are outside a cluster."""
+        systems = getattr(self._client, "systems", None)
+        return not self._backend.appends_in_transactions or (systems is not None and systems.store.spec is None)
+
+    @property
     def is_replay(self) -> bool:
         """Whether this member reads a group's replay stream."""
         return self._keys.owner is not None
@@ -740,12 +746,12 @@ class Member:
         if delivery.is_split:
             self._outstanding = None
             return
-        cause = cause_of(delivery.error)
+        cause = cause_of(delivery.error, has_adapter=self.has_adapter)
         reason = reason_of(delivery.error)
         if delivery.error is None and self._backend.refusals != delivery.refusals:
-            cause = Cause.CLUSTER
-            reason = "an append was refused, and the batch was not committed"
-            if self._backend.unsupported:
+            if not self._backend.unsupported:
+                cause, reason = Cause.CLUSTER, "an append was refused, and the batch was not committed"
+            elif self.has_adapter:
                 cause, reason = Cause.UNSUPPORTED, reason_of(NotSupported(self._backend.unsupported))
         if cause in (Cause.HANDLER, Cause.TIMEOUT) and not (yield from self._cluster_answers()):
             cause = Cause.CLUSTER
