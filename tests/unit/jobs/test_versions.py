@@ -197,9 +197,31 @@ def test_each_host_gets_a_job_once_and_the_last_cannot_decline() -> None:
     ("versions", "differs"), [(("old", "new"), True), (("old", "old"), False), (("old", ""), True)]
 )
 def test_claim_tells_whether_another_host_has_other_code(versions, differs) -> None:
-    world, _ = hosts(*versions, concurrency=1)
+    world, runners = hosts(*versions)
+    if start(world, "first") is runners[0]:
+        routing = world.jobs["first"].routing
+    else:
+        start(world)
+        routing = world.jobs["j"].routing
+    assert routing == Routing("old", may_decline=True, has_other_version=differs)
+
+
+@pytest.mark.parametrize(("other", "may_decline"), [("new", True), ("old", False), ("", False)])
+def test_only_host_of_a_limited_function_declines_only_for_other_code(other, may_decline) -> None:
+    world, _ = hosts("old", other, concurrency=1)
     start(world)
-    assert world.jobs["j"].routing == Routing("old", may_decline=True, has_other_version=differs)
+    assert world.jobs["j"].routing == Routing("old", may_decline=may_decline, has_other_version=may_decline)
+
+
+def test_job_of_a_limited_function_does_not_wait_for_a_deploy_that_never_comes(monkeypatch) -> None:
+    monkeypatch.setattr("zcluster.jobs.runner.versions.ROLLOUT_MAX", 60 * SECOND)
+    world, (old, _) = hosts("old", "new", concurrency=1)
+    start(world)
+    world.finish("j", Declined("no"))
+    world.settle(50)
+    assert world.state("j") == "waiting"
+    world.settle(11)
+    assert (world.jobs["j"].runner, world.jobs["j"].routing.may_decline) == (old.id, False)
 
 
 def test_declined_job_holds_up_its_key_and_no_other_job() -> None:
@@ -313,3 +335,21 @@ def test_version_follows_the_text_of_the_code_and_not_its_directory(tmp_path, mo
         return Code([module]).version()
 
     assert version("a", 1) == version("b", 1) != version("c", 2)
+
+
+def test_settings_of_a_host_are_no_part_of_the_version(tmp_path, monkeypatch) -> None:
+    def load(name: str, text: str) -> Any:
+        file = tmp_path / f"{name}.py"
+        file.write_text(text)
+        spec = importlib.util.spec_from_file_location(name, file)
+        module = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, name, module)
+        spec.loader.exec_module(module)
+        return module
+
+    code = Code([load("settled", "import zcluster\n@zcluster.job\ndef send(): pass\n")])
+    version = code.version()
+    load("settled.local", "HOST = 'one'\n")
+    assert code.version() == version
+    load("settled.models", "class Item: pass\n")
+    assert code.version() != version

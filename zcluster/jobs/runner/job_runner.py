@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import queue
+import re
 import socket
 import sys
 import threading
@@ -47,6 +48,7 @@ Source = ModuleType | str | Function
 START_S: Final = 2.0
 STOP_S: Final = 5.0
 
+_DEFINITION: Final = re.compile(rb"^[ \t]*(?:async[ \t]+def|def|class)[ \t]", re.MULTILINE)
 _started: Final[set[JobRunner]] = set()
 
 
@@ -100,7 +102,8 @@ class Code:
     def version(self) -> str:
         """Return a hash of the files of the program's own modules, and of the job functions' packages.
 
-        Only imported modules count. The hash depends neither on their directory nor on the version of Python.
+        Only imported modules count, and no source without a function or class, such as one host's settings. The hash
+        depends neither on their directory nor on the version of Python.
         """
         packages = {(function.__module__ or "").partition(".")[0] for function in self.functions.values()}
         modules = {name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] in packages}
@@ -109,7 +112,9 @@ class Code:
             file = inspect.getattr_static(module, "__file__", None)  # a plain lookup would load a lazy module
             if isinstance(file, str) and name.partition(".")[0] != "zcluster":
                 with suppress(OSError):
-                    digest.update(name.encode() + b"\0" + read_bytes(file))
+                    content = read_bytes(file)
+                    if not file.endswith(".py") or _DEFINITION.search(content):
+                        digest.update(name.encode() + b"\0" + content)
         return digest.hexdigest()
 
     def _add_module(self, module: ModuleType) -> None:

@@ -408,7 +408,7 @@ class Scheduler:
             return None
         self.set_time(now)
         self.backlog.advance(now)
-        if self.site and self._versions.maybe_end_absences(now):
+        if self.site and self._versions.maybe_end_waits(now):
             self._route_again()
         if self._refused:
             self._refused = {key: until for key, until in self._refused.items() if until > now}

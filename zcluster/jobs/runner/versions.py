@@ -7,6 +7,8 @@ No version counts as newer than another, so the same rules hold for a rollback:
   * A job that has begun stays with its version while a host that claims its function has that version. A job without
     steps is free again after a failed attempt.
   * A host with another version still counts for ABSENCE_MAX after its job runner has left, as at a deploy or restart.
+  * A host that does not claim the function, as with a limit, counts only during a rollout: for ROLLOUT_MAX after it has
+    started with a version that no claimant has. Its jobs would otherwise wait forever.
 
 A job runner declines a job at most once. One of release 0.6.0 never declines, and drops a job's `Routing`.
 """
@@ -21,6 +23,7 @@ from zcluster.jobs.model import records
 from zcluster.jobs.model.records import JobRecord, Routing, RunnerRecord
 
 ABSENCE_MAX: Final = 30 * SECOND
+ROLLOUT_MAX: Final = 30 * 60 * SECOND
 
 
 class Absence(NamedTuple):
@@ -41,6 +44,7 @@ class Versions:
         self._versions: dict[str, str] = {}  # of both kinds of job runners
         self._hosts: dict[str, list[str]] = {}  # function -> the job runner that has it on each host
         self._claimants: dict[str, list[str]] = {}
+        self._rollouts: set[int] = set()  # the start times of the job runners that count only during a rollout
 
     def set_runners(self, runners: Mapping[str, RunnerRecord], now: int) -> bool:
         """Take the queue's job runners. Return whether that may change the `takers` of any job."""
@@ -58,13 +62,30 @@ class Versions:
         }
         counted = present | {runner_id: absence.record for runner_id, absence in self._absent.items()}
         self._versions = {runner_id: record.version for runner_id, record in counted.items()}
-        self._hosts = records.owners_by_site(counted)
         self._claimants = records.claimants(present)
+        self._rollouts = set()
+        self._hosts = {
+            function: [runner_id for runner_id in runner_ids if self._note_host(function, runner_id, now)]
+            for function, runner_ids in records.owners_by_site(counted).items()
+        }
         return before != (self._hosts, self._claimants)
 
-    def maybe_end_absences(self, now: int) -> bool:
-        """Forget the hosts that have been absent for too long. Return as `set_runners` does."""
+    def _note_host(self, function: str, runner_id: str, now: int) -> bool:
+        """Return whether a job runner counts for a function, and note its rollout if that is the reason."""
+        claimants = self._claimants.get(function, ())
+        if runner_id in claimants or runner_id in self._absent:
+            return True
+        record = self._present[runner_id]
+        has_other_code = record.version not in ("", *(self._versions[claimant] for claimant in claimants))
+        if has_other_code and abs(now - record.started) < ROLLOUT_MAX:
+            self._rollouts.add(record.started)
+            return True
+        return False
+
+    def maybe_end_waits(self, now: int) -> bool:
+        """Forget the hosts whose absence or rollout has lasted too long. Return as `set_runners` does."""
         is_due = any(abs(now - absence.since) >= ABSENCE_MAX for absence in self._absent.values())
+        is_due = is_due or any(abs(now - started) >= ROLLOUT_MAX for started in self._rollouts)
         return is_due and self.set_runners(self._present, now)
 
     def takers(self, record: JobRecord) -> list[str]:
