@@ -132,8 +132,8 @@ def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Pat
     hidden, first, *others, last = done.stdout.splitlines()
     passed = first.removeprefix("test ")
     assert (hidden, passed.partition("=")[0], last) == ("hidden", "--passed", f"test --all {passed} fail")
-    tests = ["released-programs", f"test --computing {passed} fail", "test --libraries fail", "test --portable"]
-    assert sorted(others) == ["check-packages", "differential --quick --conda", "docs", "hidden", *tests]
+    tests = ["released-programs --quick", f"test --computing {passed} fail", "test --libraries fail", "test --portable"]
+    assert sorted(others) == ["check-packages wheel git uv", "differential --quick --conda", "docs", "hidden", *tests]
     assert done.returncode == (3 if "test--all" in failing else int(bool(failing)))
     assert ("bin/check-packages" in done.stderr) == ("check-packages" in failing)
     assert ("bin/test --computing" in done.stderr) == ("test" in failing)

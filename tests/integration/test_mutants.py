@@ -40,7 +40,7 @@ def test_a_sample_is_caught() -> None:
     """The default run draws among the mutants that a single unit test catches, and a deep run among all."""
     cheap = [mutant for mutant in MUTANTS if all(re.match(r"tests/unit/.*::", test) for test in mutant["tests"])]
     names = sorted(mutant["name"] for mutant in (cheap if DEPTH == 1 else MUTANTS))
-    sample = random.Random(SEED).sample(names, deep(2))
+    sample = random.Random(SEED).sample(names, 1 if DEPTH == 1 else deep(2))
     environment = os.environ | {"ZCLUSTER_MUTANTS_PYTHON": sys.executable}
     command = [sys.executable, str(ROOT / "bin" / "mutants"), *sample]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WATCHDOG_S, check=False)

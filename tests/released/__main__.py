@@ -1,6 +1,7 @@
 """Run the programs of a release on the current code, and fail if a result differs.
 
-    bin/released-programs                          the previous release, as in CI
+    bin/released-programs                          the previous release
+    bin/released-programs --quick                  as in CI: without the programs that the working tree's tests also run
     bin/released-programs 0.5.0                    another release of docs/upgrading.md, or any commit
     bin/released-programs 0.5.0 --code 32a88979    on the code of this release or commit, with its list of corrections
     bin/released-programs --only tasks --keep      one part; keep its directory, in which the printed command repeats it
@@ -23,7 +24,7 @@ from pathlib import Path
 
 from tests.e2e.releases import MissingCommitError, export, listed_releases
 from tests.released import corrections, workspace
-from tests.released.parts import Part, parts_of
+from tests.released.parts import Part, Suite, parts_of
 from tests.released.workspace import ROOT, Workspace
 from zcluster import platform
 
@@ -35,6 +36,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("release", nargs="?", default=listed_releases()[1].number)
     parser.add_argument("--code", metavar="COMMIT", help="instead of the working tree")
     parser.add_argument("--only", nargs="+", default=[], metavar="PART")
+    parser.add_argument("--quick", action="store_true", help="leave out the parts whose `sources` are unchanged")
     parser.add_argument("--keep", action="store_true", help="do not remove the directory in build/released")
     return parser.parse_args()
 
@@ -53,6 +55,13 @@ def choose(parts: list[Part], names: list[str]) -> list[Part]:
     if unknown := set(names) - set(known):
         sys.exit(f"bin/released-programs: no part {', '.join(sorted(unknown))}. This release has {', '.join(known)}")
     return [part for part in parts if not names or part.name in names]
+
+
+def without_unchanged(parts: list[Part], release: Path, code: Path) -> list[Part]:
+    unchanged = [part for part in parts if isinstance(part, Suite) and part.is_unchanged(release, code)]
+    for part in unchanged:
+        print(f"left out {part.name}: these programs are unchanged, and other tests run them", flush=True)
+    return [part for part in parts if part not in unchanged]
 
 
 def run_parts(parts: list[Part], place: Workspace, release: str, corrected: set[str]) -> list[str]:
@@ -88,6 +97,8 @@ def main() -> int:
         release = export_tree(options.release, directory / "release")
         code = export_tree(options.code, directory / "code") if options.code else ROOT
         parts = choose(parts_of(release), options.only)
+        if options.quick:
+            parts = without_unchanged(parts, release, code)
         corrected = corrections.read(code, options.release)
         known = {part.name for part in parts_of(release)}
         if strays := sorted(name for name in corrected if name.partition("/")[0] not in known):

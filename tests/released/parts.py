@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import json
 import re
 import shlex
@@ -32,6 +33,15 @@ class Suite(NamedTuple):
     arguments: str
     failure: str
     finished: str
+    sources: str = ""
+
+    def is_unchanged(self, release: Path, code: Path) -> bool:
+        """Return whether `code` has all the release's programs of this suite, so that its own tests run them."""
+        files = [file for pattern in self.sources.split() for file in release.glob(pattern)]
+        copies = {file: code / file.relative_to(release) for file in files}
+        return bool(files) and all(
+            copy.exists() and filecmp.cmp(file, copy, shallow=False) for file, copy in copies.items()
+        )
 
     def run(self, place: Workspace) -> Outcome:
         arguments = []

@@ -85,3 +85,18 @@ def test_each_generator_is_a_suite():
 def test_corrections_are_of_earlier_releases():
     earlier = {release.number for release in listed_releases()[1:]}
     assert set(tomllib.loads((ROOT / corrections.FILE).read_text())) <= earlier
+
+
+def test_a_quick_run_leaves_out_only_a_part_whose_programs_all_still_exist_unchanged(tmp_path):
+    release, code = tmp_path / "release", tmp_path / "code"
+    for tree in (release, code):
+        (tree / "examples").mkdir(parents=True)
+        (tree / "examples" / "shop.py").write_text("print(1)")
+    (code / "examples" / "newer.py").touch()
+    assert [name for name in ("examples", "differential", "tasks") if PARTS[name].is_unchanged(release, code)] == [
+        "examples"
+    ]
+    (code / "examples" / "shop.py").write_text("print(2)")
+    assert not PARTS["examples"].is_unchanged(release, code)
+    (code / "examples" / "shop.py").unlink()
+    assert not PARTS["examples"].is_unchanged(release, code)

@@ -130,6 +130,7 @@ def current_name(name: str) -> str:
     return name.replace("zcluster.tasks.shipping.", "zcluster.shipping.")
 
 
+@pytest.mark.deep(keep=[EARLIER[0].number, EARLIER[-1].number])
 @pytest.mark.parametrize("release", EARLIER, ids=lambda release: release.number)
 def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, release: Release) -> None:
     old = Installation(tmp_path / "old")
@@ -149,7 +150,7 @@ def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, r
         check_shop(client, 2, zcluster.__version__)
 
 
-@pytest.mark.deep(keep=[release.number for release in REPLACEABLE])
+@pytest.mark.deep(keep=[EARLIER[0].number])
 @pytest.mark.parametrize("release", EARLIER, ids=lambda release: release.number)
 def test_a_released_cluster_is_upgraded_in_place_while_it_is_down(tmp_path: Path, release: Release) -> None:
     installation = Installation(tmp_path / "env")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.depth import SEED, deep
+from tests.depth import DEPTH, SEED, deep
 from tests.generated.tasks.hosts import HOSTS
 from tests.generated.tasks.running import describe, running
 from tests.generated.tasks.sequences import Generator, Step, walk
@@ -18,14 +18,15 @@ def private_home(tmp_path, monkeypatch):
 @pytest.mark.parametrize("host", HOSTS)
 def test_a_task_sees_the_program_as_it_is_at_the_submit(host):
     count = deep(12)
+    seeds = range(SEED * count, (SEED + 1) * count, 2 if DEPTH == 1 else 1)
     with running(host, workers=2) as runs:
-        for seed in range(SEED * count, (SEED + 1) * count):
+        for seed in seeds:
             steps = Generator(seed, host).sequence()
             failure = runs.first_failure(steps, seed)
             if failure:
                 steps, failure = runs.shrink(steps, seed, failure)
                 pytest.fail(describe(host, steps, seed, failure), pytrace=False)
-        assert runs.compared_calls > count
+        assert runs.compared_calls > len(seeds)
 
 
 def test_a_task_that_differs_is_found_and_its_program_shrunk():
