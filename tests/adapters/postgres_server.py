@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+from abc import ABC, abstractmethod
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Self
@@ -78,7 +79,7 @@ def run_statement(url: str, statement: str, parameters: tuple[object, ...] = ())
         return cursor.fetchall()
 
 
-class Server:
+class Server(ABC):
     """A program that speaks PostgreSQL's protocol. Use it with `with`, which gives it a temporary `directory`."""
 
     directory: Path
@@ -164,11 +165,13 @@ class Server:
             with suppress(psutil.NoSuchProcess):
                 process.send_signal(number)
 
+    @abstractmethod
     def _prepare(self) -> None:
-        raise NotImplementedError
+        """Create the files that the first start needs."""
 
+    @abstractmethod
     def _command(self) -> list[str]:
-        raise NotImplementedError
+        """Return the command that runs the server in the foreground."""
 
     def _write(self, name: str, text: str) -> None:
         (self.directory / name).write_text(text)
