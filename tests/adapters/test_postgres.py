@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -16,7 +18,7 @@ import pytest
 
 import zcluster
 from tests.adapters.conftest import require
-from tests.adapters.postgres_server import HOST, PostgreSQL, new_schema
+from tests.adapters.postgres_server import HOST, PROGRAMS, PostgreSQL, new_schema
 from tests.adapters.relay import Relay
 from tests.polling import until
 from zcluster.coordination import Lock
@@ -72,10 +74,10 @@ def test_late_copy_of_a_write_changes_nothing(postgres, schema, client):
     session = session_of(postgres.address(schema))
     try:
         client.kv.put("a", b"")
-        assert session.write("delete_range", 7, 2, False, False, b"a", b"b") == [1]
+        assert session.write("delete_range", 7, 2, False, b"a", b"b") == [1]
         client.kv.put("a", b"again")
-        assert session.write("delete_range", 7, 2, False, True, b"a", b"b") == [1]
-        assert session.write("delete_range", 7, 1, False, False, b"a", b"b") == []
+        assert session.write("delete_range", 7, 2, True, b"a", b"b") == [1]
+        assert session.write("delete_range", 7, 1, False, b"a", b"b") == []
         assert client.kv.get("a") == b"again"
     finally:
         session.close()
@@ -243,6 +245,54 @@ def test_client_follows_a_failover(own_server, schema):
             assert client.kv.backend.health().went_back_at is None
 
 
+def test_dump_is_refused_until_it_is_whole_and_alone(postgres, schema, client):
+    client.kv.put("a", b"1")
+    dump = [PROGRAMS / "pg_dump", "--dbname", postgres.url, "--schema", schema]
+    data, rest = (
+        subprocess.check_output([*dump, *sections])
+        for sections in (["--section=pre-data", "--section=data"], ["--section=post-data"])
+    )
+
+    def load(script: bytes) -> None:
+        subprocess.run([PROGRAMS / "psql", "-q", postgres.url], input=script, capture_output=True, check=True)
+
+    postgres.execute(f"drop schema {schema} cascade")
+    load(data)
+    with pytest.raises(zcluster.Timeout, match="incomplete"):
+        client.kv.get("a", timeout=2)
+    load(rest)
+    assert client.kv.increment("a", timeout=60) == 2
+    client.close()
+    postgres.execute(f"drop schema {schema} cascade")
+    with zcluster.connect(postgres.address(schema)) as early:
+        load(data)
+        with pytest.raises(zcluster.StorageError, match="mixes two copies"):
+            early.kv.put("a", b"")
+
+
+def test_renamed_schema_keeps_to_its_own_tables(postgres, schema, client):
+    client.kv.put("a", b"old")
+    client.close()
+    postgres.execute(f"alter schema {schema} rename to {schema}_old")
+    with zcluster.connect(postgres.address(schema)) as new, zcluster.connect(postgres.address(f"{schema}_old")) as old:
+        new.kv.put("a", b"new")
+        assert (old.kv.get("a"), new.kv.get("a")) == (b"old", b"new")
+
+
+def test_refused_login_is_an_outage_for_a_running_client(postgres, schema, caplog):
+    postgres.administer(f"create user {schema} password 'secret'; create schema {schema} authorization {schema}")
+    with zcluster.connect(f"postgresql://{schema}:secret@{HOST}:{postgres.port}/shop?schema={schema}") as client:
+        watch = client.kv.watch()
+        postgres.administer(f"alter user {schema} password 'other'")
+        terminate = "select pg_terminate_backend(pid) from pg_stat_activity where usename = %s"
+        until(lambda: not postgres.administer(terminate, schema) and "password authentication failed" in caplog.text)
+        with pytest.raises(zcluster.NoQuorum):
+            client.kv.put("a", b"", timeout=0.5)
+        postgres.administer(f"alter user {schema} password 'secret'")
+        client.kv.put("b", b"", timeout=60)
+        assert watch.next(60).key == "b"
+
+
 # -- processes --------------------------------------------------------------------------------------------------------
 FORKING = """
 import os, sys, zcluster
@@ -267,6 +317,43 @@ def test_client_works_on_both_sides_of_a_fork(postgres):
         [sys.executable, "-c", FORKING, postgres.address()], capture_output=True, text=True, check=False
     )
     assert done.stdout == "2 b'1' True ['parent']\n", done.stderr
+
+
+UNDER_GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import os, sys, time, zcluster
+
+client = zcluster.connect(sys.argv[1])
+client.kv.put("parent", b"", lease=client.lease(1))
+child = os.fork()
+if child == 0:
+    time.sleep(600)
+print(child, flush=True)
+os._exit(0)
+"""
+
+
+def test_child_under_gevent_keeps_neither_its_parents_lease_nor_its_sessions(postgres, schema, client):
+    pytest.importorskip("gevent")
+    watch = client.kv.watch("parent")
+    address = f"{postgres.address(schema)}&application_name={schema}"
+    with subprocess.Popen([sys.executable, "-c", UNDER_GEVENT, address], stdout=subprocess.PIPE) as run:
+        child = int(run.stdout.readline())
+    try:
+        assert [watch.next(60).value, watch.next(60).value] == [b"", None]
+        until(lambda: not postgres.execute("select from pg_stat_activity where application_name = %s", schema))
+    finally:
+        os.kill(child, signal.SIGKILL)
+
+
+def test_many_watches_each_get_their_own_changes(client):
+    watches = {number: client.kv.watch(f"user/{number}", since=0) for number in range(200)}
+    with client.kv.pipeline() as pipeline:
+        for number in reversed(watches):
+            pipeline.put(f"user/{number}", b"")
+    for number, watch in watches.items():
+        expected = [f"user/{other}" for other in reversed(watches) if str(other).startswith(str(number))]
+        assert [watch.next(60).key for _ in expected] == expected
 
 
 def test_process_has_three_connections_until_its_last_client_closes(postgres, schema):
@@ -330,6 +417,44 @@ def test_history_and_removed_records_are_pruned(postgres, schema, monkeypatch):
         assert client.kv.watch(since=16).next(60).revision == 17
         with pytest.raises(zcluster.Compacted):
             client.kv.watch(since=15).next(60)
+
+
+def test_open_snapshot_does_not_make_writes_read_more(postgres, schema, client):
+    import psycopg
+
+    def blocks_of_a_write() -> int:
+        statement = f"explain (analyze, buffers, format json) select {schema}.delete_range(1, %s, false, '', '')"
+        plans = [writer.execute(statement, [next(serials)]).fetchone()[0][0]["Plan"] for _ in range(3)]
+        return min(plan["Shared Hit Blocks"] for plan in plans)
+
+    serials = itertools.count(1)
+    with psycopg.connect(postgres.url) as report, psycopg.connect(postgres.url, autocommit=True) as writer:
+        report.execute("set transaction isolation level repeatable read; select 1")
+        before = blocks_of_a_write()
+        for _ in range(2_000):
+            writer.execute(f"select {schema}.delete_range(1, %s, false, '', '')", [next(serials)])
+        assert blocks_of_a_write() < 2 * before
+
+
+def test_expired_values_go_in_slices(postgres, schema, client):
+    for number in range(5):
+        client.kv.put(f"cache/{number}", bytes(1 << 20), ttl=3_600)
+    postgres.execute(f"update {schema}.keys set expires_ms = 0")
+    assert postgres.execute(f"select {schema}.expire(1)") == [(True,)]
+    assert postgres.execute(f"select count(*) from {schema}.keys") == [(3,)]
+    assert client.kv.count() == 0
+
+
+def test_request_beyond_the_statement_timeout_fails_instead_of_repeating(postgres, schema, client):
+    session = session_of(postgres.address(schema))
+    with zcluster.connect(f"{postgres.address(schema)}&options=-c%20statement_timeout%3D1000") as limited:
+        try:
+            session.open().execute(f"begin; select {schema}.take_turn()")
+            with pytest.raises(zcluster.LimitReached, match="statement_timeout"):
+                limited.kv.put("a", b"", timeout=60)
+        finally:
+            session.close()
+    assert client.kv.get("a") is None
 
 
 def test_clients_that_start_together_create_one_schema(postgres, schema):

@@ -15,7 +15,7 @@ CREATE TYPE zcluster_sample.reply AS (
 	revision bigint,
 	outcome bigint[]
 );
-CREATE FUNCTION zcluster_sample.change_stream(session bigint, write_serial bigint, notifies boolean, is_repeat boolean, stream_name bytea, deletes boolean, below bigint, stream_id bigint, new_age_ms bigint, new_bytes bigint, new_until_consumed boolean) RETURNS zcluster_sample.reply
+CREATE FUNCTION zcluster_sample.change_stream(session bigint, write_serial bigint, is_repeat boolean, stream_name bytea, deletes boolean, below bigint, stream_id bigint, new_age_ms bigint, new_bytes bigint, new_until_consumed boolean) RETURNS zcluster_sample.reply
     LANGUAGE plpgsql
     SET search_path TO 'zcluster_sample', 'pg_temp'
     SET lock_timeout TO '3000'
@@ -53,7 +53,7 @@ begin
         s.id, s.first, s.next, s.next_bytes - s.first_bytes, s.max_age_ms, s.max_bytes, s.until_consumed::int4
     ];
     perform remember(session, write_serial, outcome);
-    return end_turn(0, notifies, outcome);
+    return end_turn(0, outcome);
 end $$;
 CREATE FUNCTION zcluster_sample.commit_durably() RETURNS void
     LANGUAGE plpgsql
@@ -62,6 +62,28 @@ begin
     if current_setting('synchronous_commit') = 'off' then
         perform set_config('synchronous_commit', 'on', true);
     end if;
+end $$;
+CREATE FUNCTION zcluster_sample.configure_functions(schema_name name) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+declare
+    f regprocedure;
+begin
+    for f in
+        select p.oid from pg_proc p join pg_language l on l.oid = p.prolang
+        where p.pronamespace = (select oid from pg_namespace where nspname = schema_name) and l.lanname = 'plpgsql'
+            and p.proname not in (
+                'read_head', 'commit_durably', 'earlier_outcome', 'remember', 'end_turn', 'delete_keys', 'open_stream',
+                'discard_blocks', 'delete_blocks', 'is_unchanged', 'write_keys', 'write_streams', 'configure_functions'
+            )
+    loop
+        execute format(
+            'alter function %s set search_path = %I, pg_temp set lock_timeout = 3000 set jit = off '
+            'set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off '
+            'set enable_sort = off set enable_hashjoin = off set enable_mergejoin = off',
+            f, schema_name
+        );
+    end loop;
 end $$;
 CREATE FUNCTION zcluster_sample.count_keys(low bytea, high bytea) RETURNS bigint
     LANGUAGE plpgsql STABLE
@@ -87,7 +109,7 @@ declare
 begin
     for b in select ctid, length(payload) from blocks where stream = stream_id and next <= upto order by next loop
         places := places || b.ctid;
-        room := room - 4096 - b.length;
+        room := room - 1024 - b.length;
         exit when room <= 0;
     end loop;
     delete from blocks where ctid = any(places);
@@ -96,17 +118,15 @@ end $$;
 SET default_tablespace = '';
 SET default_table_access_method = heap;
 CREATE TABLE zcluster_sample.head (
-    id integer DEFAULT 1 NOT NULL,
+    commits bigint DEFAULT 0 NOT NULL,
     version integer DEFAULT 1 NOT NULL,
     revision bigint DEFAULT 0 NOT NULL,
-    commits bigint DEFAULT 0 NOT NULL,
     last_stream bigint DEFAULT 0 NOT NULL,
     era bigint DEFAULT 0 NOT NULL,
     server text DEFAULT ''::text NOT NULL,
-    went_back_ms bigint,
-    CONSTRAINT head_id_check CHECK ((id = 1))
+    went_back_ms bigint
 )
-WITH (fillfactor='10');
+WITH (vacuum_truncate=off);
 CREATE FUNCTION zcluster_sample.delete_keys(h zcluster_sample.head, places tid[]) RETURNS bigint
     LANGUAGE plpgsql
     AS $$
@@ -118,7 +138,7 @@ begin
     insert into changes select h.revision + number, key, null, value from gone;
     return cardinality(places);
 end $$;
-CREATE FUNCTION zcluster_sample.delete_range(session bigint, write_serial bigint, notifies boolean, is_repeat boolean, low bytea, high bytea) RETURNS zcluster_sample.reply
+CREATE FUNCTION zcluster_sample.delete_range(session bigint, write_serial bigint, is_repeat boolean, low bytea, high bytea) RETURNS zcluster_sample.reply
     LANGUAGE plpgsql
     SET search_path TO 'zcluster_sample', 'pg_temp'
     SET lock_timeout TO '3000'
@@ -139,7 +159,7 @@ begin
     end if;
     outcome := array[delete_keys(h, array(select place from keys_between(low, high) order by start, rest))];
     perform remember(session, write_serial, outcome);
-    return end_turn(outcome[1], notifies, outcome);
+    return end_turn(outcome[1], outcome);
 end $$;
 CREATE FUNCTION zcluster_sample.digest_of(key bytea) RETURNS bytea
     LANGUAGE sql IMMUTABLE
@@ -156,20 +176,19 @@ CREATE FUNCTION zcluster_sample.earlier_outcome(session bigint, write_serial big
 begin
     return (
         select case when serial = write_serial then outcome else '{}' end from sessions
-        where id = session and serial >= write_serial
+        where id = session and serial >= write_serial order by serial desc limit 1
     );
 end $$;
-CREATE FUNCTION zcluster_sample.end_turn(change_count bigint, notifies boolean, outcome bigint[]) RETURNS zcluster_sample.reply
+CREATE FUNCTION zcluster_sample.end_turn(change_count bigint, outcome bigint[]) RETURNS zcluster_sample.reply
     LANGUAGE plpgsql
     AS $$
 declare
     r reply;
 begin
-    update head set revision = revision + change_count, commits = commits + 1 where id = 1
+    update head set revision = revision + change_count, commits = commits + 1
+    where commits = (select max(commits) from head)
     returning era, commits, revision, outcome into r;
-    if notifies then
-        perform pg_notify(current_schema(), '');
-    end if;
+    perform pg_notify(current_schema(), '');
     return r;
 end $$;
 CREATE FUNCTION zcluster_sample.evict_frozen(seconds bigint) RETURNS void
@@ -191,7 +210,7 @@ begin
         and a.state = 'active' and a.wait_event_type = 'Client' and a.query not ilike 'copy %'
         and a.state_change < clock_timestamp() - seconds * interval '1 s';
 end $$;
-CREATE FUNCTION zcluster_sample.expire(due_ms bigint, notifies boolean) RETURNS boolean
+CREATE FUNCTION zcluster_sample.expire(due_ms bigint) RETURNS boolean
     LANGUAGE plpgsql
     SET search_path TO 'zcluster_sample', 'pg_temp'
     SET lock_timeout TO '3000'
@@ -205,17 +224,34 @@ CREATE FUNCTION zcluster_sample.expire(due_ms bigint, notifies boolean) RETURNS 
     AS $$
 declare
     h head := take_turn();
-    own tid[] := array(select ctid from keys where expires_ms <= due_ms order by expires_ms limit 5000);
-    ended int8[] := array(
-        select id from leases where expires_ms <= due_ms order by expires_ms limit 500 for update skip locked
-    );
+    r record;
+    places tid[] := '{}';
+    room int8 := 2 << 20;
+    whole constant int8 := room;
 begin
-    delete from leases where id = any(ended);
+    for r in
+        select l.id, k.places, k.size_bytes from leases l, lateral (
+            select array_agg(ctid) as places, coalesce(sum(1024 + length(value)), 0) as size_bytes
+            from keys where lease = l.id
+        ) k
+        where l.expires_ms <= due_ms order by l.expires_ms
+    loop
+        delete from leases where id = r.id and expires_ms <= due_ms;  -- a renewal may have been under way
+        continue when not found;
+        places := places || r.places;
+        room := room - 1024 - r.size_bytes;
+        exit when room <= 0;
+    end loop;
+    for r in select ctid, length(value) from keys where expires_ms <= due_ms order by expires_ms loop
+        exit when room <= 0;
+        places := places || r.ctid;
+        room := room - 1024 - r.length;
+    end loop;
     perform retain(name, 0) from streams where expires_ms <= due_ms;
-    if found or cardinality(own) + cardinality(ended) > 0 then
-        perform end_turn(delete_keys(h, own || array(select ctid from keys where lease = any(ended))), notifies, null);
+    if found or room < whole then
+        perform end_turn(delete_keys(h, places), null);
     end if;
-    return cardinality(own) = 5000 or cardinality(ended) = 500;
+    return room <= 0;
 end $$;
 CREATE FUNCTION zcluster_sample.has_kept(seen_era bigint, seen_commits bigint) RETURNS boolean
     LANGUAGE plpgsql STABLE
@@ -229,9 +265,11 @@ CREATE FUNCTION zcluster_sample.has_kept(seen_era bigint, seen_commits bigint) R
     SET enable_hashjoin TO 'off'
     SET enable_mergejoin TO 'off'
     AS $$
+declare
+    h head := read_head();
 begin
-    return exists(select from eras where id = seen_era and commits >= seen_commits)
-        or exists(select from head where id = 1 and era = seen_era and commits >= seen_commits);
+    return (h.era = seen_era and h.commits >= seen_commits)
+        or exists(select from eras where id = seen_era and commits >= seen_commits);
 end $$;
 CREATE FUNCTION zcluster_sample.is_unchanged(since bigint, read_keys bytea[], key_commits bigint[], lows bytea[], highs bytea[], lease_ids bigint[], revoked bigint[], names bytea[], ids bigint[], nexts bigint[]) RETURNS boolean
     LANGUAGE plpgsql
@@ -362,7 +400,7 @@ begin
         select null, null, null, null, null, null, null, s.name, s.id, s.next from streams s where s.name = any(names);
     end if;
 end $$;
-CREATE FUNCTION zcluster_sample.note_loss(seen_revision bigint, notifies boolean) RETURNS zcluster_sample.reply
+CREATE FUNCTION zcluster_sample.note_loss(seen_revision bigint) RETURNS zcluster_sample.reply
     LANGUAGE plpgsql
     SET search_path TO 'zcluster_sample', 'pg_temp'
     SET lock_timeout TO '3000'
@@ -378,10 +416,11 @@ declare
     h head := take_turn();
 begin
     if h.revision < seen_revision + 500000000 then
-        update head set revision = seen_revision + 1000000000, went_back_ms = now_ms() where id = 1 returning * into h;
+        update head set revision = seen_revision + 1000000000, went_back_ms = now_ms()
+        where commits = h.commits returning * into h;
         update upkeep set pruned = h.revision where id = 1;
     end if;
-    return end_turn(0, notifies, null);
+    return end_turn(0, null);
 end $$;
 CREATE FUNCTION zcluster_sample.now_ms() RETURNS bigint
     LANGUAGE sql
@@ -409,7 +448,8 @@ declare
 begin
     select * into s from streams where name = stream_name;
     if not found then  -- an id from the clock is not given out again by an older copy of the database
-        update head set last_stream = greatest(last_stream + 1, now_ms()) where id = 1 returning last_stream into s.id;
+        update head set last_stream = greatest(last_stream + 1, now_ms())
+        where commits = (select max(commits) from head) returning last_stream into s.id;
         insert into streams (name, id) values (stream_name, s.id) returning * into s;
     end if;
     return s;
@@ -453,12 +493,37 @@ begin
     from (select * from blocks x where x.stream = s.id and x.next > start order by x.next limit 4096) p
     where p.start_bytes < b.start_bytes + bytes_max;
 end $$;
+CREATE FUNCTION zcluster_sample.read_head() RETURNS zcluster_sample.head
+    LANGUAGE plpgsql STABLE
+    AS $$
+declare
+    h head;
+begin
+    if pg_is_in_recovery() then
+        raise 'the server is a standby' using errcode = 'read_only_sql_transaction';
+    end if;
+    select * into h from head order by commits desc limit 1;
+    if h.server is distinct from this_server() then
+        if 12 > (
+            select count(*) from pg_constraint
+            where connamespace = (select relnamespace from pg_class where oid = 'head'::regclass) and contype = 'p'
+        ) then
+            raise 'its schema is incomplete, as during a restore' using errcode = 'cannot_connect_now';
+        end if;
+    end if;
+    if (select count(*) from origins) <> 1 then
+        raise 'a dump was loaded into the existing schema %, which now mixes two copies. Stop all clients, drop the '
+            'schema, and load the dump again', current_schema() using errcode = 'data_corrupted';
+    end if;
+    return h;
+end $$;
 CREATE FUNCTION zcluster_sample.remember(session bigint, write_serial bigint, write_outcome bigint[]) RETURNS void
     LANGUAGE plpgsql
     AS $$
 begin
-    insert into sessions values (session, write_serial, write_outcome, now_ms() / 86400000)
-    on conflict (id) do update set serial = excluded.serial, outcome = excluded.outcome, day = excluded.day;
+    delete from sessions
+    where id = session and serial = (select serial from sessions where id = session order by serial desc limit 1);
+    insert into sessions values (session, write_serial, write_outcome, now_ms() / 86400000);
 end $$;
 CREATE FUNCTION zcluster_sample.renew_leases(ids bigint[]) RETURNS SETOF bigint
     LANGUAGE plpgsql
@@ -549,15 +614,13 @@ CREATE FUNCTION zcluster_sample.state() RETURNS TABLE(era bigint, commits bigint
     SET enable_hashjoin TO 'off'
     SET enable_mergejoin TO 'off'
     AS $$
+declare
+    h head := read_head();
 begin
-    if pg_is_in_recovery() then
-        raise 'the server is a standby' using errcode = 'read_only_sql_transaction';
-    end if;
     return query
-    select h.era, h.commits, h.revision, u.pruned, now_ms(), least(
+    select h.era, h.commits, h.revision, (select u.pruned from upkeep u where u.id = 1), now_ms(), least(
         (select min(expires_ms) from keys), (select min(expires_ms) from leases), (select min(expires_ms) from streams)
-    )
-    from head h, upkeep u where h.id = 1 and u.id = 1;
+    );
 end $$;
 CREATE FUNCTION zcluster_sample.take_turn() RETURNS zcluster_sample.head
     LANGUAGE plpgsql
@@ -573,17 +636,21 @@ CREATE FUNCTION zcluster_sample.take_turn() RETURNS zcluster_sample.head
     AS $$
 declare
     h head;
-    started_us int8 := date_part('epoch', pg_postmaster_start_time()) * 1000000;
-    this_server text := format('%s %s', started_us, pg_relation_filenode('head'));  -- pg_restore makes a new file
 begin
     perform pg_advisory_xact_lock(2053336181, 'head'::regclass::int4), commit_durably();
-    select * into h from head where id = 1;
-    if h.server <> this_server then
+    h := read_head();
+    if h.server <> this_server() then
         insert into eras values (h.era, h.commits);
-        update head set era = (random() * 4e18)::int8 + now_ms(), server = this_server where id = 1 returning * into h;
+        update head set era = (random() * 4e18)::int8 + now_ms(), server = this_server()
+        where commits = h.commits returning * into h;
     end if;
     return h;
 end $$;
+CREATE FUNCTION zcluster_sample.this_server() RETURNS text
+    LANGUAGE sql STABLE
+    AS $$
+    select format('%s %s', (date_part('epoch', pg_postmaster_start_time()) * 1e6)::int8, pg_relation_filepath('head'))
+$$;
 CREATE FUNCTION zcluster_sample.tidy(changes_max bigint, bytes_max bigint, pause_ms bigint) RETURNS boolean
     LANGUAGE plpgsql
     SET search_path TO 'zcluster_sample', 'pg_temp'
@@ -597,12 +664,12 @@ CREATE FUNCTION zcluster_sample.tidy(changes_max bigint, bytes_max bigint, pause
     SET enable_mergejoin TO 'off'
     AS $$
 declare
-    latest int8 := (select revision from head where id = 1);
+    latest int8 := (read_head()).revision;
     u upkeep;
     c record;
     cut int8;
     places tid[] := '{}';
-    room int8 := 32 << 20;  -- in bytes, where a row counts as 4,096 more
+    room int8 := 8 << 20;
 begin
     select * into u from upkeep where id = 1 and due_ms <= now_ms() for update skip locked;
     if not found then
@@ -620,7 +687,7 @@ begin
     end if;
     for c in select ctid, size_of(key, value, previous) from changes where revision <= cut order by revision loop
         places := places || c.ctid;
-        room := room - 4096 - c.size_of;
+        room := room - 1024 - c.size_of;
         exit when room <= 0;
     end loop;
     delete from changes where ctid = any(places);
@@ -634,7 +701,7 @@ begin
     where id = 1;
     return room <= 0;
 end $$;
-CREATE FUNCTION zcluster_sample.write_batch(session bigint, write_serial bigint, notifies boolean, is_repeat boolean, read_era bigint, read_commits bigint, since bigint, read_keys bytea[], key_commits bigint[], lows bytea[], highs bytea[], lease_ids bigint[], revoked bigint[], read_names bytea[], read_ids bigint[], read_nexts bigint[], changed bytea[], new_values bytea[], earlier_values bytea[], are_first bigint[], births bigint[], key_leases bigint[], key_ttls bigint[], key_expiries bigint[], deleted bytea[], renewed bytea[], renewed_ttls bigint[], granted bigint[], granted_ttls bigint[], ended bigint[], names bytea[], added_records bigint[], added_bytes bigint[], block_streams bigint[], block_nexts bigint[], block_counts bigint[], block_starts bigint[], payloads bytea[], hold_names bytea[], hold_ids bigint[], hold_groups bytea[], hold_parts bigint[], hold_offsets bigint[]) RETURNS zcluster_sample.reply
+CREATE FUNCTION zcluster_sample.write_batch(session bigint, write_serial bigint, is_repeat boolean, read_era bigint, read_commits bigint, since bigint, read_keys bytea[], key_commits bigint[], lows bytea[], highs bytea[], lease_ids bigint[], revoked bigint[], read_names bytea[], read_ids bigint[], read_nexts bigint[], changed bytea[], new_values bytea[], earlier_values bytea[], are_first bigint[], births bigint[], key_leases bigint[], key_ttls bigint[], key_expiries bigint[], deleted bytea[], renewed bytea[], renewed_ttls bigint[], granted bigint[], granted_ttls bigint[], ended bigint[], names bytea[], added_records bigint[], added_bytes bigint[], block_streams bigint[], block_nexts bigint[], block_counts bigint[], block_starts bigint[], payloads bytea[], hold_names bytea[], hold_ids bigint[], hold_groups bytea[], hold_parts bigint[], hold_offsets bigint[]) RETURNS zcluster_sample.reply
     LANGUAGE plpgsql
     SET search_path TO 'zcluster_sample', 'pg_temp'
     SET lock_timeout TO '3000'
@@ -677,7 +744,7 @@ begin
         );
     end if;
     perform remember(session, write_serial, outcome);
-    return end_turn(cardinality(changed), notifies, outcome);
+    return end_turn(cardinality(changed), outcome);
 end $$;
 CREATE FUNCTION zcluster_sample.write_keys(h zcluster_sample.head, changed bytea[], new_values bytea[], earlier_values bytea[], are_first bigint[], births bigint[], key_leases bigint[], key_ttls bigint[], key_expiries bigint[], deleted bytea[], renewed bytea[], renewed_ttls bigint[], granted bigint[], granted_ttls bigint[], ended bigint[]) RETURNS void
     LANGUAGE plpgsql
@@ -799,13 +866,16 @@ CREATE TABLE zcluster_sample.leases (
     ttl_ms bigint NOT NULL,
     expires_ms bigint NOT NULL
 );
+CREATE TABLE zcluster_sample.origins (
+    id bigint NOT NULL
+);
 CREATE TABLE zcluster_sample.sessions (
     id bigint NOT NULL,
     serial bigint NOT NULL,
     outcome bigint[] NOT NULL,
     day bigint NOT NULL
 )
-WITH (fillfactor='50');
+WITH (vacuum_truncate=off);
 CREATE TABLE zcluster_sample.upkeep (
     id integer DEFAULT 1 NOT NULL,
     pruned bigint DEFAULT 0 NOT NULL,
@@ -813,74 +883,74 @@ CREATE TABLE zcluster_sample.upkeep (
     due_ms bigint DEFAULT 0 NOT NULL,
     CONSTRAINT upkeep_id_check CHECK ((id = 1))
 );
-INSERT INTO zcluster_sample.blocks VALUES (1798549936405, 3, 3, 1798549936413, 0, '\x9293a3616461c0a365766593c40130c40131c40132');
-INSERT INTO zcluster_sample.blocks VALUES (1798549936405, 4, 1, 1798549936419, 45, '\x92c091c40133');
-INSERT INTO zcluster_sample.blocks VALUES (1798549936576, 1, 1, 1798549936597, 0, '\x92c091c439990000cf2b0cb5e6b6dbf3fba3616464c41480059509000000000000004b0185947d9486942e9200c4087114576f375c07a3cef4dbdf2102c0');
-INSERT INTO zcluster_sample.blocks VALUES (1798549936576, 2, 1, 1798549936619, 86, '\x92c091c439990000cf2b0cb5e6b6dbf3fca3616464c41480059509000000000000004b0285947d9486942e9201c40873682e914099c279cef4dbdf2102c0');
+INSERT INTO zcluster_sample.blocks VALUES (1798550758837, 3, 3, 1798550758844, 0, '\x9293a3616461c0a365766593c40130c40131c40132');
+INSERT INTO zcluster_sample.blocks VALUES (1798550758837, 4, 1, 1798550758849, 45, '\x92c091c40133');
+INSERT INTO zcluster_sample.blocks VALUES (1798550758994, 1, 1, 1798550759015, 0, '\x92c091c439990000cf0992dee60bcbf2bea3616464c41480059509000000000000004b0185947d9486942e9200c4087114576f375c07a3cef4dbdf2102c0');
+INSERT INTO zcluster_sample.blocks VALUES (1798550758994, 2, 1, 1798550759040, 86, '\x92c091c439990000cf0992dee60bcbf2bfa3616464c41480059509000000000000004b0285947d9486942e9201c40873682e914099c279cef4dbdf2102c0');
 INSERT INTO zcluster_sample.changes VALUES (1, '\x6772c3b6c39f652f00', '\x000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f202122232425262728292a2b2c2d2e2f303132333435363738393a3b3c3d3e3f404142434445464748494a4b4c4d4e4f505152535455565758595a5b5c5d5e5f606162636465666768696a6b6c6d6e6f707172737475767778797a7b7c7d7e7f808182838485868788898a8b8c8d8e8f909192939495969798999a9b9c9d9e9fa0a1a2a3a4a5a6a7a8a9aaabacadaeafb0b1b2b3b4b5b6b7b8b9babbbcbdbebfc0c1c2c3c4c5c6c7c8c9cacbcccdcecfd0d1d2d3d4d5d6d7d8d9dadbdcdddedfe0e1e2e3e4e5e6e7e8e9eaebecedeeeff0f1f2f3f4f5f6f7f8f9fafbfcfdfeff', NULL);
 INSERT INTO zcluster_sample.changes VALUES (2, '\x6c6f6e672f6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b', '\x', NULL);
 INSERT INTO zcluster_sample.changes VALUES (3, '\x73657373696f6e', '\x616461', NULL);
-INSERT INTO zcluster_sample.changes VALUES (4, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f73657474696e6773', '\x7b2273747265616d5f6964223a313739383534393933363430352c2267656e65726174696f6e223a363539333636393030353331383031333932382c22706172746974696f6e73223a312c227374617274223a302c22646f6e65223a307d', NULL);
-INSERT INTO zcluster_sample.changes VALUES (5, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f6d656d6265722f31323438323436353939383731343933333031', '\x7b226e616d65223a22706f7374677265735f73616d706c652e7079202870696420323934303729222c227265717565737473223a302c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d', NULL);
-INSERT INTO zcluster_sample.changes VALUES (6, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f6a6f696e6564', '\x31323438323436353939383731343933333031', NULL);
-INSERT INTO zcluster_sample.changes VALUES (7, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f686f6c6465722f30', '\x7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d', NULL);
-INSERT INTO zcluster_sample.changes VALUES (8, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x7b2267656e65726174696f6e223a363539333636393030353331383031333932382c226f6666736574223a302c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d7d', NULL);
-INSERT INTO zcluster_sample.changes VALUES (9, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x7b2267656e65726174696f6e223a363539333636393030353331383031333932382c226f6666736574223a302c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d2c2266657463686564223a347d', '\x7b2267656e65726174696f6e223a363539333636393030353331383031333932382c226f6666736574223a302c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d7d');
-INSERT INTO zcluster_sample.changes VALUES (10, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x7b2267656e65726174696f6e223a363539333636393030353331383031333932382c226f6666736574223a312c22646f6e65223a312c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d2c2266657463686564223a342c227475726e223a317d', '\x7b2267656e65726174696f6e223a363539333636393030353331383031333932382c226f6666736574223a302c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d2c2266657463686564223a347d');
-INSERT INTO zcluster_sample.changes VALUES (11, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f686f6c6465722f30', NULL, '\x7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d');
-INSERT INTO zcluster_sample.changes VALUES (12, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x7b2267656e65726174696f6e223a363539333636393030353331383031333932382c226f6666736574223a312c22646f6e65223a312c22686f6c646572223a7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d2c2266657463686564223a342c227475726e223a317d', '\x7b2267656e65726174696f6e223a363539333636393030353331383031333932382c226f6666736574223a312c22646f6e65223a312c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d2c2266657463686564223a342c227475726e223a317d');
-INSERT INTO zcluster_sample.changes VALUES (13, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f6d656d6265722f31323438323436353939383731343933333031', NULL, '\x7b226e616d65223a22706f7374677265735f73616d706c652e7079202870696420323934303729222c227265717565737473223a302c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d');
-INSERT INTO zcluster_sample.changes VALUES (14, '\x7a636c75737465722f6f626a656374732f74616c6c792f6368756e6b2f302f363138373035333036383733333230393039362f303030303030303030303030', '\x80059544000000000000008c1c7a636c75737465722e636f6f7264696e6174696f6e2e76616c756573948c0b676976656e5f636c6173739493942952942981947d948c05746f74616c944b0073622e', NULL);
-INSERT INTO zcluster_sample.changes VALUES (15, '\x7a636c75737465722f6f626a656374732f74616c6c792f68656164', '\x7b2273747265616d5f6964223a313739383534393933363537362c2276657273696f6e223a302c22636c6173735f6e616d65223a2254616c6c79222c2261747472696275746573223a5b22746f74616c225d2c2270726f6772657373223a7b226f6666736574223a302c22636f7374223a302c22636865636b5f6174223a307d2c2267656e65726174696f6e223a302c22777269746572223a363138373035333036383733333230393039362c226368756e6b73223a312c2273697a655f6279746573223a37392c22756e7472696d6d6564223a5b5b313739383534393933362e353737343939342c305d5d7d', NULL);
-INSERT INTO zcluster_sample.changes VALUES (16, '\x7a636c75737465722f6f626a656374732f74616c6c792f6368756e6b2f312f383739373933313130393134393236393530322f303030303030303030303030', '\x80059544000000000000008c1c7a636c75737465722e636f6f7264696e6174696f6e2e76616c756573948c0b676976656e5f636c6173739493942952942981947d948c05746f74616c944b0173622e', NULL);
-INSERT INTO zcluster_sample.changes VALUES (17, '\x7a636c75737465722f6f626a656374732f74616c6c792f68656164', '\x7b2273747265616d5f6964223a313739383534393933363537362c2276657273696f6e223a302c22636c6173735f6e616d65223a2254616c6c79222c2261747472696275746573223a5b22746f74616c225d2c2270726f6772657373223a7b226f6666736574223a312c22636f7374223a3135372c22636865636b5f6174223a327d2c2267656e65726174696f6e223a312c22777269746572223a383739373933313130393134393236393530322c226368756e6b73223a312c2273697a655f6279746573223a37392c22756e7472696d6d6564223a5b5b313739383534393933362e3630373937372c315d5d7d', '\x7b2273747265616d5f6964223a313739383534393933363537362c2276657273696f6e223a302c22636c6173735f6e616d65223a2254616c6c79222c2261747472696275746573223a5b22746f74616c225d2c2270726f6772657373223a7b226f6666736574223a302c22636f7374223a302c22636865636b5f6174223a307d2c2267656e65726174696f6e223a302c22777269746572223a363138373035333036383733333230393039362c226368756e6b73223a312c2273697a655f6279746573223a37392c22756e7472696d6d6564223a5b5b313739383534393933362e353737343939342c305d5d7d');
-INSERT INTO zcluster_sample.changes VALUES (18, '\x7a636c75737465722f6f626a656374732f74616c6c792f6368756e6b2f302f363138373035333036383733333230393039362f303030303030303030303030', NULL, '\x80059544000000000000008c1c7a636c75737465722e636f6f7264696e6174696f6e2e76616c756573948c0b676976656e5f636c6173739493942952942981947d948c05746f74616c944b0073622e');
-INSERT INTO zcluster_sample.changes VALUES (19, '\x7a636c75737465722f6a6f62732f64656661756c742f72756e6e65722f393232653862386134623139', '\xdc001101cf18f5bba372cbbf7bcd72dfa2766d9081ac73616d706c653a747269616c92a764656661756c7400c2c2c4080000000000000001909001909090b061316333333463666132343230396466ac333931656530306164376365', NULL);
-INSERT INTO zcluster_sample.changes VALUES (20, '\x7a636c75737465722f6a6f622d66756e6374696f6e732f73616d706c653a747269616c', '\x9801a764656661756c7400c2cf00004e94914f0000c2a081a764656661756c7490', NULL);
+INSERT INTO zcluster_sample.changes VALUES (4, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f73657474696e6773', '\x7b2273747265616d5f6964223a313739383535303735383833372c2267656e65726174696f6e223a373330383335343736303038313731393531342c22706172746974696f6e73223a312c227374617274223a302c22646f6e65223a307d', NULL);
+INSERT INTO zcluster_sample.changes VALUES (5, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f6d656d6265722f31313133393538393238363433363837323730', '\x7b226e616d65223a22706f7374677265735f73616d706c652e7079202870696420313631303729222c227265717565737473223a302c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d', NULL);
+INSERT INTO zcluster_sample.changes VALUES (6, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f6a6f696e6564', '\x31313133393538393238363433363837323730', NULL);
+INSERT INTO zcluster_sample.changes VALUES (7, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f686f6c6465722f30', '\x7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d', NULL);
+INSERT INTO zcluster_sample.changes VALUES (8, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x7b2267656e65726174696f6e223a373330383335343736303038313731393531342c226f6666736574223a302c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d7d', NULL);
+INSERT INTO zcluster_sample.changes VALUES (9, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x7b2267656e65726174696f6e223a373330383335343736303038313731393531342c226f6666736574223a302c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d2c2266657463686564223a347d', '\x7b2267656e65726174696f6e223a373330383335343736303038313731393531342c226f6666736574223a302c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d7d');
+INSERT INTO zcluster_sample.changes VALUES (10, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x7b2267656e65726174696f6e223a373330383335343736303038313731393531342c226f6666736574223a312c22646f6e65223a312c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d2c2266657463686564223a342c227475726e223a317d', '\x7b2267656e65726174696f6e223a373330383335343736303038313731393531342c226f6666736574223a302c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d2c2266657463686564223a347d');
+INSERT INTO zcluster_sample.changes VALUES (11, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f686f6c6465722f30', NULL, '\x7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d');
+INSERT INTO zcluster_sample.changes VALUES (12, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x7b2267656e65726174696f6e223a373330383335343736303038313731393531342c226f6666736574223a312c22646f6e65223a312c22686f6c646572223a7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d2c2266657463686564223a342c227475726e223a317d', '\x7b2267656e65726174696f6e223a373330383335343736303038313731393531342c226f6666736574223a312c22646f6e65223a312c2268656c64223a747275652c22686f6c646572223a7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d2c2266657463686564223a342c227475726e223a317d');
+INSERT INTO zcluster_sample.changes VALUES (13, '\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f6d656d6265722f31313133393538393238363433363837323730', NULL, '\x7b226e616d65223a22706f7374677265735f73616d706c652e7079202870696420313631303729222c227265717565737473223a302c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d');
+INSERT INTO zcluster_sample.changes VALUES (14, '\x7a636c75737465722f6f626a656374732f74616c6c792f6368756e6b2f302f323438303432323135323833333534313637362f303030303030303030303030', '\x80059544000000000000008c1c7a636c75737465722e636f6f7264696e6174696f6e2e76616c756573948c0b676976656e5f636c6173739493942952942981947d948c05746f74616c944b0073622e', NULL);
+INSERT INTO zcluster_sample.changes VALUES (15, '\x7a636c75737465722f6f626a656374732f74616c6c792f68656164', '\x7b2273747265616d5f6964223a313739383535303735383939342c2276657273696f6e223a302c22636c6173735f6e616d65223a2254616c6c79222c2261747472696275746573223a5b22746f74616c225d2c2270726f6772657373223a7b226f6666736574223a302c22636f7374223a302c22636865636b5f6174223a307d2c2267656e65726174696f6e223a302c22777269746572223a323438303432323135323833333534313637362c226368756e6b73223a312c2273697a655f6279746573223a37392c22756e7472696d6d6564223a5b5b313739383535303735382e393934333536362c305d5d7d', NULL);
+INSERT INTO zcluster_sample.changes VALUES (16, '\x7a636c75737465722f6f626a656374732f74616c6c792f6368756e6b2f312f333732303733363335323333303730313833352f303030303030303030303030', '\x80059544000000000000008c1c7a636c75737465722e636f6f7264696e6174696f6e2e76616c756573948c0b676976656e5f636c6173739493942952942981947d948c05746f74616c944b0173622e', NULL);
+INSERT INTO zcluster_sample.changes VALUES (17, '\x7a636c75737465722f6f626a656374732f74616c6c792f68656164', '\x7b2273747265616d5f6964223a313739383535303735383939342c2276657273696f6e223a302c22636c6173735f6e616d65223a2254616c6c79222c2261747472696275746573223a5b22746f74616c225d2c2270726f6772657373223a7b226f6666736574223a312c22636f7374223a3135372c22636865636b5f6174223a327d2c2267656e65726174696f6e223a312c22777269746572223a333732303733363335323333303730313833352c226368756e6b73223a312c2273697a655f6279746573223a37392c22756e7472696d6d6564223a5b5b313739383535303735392e303236373735312c315d5d7d', '\x7b2273747265616d5f6964223a313739383535303735383939342c2276657273696f6e223a302c22636c6173735f6e616d65223a2254616c6c79222c2261747472696275746573223a5b22746f74616c225d2c2270726f6772657373223a7b226f6666736574223a302c22636f7374223a302c22636865636b5f6174223a307d2c2267656e65726174696f6e223a302c22777269746572223a323438303432323135323833333534313637362c226368756e6b73223a312c2273697a655f6279746573223a37392c22756e7472696d6d6564223a5b5b313739383535303735382e393934333536362c305d5d7d');
+INSERT INTO zcluster_sample.changes VALUES (18, '\x7a636c75737465722f6f626a656374732f74616c6c792f6368756e6b2f302f323438303432323135323833333534313637362f303030303030303030303030', NULL, '\x80059544000000000000008c1c7a636c75737465722e636f6f7264696e6174696f6e2e76616c756573948c0b676976656e5f636c6173739493942952942981947d948c05746f74616c944b0073622e');
+INSERT INTO zcluster_sample.changes VALUES (19, '\x7a636c75737465722f6a6f622d66756e6374696f6e732f73616d706c653a747269616c', '\x9801a764656661756c7400c2cf00004e94914f0000c2a081a764656661756c7490', NULL);
+INSERT INTO zcluster_sample.changes VALUES (20, '\x7a636c75737465722f6a6f62732f64656661756c742f72756e6e65722f333030363563383865346231', '\xdc001101cf18f5bc62ec8f41cccd3eeba2766d9081ac73616d706c653a747269616c92a764656661756c7400c2c2c4080000000000000001909001909090b030323366343066313830643735663865ac383666666339643334313765', NULL);
 INSERT INTO zcluster_sample.changes VALUES (21, '\x7a636c75737465722f6a6f62732f64656661756c742f73756d6d617279', '\x9a01800000908080808080', NULL);
-INSERT INTO zcluster_sample.changes VALUES (22, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a777616974696e670000c000c2000000a0000000c400a0a0c2c44000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c200c0', NULL);
-INSERT INTO zcluster_sample.changes VALUES (23, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a772756e6e696e670100c001c2000000ac393232653862386134623139cf18f5bba3774f03b4cf18f5bba3774f03b400c400a0a0c2c4140000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c20094ac33393165653030616437636590c2c2', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a777616974696e670000c000c2000000a0000000c400a0a0c2c44000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c200c0');
+INSERT INTO zcluster_sample.changes VALUES (22, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a777616974696e670000c000c2000000a0000000c400a0a0c2c44000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c200c0', NULL);
+INSERT INTO zcluster_sample.changes VALUES (23, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a772756e6e696e670100c001c2000000ac333030363563383865346231cf18f5bc62f0fe2519cf18f5bc62f0fe251900c400a0a0c2c4140000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c20094ac38366666633964333431376590c2c2', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a777616974696e670000c000c2000000a0000000c400a0a0c2c44000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c200c0');
 INSERT INTO zcluster_sample.changes VALUES (24, '\x7a636c75737465722f6a6f62732f64656661756c742f73756d6d617279', '\x9a0181ac73616d706c653a747269616c81a772756e6e696e67010000908080808080', '\x9a01800000908080808080');
-INSERT INTO zcluster_sample.changes VALUES (25, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a777616974696e670200c000c2000000ac393232653862386134623139000000c400a0a0c2c424000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c3c2c400c3c200a0c40000c0c20094ac33393165653030616437636590c2c2', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a772756e6e696e670100c001c2000000ac393232653862386134623139cf18f5bba3774f03b4cf18f5bba3774f03b400c400a0a0c2c4140000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c20094ac33393165653030616437636590c2c2');
-INSERT INTO zcluster_sample.changes VALUES (26, '\x7a636c75737465722f6a6f62732f64656661756c742f73756d6d617279', '\x9a0181ac73616d706c653a747269616c81a777616974696e670100cf18f5bba3769e87ee908081ac73616d706c653a747269616c9780009f000000000000000000000000000000009f00000000000000000000000000000000cf18f5bba3769e87ee808080', '\x9a0181ac73616d706c653a747269616c81a772756e6e696e67010000908080808080');
-INSERT INTO zcluster_sample.changes VALUES (27, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a772756e6e696e670300c001c2000000ac393232653862386134623139cf18f5bba3dbbf3bb5cf18f5bba3dbbf3bb500c400a0a0c2c4080000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c20094ac33393165653030616437636590c2c2', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a777616974696e670200c000c2000000ac393232653862386134623139000000c400a0a0c2c424000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c3c2c400c3c200a0c40000c0c20094ac33393165653030616437636590c2c2');
-INSERT INTO zcluster_sample.changes VALUES (28, '\x7a636c75737465722f6a6f62732f64656661756c742f73756d6d617279', '\x9a0181ac73616d706c653a747269616c81a772756e6e696e67010000908081ac73616d706c653a747269616c9780009f000000000000000000000000000000009f0000000000000000000000000000000000808080', '\x9a0181ac73616d706c653a747269616c81a777616974696e670100cf18f5bba3769e87ee908081ac73616d706c653a747269616c9780009f000000000000000000000000000000009f00000000000000000000000000000000cf18f5bba3769e87ee808080');
-INSERT INTO zcluster_sample.changes VALUES (29, '\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356262613337363965383765652e747269616c2f737465702f626567696e', '\x9501ab7472616e73616374696f6ecf18f5bba3dd0a0aafc401c000', NULL);
-INSERT INTO zcluster_sample.changes VALUES (30, '\x747269616c73', '\x31', NULL);
-INSERT INTO zcluster_sample.changes VALUES (31, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a777616974696e6704cf18fbdf3f37b1a9c19aa466726565a0cf18fbdf3f37b1a9c100c3c2000090c201c3000000a0cf18f5bba3dbbf3bb5cf18f5bba3dbbf3bb500c400a0a0c3c400a0c200c0ce014f0a1600c2c2c400c3c2cf18f5bba3e11f398fa0c40000c0c20094ac33393165653030616437636590c2c2', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a772756e6e696e670300c001c2000000ac393232653862386134623139cf18f5bba3dbbf3bb5cf18f5bba3dbbf3bb500c400a0a0c2c4080000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c20094ac33393165653030616437636590c2c2');
-INSERT INTO zcluster_sample.changes VALUES (32, '\x7a636c75737465722f6a6f62732f64656661756c742f72756e6e65722f393232653862386134623139', '\xdc001101cf18f5bba372cbbf7bcd72dfa2766d9081ac73616d706c653a747269616c92a764656661756c7400c2c3c4080000000000000002909001909090b061316333333463666132343230396466ac333931656530306164376365', '\xdc001101cf18f5bba372cbbf7bcd72dfa2766d9081ac73616d706c653a747269616c92a764656661756c7400c2c2c4080000000000000001909001909090b061316333333463666132343230396466ac333931656530306164376365');
-INSERT INTO zcluster_sample.changes VALUES (33, '\x7a636c75737465722f6a6f62732f64656661756c742f72756e6e65722f393232653862386134623139', NULL, '\xdc001101cf18f5bba372cbbf7bcd72dfa2766d9081ac73616d706c653a747269616c92a764656661756c7400c2c3c4080000000000000002909001909090b061316333333463666132343230396466ac333931656530306164376365');
-INSERT INTO zcluster_sample.changes VALUES (34, '\x7a636c75737465722f6a6f62732f64656661756c742f7369676e616c2f313866356262613337363965383765652e747269616c2f73656e742f76657264696374', '\x', NULL);
-INSERT INTO zcluster_sample.changes VALUES (35, '\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356262613337363965383765652e747269616c2f66697273742d73656e742f76657264696374', '\x31373938353439393338373736383235333739', NULL);
-INSERT INTO zcluster_sample.changes VALUES (36, '\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356262613337363965383765652e747269616c2f6d6573736167652f76657264696374', '\xa470616964', NULL);
-INSERT INTO zcluster_sample.changes VALUES (37, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f646f75626c65', '\xdc003001ad73616d706c653a646f75626c65cf18f5bba3e4262f35cf18f5bba3e4262f35c40492911580cf00004e94914f000000a0c2c400c0a777616974696e670000c000c2000000a0000000c400a0a0c2c44000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a66e756d626572c40000c0c200c0', NULL);
-INSERT INTO zcluster_sample.changes VALUES (38, '\x6272696566', '\x', NULL);
+INSERT INTO zcluster_sample.changes VALUES (25, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a777616974696e670200c000c2000000ac333030363563383865346231000000c400a0a0c2c424000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c3c2c400c3c200a0c40000c0c20094ac38366666633964333431376590c2c2', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a772756e6e696e670100c001c2000000ac333030363563383865346231cf18f5bc62f0fe2519cf18f5bc62f0fe251900c400a0a0c2c4140000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c20094ac38366666633964333431376590c2c2');
+INSERT INTO zcluster_sample.changes VALUES (26, '\x7a636c75737465722f6a6f62732f64656661756c742f73756d6d617279', '\x9a0181ac73616d706c653a747269616c81a777616974696e670100cf18f5bc62f05a0ea6908081ac73616d706c653a747269616c9780009f000000000000000000000000000000009f00000000000000000000000000000000cf18f5bc62f05a0ea6808080', '\x9a0181ac73616d706c653a747269616c81a772756e6e696e67010000908080808080');
+INSERT INTO zcluster_sample.changes VALUES (27, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a772756e6e696e670300c001c2000000ac333030363563383865346231cf18f5bc63453e6694cf18f5bc63453e669400c400a0a0c2c4080000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c20094ac38366666633964333431376590c2c2', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a777616974696e670200c000c2000000ac333030363563383865346231000000c400a0a0c2c424000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c3c2c400c3c200a0c40000c0c20094ac38366666633964333431376590c2c2');
+INSERT INTO zcluster_sample.changes VALUES (28, '\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356263363266303561306561362e747269616c2f737465702f626567696e', '\x9501ab7472616e73616374696f6ecf18f5bc63464b1d7ec401c000', NULL);
+INSERT INTO zcluster_sample.changes VALUES (29, '\x747269616c73', '\x31', NULL);
+INSERT INTO zcluster_sample.changes VALUES (30, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a777616974696e6704cf18fbdffea0c873aa9aa466726565a0cf18fbdffea0c873aa00c3c2000090c201c3000000a0cf18f5bc63453e6694cf18f5bc63453e669400c400a0a0c3c400a0c200c0ce00c783fd00c2c2c400c3c2cf18f5bc63485217f2a0c40000c0c20094ac38366666633964333431376590c2c2', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a772756e6e696e670300c001c2000000ac333030363563383865346231cf18f5bc63453e6694cf18f5bc63453e669400c400a0a0c2c4080000000000000000a0c200c00000c2c2c400c3c200a0c40000c0c20094ac38366666633964333431376590c2c2');
+INSERT INTO zcluster_sample.changes VALUES (31, '\x7a636c75737465722f6a6f62732f64656661756c742f72756e6e65722f333030363563383865346231', '\xdc001101cf18f5bc62ec8f41cccd3eeba2766d9081ac73616d706c653a747269616c92a764656661756c7400c2c3c4080000000000000002909001909090b030323366343066313830643735663865ac383666666339643334313765', '\xdc001101cf18f5bc62ec8f41cccd3eeba2766d9081ac73616d706c653a747269616c92a764656661756c7400c2c2c4080000000000000001909001909090b030323366343066313830643735663865ac383666666339643334313765');
+INSERT INTO zcluster_sample.changes VALUES (32, '\x7a636c75737465722f6a6f62732f64656661756c742f72756e6e65722f333030363563383865346231', NULL, '\xdc001101cf18f5bc62ec8f41cccd3eeba2766d9081ac73616d706c653a747269616c92a764656661756c7400c2c3c4080000000000000002909001909090b030323366343066313830643735663865ac383666666339643334313765');
+INSERT INTO zcluster_sample.changes VALUES (33, '\x7a636c75737465722f6a6f62732f64656661756c742f7369676e616c2f313866356263363266303561306561362e747269616c2f73656e742f76657264696374', '\x', NULL);
+INSERT INTO zcluster_sample.changes VALUES (34, '\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356263363266303561306561362e747269616c2f66697273742d73656e742f76657264696374', '\x31373938353530373630383332393337393538', NULL);
+INSERT INTO zcluster_sample.changes VALUES (35, '\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356263363266303561306561362e747269616c2f6d6573736167652f76657264696374', '\xa470616964', NULL);
+INSERT INTO zcluster_sample.changes VALUES (36, '\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f646f75626c65', '\xdc003001ad73616d706c653a646f75626c65cf18f5bc634a3b2252cf18f5bc634a3b2252c40492911580cf00004e94914f000000a0c2c400c0a777616974696e670000c000c2000000a0000000c400a0a0c2c44000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a66e756d626572c40000c0c200c0', NULL);
+INSERT INTO zcluster_sample.changes VALUES (37, '\x6272696566', '\x', NULL);
 INSERT INTO zcluster_sample.eras VALUES (0, 0);
-INSERT INTO zcluster_sample.head VALUES (1, 1, 38, 38, 1798549936576, 2605871906775922421, '1798549935088438 16385', NULL);
-INSERT INTO zcluster_sample.holds VALUES (1798549936405, '\x62696c6c696e67', 0, 1);
+INSERT INTO zcluster_sample.head VALUES (38, 1, 37, 1798550758994, 3603440426077890970, '1798550758030291 base/13573/16385', NULL);
+INSERT INTO zcluster_sample.holds VALUES (1798550758837, '\x62696c6c696e67', 0, 1);
 INSERT INTO zcluster_sample.keys VALUES ('\x6772c3b6c39f652f00', '\x', '\x', '\x000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f202122232425262728292a2b2c2d2e2f303132333435363738393a3b3c3d3e3f404142434445464748494a4b4c4d4e4f505152535455565758595a5b5c5d5e5f606162636465666768696a6b6c6d6e6f707172737475767778797a7b7c7d7e7f808182838485868788898a8b8c8d8e8f909192939495969798999a9b9c9d9e9fa0a1a2a3a4a5a6a7a8a9aaabacadaeafb0b1b2b3b4b5b6b7b8b9babbbcbdbebfc0c1c2c3c4c5c6c7c8c9cacbcccdcecfd0d1d2d3d4d5d6d7d8d9dadbdcdddedfe0e1e2e3e4e5e6e7e8e9eaebecedeeeff0f1f2f3f4f5f6f7f8f9fafbfcfdfeff', 1, 1, 1, NULL, NULL, NULL);
 INSERT INTO zcluster_sample.keys VALUES ('\x6c6f6e672f6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b', '\xf0bf2a2b52cfca470354a31fc545f6c3aa1cbc2441f55c01b74c3bf2020cc9fd', '\x6b6b6b6b6b', '\x', 2, 2, 2, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x73657373696f6e', '\x', '\x', '\x616461', 3, 3, 3, NULL, 1728000000, 1800277936397);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f73657474696e6773', '\x', '\x', '\x7b2273747265616d5f6964223a313739383534393933363430352c2267656e65726174696f6e223a363539333636393030353331383031333932382c22706172746974696f6e73223a312c227374617274223a302c22646f6e65223a307d', 4, 4, 7, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f6a6f696e6564', '\x', '\x', '\x31323438323436353939383731343933333031', 6, 6, 9, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x', '\x', '\x7b2267656e65726174696f6e223a363539333636393030353331383031333932382c226f6666736574223a312c22646f6e65223a312c22686f6c646572223a7b226d656d626572223a313234383234363539393837313439333330312c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f32393430373a323931333132372f36343132326636386530663062323563227d2c2266657463686564223a342c227475726e223a317d', 12, 8, 13, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6f626a656374732f74616c6c792f6368756e6b2f312f383739373933313130393134393236393530322f303030303030303030303030', '\x', '\x', '\x80059544000000000000008c1c7a636c75737465722e636f6f7264696e6174696f6e2e76616c756573948c0b676976656e5f636c6173739493942952942981947d948c05746f74616c944b0173622e', 16, 16, 19, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6f626a656374732f74616c6c792f68656164', '\x', '\x', '\x7b2273747265616d5f6964223a313739383534393933363537362c2276657273696f6e223a302c22636c6173735f6e616d65223a2254616c6c79222c2261747472696275746573223a5b22746f74616c225d2c2270726f6772657373223a7b226f6666736574223a312c22636f7374223a3135372c22636865636b5f6174223a327d2c2267656e65726174696f6e223a312c22777269746572223a383739373933313130393134393236393530322c226368756e6b73223a312c2273697a655f6279746573223a37392c22756e7472696d6d6564223a5b5b313739383534393933362e3630373937372c315d5d7d', 17, 15, 20, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f622d66756e6374696f6e732f73616d706c653a747269616c', '\x', '\x', '\x9801a764656661756c7400c2cf00004e94914f0000c2a081a764656661756c7490', 20, 20, 23, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f62732f64656661756c742f73756d6d617279', '\x', '\x', '\x9a0181ac73616d706c653a747269616c81a772756e6e696e67010000908081ac73616d706c653a747269616c9780009f000000000000000000000000000000009f0000000000000000000000000000000000808080', 28, 21, 31, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356262613337363965383765652e747269616c2f737465702f626567696e', '\x', '\x', '\x9501ab7472616e73616374696f6ecf18f5bba3dd0a0aafc401c000', 29, 29, 32, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x747269616c73', '\x', '\x', '\x31', 30, 30, 32, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\x', '\x', '\xdc003001ac73616d706c653a747269616ccf18f5bba3769e87eecf18f5bba3769e87eec403929080cf00004e94914f000000a0c2c400c0a777616974696e6704cf18fbdf3f37b1a9c19aa466726565a0cf18fbdf3f37b1a9c100c3c2000090c201c3000000a0cf18f5bba3dbbf3bb5cf18f5bba3dbbf3bb500c400a0a0c3c400a0c200c0ce014f0a1600c2c2c400c3c2cf18f5bba3e11f398fa0c40000c0c20094ac33393165653030616437636590c2c2', 31, 22, 33, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f62732f64656661756c742f7369676e616c2f313866356262613337363965383765652e747269616c2f73656e742f76657264696374', '\x', '\x', '\x', 34, 34, 36, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356262613337363965383765652e747269616c2f66697273742d73656e742f76657264696374', '\x', '\x', '\x31373938353439393338373736383235333739', 35, 35, 36, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356262613337363965383765652e747269616c2f6d6573736167652f76657264696374', '\x', '\x', '\xa470616964', 36, 36, 36, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f646f75626c65', '\x', '\x', '\xdc003001ad73616d706c653a646f75626c65cf18f5bba3e4262f35cf18f5bba3e4262f35c40492911580cf00004e94914f000000a0c2c400c0a777616974696e670000c000c2000000a0000000c400a0a0c2c44000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a66e756d626572c40000c0c200c0', 37, 37, 37, NULL, NULL, NULL);
-INSERT INTO zcluster_sample.keys VALUES ('\x6272696566', '\x', '\x', '\x', 38, 38, 38, NULL, 60000, 1798549998793);
-INSERT INTO zcluster_sample.sessions VALUES (6212651347126575832, 2, '{28}', 20816);
-INSERT INTO zcluster_sample.sessions VALUES (239545031404080971, 36, '{37}', 20816);
-INSERT INTO zcluster_sample.streams VALUES ('\x6f7264657273', 1798549936405, 0, 4, 0, 75, 1798549936419, -1, 0, 1048576, true, NULL);
-INSERT INTO zcluster_sample.streams VALUES ('\x7a636c75737465722f6f626a656374732f74616c6c79', 1798549936576, 0, 2, 0, 172, 1798549936619, -1, 0, 0, false, NULL);
-INSERT INTO zcluster_sample.upkeep VALUES (1, 0, 1, 1798549941390);
+INSERT INTO zcluster_sample.keys VALUES ('\x73657373696f6e', '\x', '\x', '\x616461', 3, 3, 3, NULL, 1728000000, 1800278758829);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f73657474696e6773', '\x', '\x', '\x7b2273747265616d5f6964223a313739383535303735383833372c2267656e65726174696f6e223a373330383335343736303038313731393531342c22706172746974696f6e73223a312c227374617274223a302c22646f6e65223a307d', 4, 4, 7, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f6a6f696e6564', '\x', '\x', '\x31313133393538393238363433363837323730', 6, 6, 9, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f73747265616d732f6f72646572732f62696c6c696e672f706f736974696f6e2f30', '\x', '\x', '\x7b2267656e65726174696f6e223a373330383335343736303038313731393531342c226f6666736574223a312c22646f6e65223a312c22686f6c646572223a7b226d656d626572223a313131333935383932383634333638373237302c2273657269616c223a312c22636f6e73756d6572223a2236353335323363322d343032363533313833362f31363130373a323939353531352f386539333861376539386338393762227d2c2266657463686564223a342c227475726e223a317d', 12, 8, 13, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6f626a656374732f74616c6c792f6368756e6b2f312f333732303733363335323333303730313833352f303030303030303030303030', '\x', '\x', '\x80059544000000000000008c1c7a636c75737465722e636f6f7264696e6174696f6e2e76616c756573948c0b676976656e5f636c6173739493942952942981947d948c05746f74616c944b0173622e', 16, 16, 19, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6f626a656374732f74616c6c792f68656164', '\x', '\x', '\x7b2273747265616d5f6964223a313739383535303735383939342c2276657273696f6e223a302c22636c6173735f6e616d65223a2254616c6c79222c2261747472696275746573223a5b22746f74616c225d2c2270726f6772657373223a7b226f6666736574223a312c22636f7374223a3135372c22636865636b5f6174223a327d2c2267656e65726174696f6e223a312c22777269746572223a333732303733363335323333303730313833352c226368756e6b73223a312c2273697a655f6279746573223a37392c22756e7472696d6d6564223a5b5b313739383535303735392e303236373735312c315d5d7d', 17, 15, 20, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f622d66756e6374696f6e732f73616d706c653a747269616c', '\x', '\x', '\x9801a764656661756c7400c2cf00004e94914f0000c2a081a764656661756c7490', 19, 19, 23, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f62732f64656661756c742f73756d6d617279', '\x', '\x', '\x9a0181ac73616d706c653a747269616c81a777616974696e670100cf18f5bc62f05a0ea6908081ac73616d706c653a747269616c9780009f000000000000000000000000000000009f00000000000000000000000000000000cf18f5bc62f05a0ea6808080', 26, 21, 30, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356263363266303561306561362e747269616c2f737465702f626567696e', '\x', '\x', '\x9501ab7472616e73616374696f6ecf18f5bc63464b1d7ec401c000', 28, 28, 32, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x747269616c73', '\x', '\x', '\x31', 29, 29, 32, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f747269616c', '\x', '\x', '\xdc003001ac73616d706c653a747269616ccf18f5bc62f05a0ea6cf18f5bc62f05a0ea6c403929080cf00004e94914f000000a0c2c400c0a777616974696e6704cf18fbdffea0c873aa9aa466726565a0cf18fbdffea0c873aa00c3c2000090c201c3000000a0cf18f5bc63453e6694cf18f5bc63453e669400c400a0a0c3c400a0c200c0ce00c783fd00c2c2c400c3c2cf18f5bc63485217f2a0c40000c0c20094ac38366666633964333431376590c2c2', 30, 22, 33, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f62732f64656661756c742f7369676e616c2f313866356263363266303561306561362e747269616c2f73656e742f76657264696374', '\x', '\x', '\x', 33, 33, 36, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356263363266303561306561362e747269616c2f66697273742d73656e742f76657264696374', '\x', '\x', '\x31373938353530373630383332393337393538', 34, 34, 36, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f622d646174612f64656661756c742f313866356263363266303561306561362e747269616c2f6d6573736167652f76657264696374', '\x', '\x', '\xa470616964', 35, 35, 36, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x7a636c75737465722f6a6f62732f64656661756c742f6a6f622f646f75626c65', '\x', '\x', '\xdc003001ad73616d706c653a646f75626c65cf18f5bc634a3b2252cf18f5bc634a3b2252c40492911580cf00004e94914f000000a0c2c400c0a777616974696e670000c000c2000000a0000000c400a0a0c2c44000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000a0c200c00000c2c2c400c3c200a66e756d626572c40000c0c200c0', 36, 36, 37, NULL, NULL, NULL);
+INSERT INTO zcluster_sample.keys VALUES ('\x6272696566', '\x', '\x', '\x', 37, 37, 38, NULL, 60000, 1798550820844);
+INSERT INTO zcluster_sample.origins VALUES (2474196022505454592);
+INSERT INTO zcluster_sample.sessions VALUES (6650546892368250198, 2, '{27}', 20816);
+INSERT INTO zcluster_sample.sessions VALUES (6301133473833358020, 36, '{36}', 20816);
+INSERT INTO zcluster_sample.streams VALUES ('\x6f7264657273', 1798550758837, 0, 4, 0, 75, 1798550758849, -1, 0, 1048576, true, NULL);
+INSERT INTO zcluster_sample.streams VALUES ('\x7a636c75737465722f6f626a656374732f74616c6c79', 1798550758994, 0, 2, 0, 172, 1798550759040, -1, 0, 0, false, NULL);
+INSERT INTO zcluster_sample.upkeep VALUES (1, 0, 1, 1798550763823);
 ALTER TABLE ONLY zcluster_sample.blocks
     ADD CONSTRAINT blocks_pkey PRIMARY KEY (stream, next);
 ALTER TABLE ONLY zcluster_sample.changes
@@ -890,15 +960,17 @@ ALTER TABLE ONLY zcluster_sample.eras
 ALTER TABLE ONLY zcluster_sample.garbage
     ADD CONSTRAINT garbage_pkey PRIMARY KEY (stream);
 ALTER TABLE ONLY zcluster_sample.head
-    ADD CONSTRAINT head_pkey PRIMARY KEY (id);
+    ADD CONSTRAINT head_pkey PRIMARY KEY (commits);
 ALTER TABLE ONLY zcluster_sample.holds
     ADD CONSTRAINT holds_pkey PRIMARY KEY (stream, group_name, part);
 ALTER TABLE ONLY zcluster_sample.keys
     ADD CONSTRAINT keys_pkey PRIMARY KEY (start, digest);
 ALTER TABLE ONLY zcluster_sample.leases
     ADD CONSTRAINT leases_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY zcluster_sample.origins
+    ADD CONSTRAINT origins_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY zcluster_sample.sessions
-    ADD CONSTRAINT sessions_pkey PRIMARY KEY (id);
+    ADD CONSTRAINT sessions_pkey PRIMARY KEY (id, serial);
 ALTER TABLE ONLY zcluster_sample.streams
     ADD CONSTRAINT streams_pkey PRIMARY KEY (name);
 ALTER TABLE ONLY zcluster_sample.upkeep

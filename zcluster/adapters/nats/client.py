@@ -25,7 +25,7 @@ class LateGreeting(OSError):
     """A slow server was taken for one with `handshake_first`. The next attempt waits longer."""
 
 
-class NatsClient(Client):
+class NatsClient(Client):  # type: ignore[misc]  # mypy does not follow optional packages
     """A client that uses TLS if it has `files`."""
 
     def __init__(self, files: TlsFiles | None = None) -> None:

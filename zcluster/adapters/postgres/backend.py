@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import queue
 import weakref
+from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -124,9 +125,9 @@ class BasePostgresBackend(BaseBackend):
         raise TypeError("a client's kv cannot be pickled; the client can")
 
     # -- requests -----------------------------------------------------------------------------------------------------
+    @abstractmethod
     def wait(self, lane: Lane, request: Request, timeout: float, finish: Finish = _result) -> Any:
         """Submit a request. Return its result, or an awaitable of it."""
-        raise NotImplementedError
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
         command = requests.command_for(op)

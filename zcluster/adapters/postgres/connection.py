@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import select
+import socket
 import struct
+import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import psycopg
@@ -13,11 +16,14 @@ from psycopg import pq
 from psycopg.adapt import Transformer
 
 from zcluster.adapters.postgres.address import PostgresAddress
+from zcluster.client.shield import Doorbell
 from zcluster.errors import Error, InvalidInput, LimitReached, NoPermission, StorageError, TooLarge
+from zcluster.transport import liveness
 
 SILENCE_S: Final = 6.0
 """A server that is silent this long counts as gone. A statement that waits for a lock ends after half of it."""
 LOCK_TIMEOUT: Final = "55P03"
+CANCELLED: Final = "57014"
 MISSING_SCHEMA: Final = ("3F000", "42P01", "42883")
 
 _DEFAULTS: Final = {
@@ -35,6 +41,16 @@ _LENGTH: Final = struct.Struct(">i").pack
 _SIZED_INT8: Final = struct.Struct(">iq").pack
 _ARRAY: Final = struct.Struct(">5i").pack
 _NULL: Final = _LENGTH(-1)
+
+
+_parked: Final[list[Doorbell]] = []
+
+
+def park_if_forked(forks: int) -> None:
+    """Never return in a forked child. Under gevent, threads survive a fork, and would use their parent's sockets."""
+    if forks != liveness.forks:
+        _parked.append(Doorbell())
+        _parked[-1].wait()
 
 
 def _one_line(message: str) -> str:
@@ -107,8 +123,11 @@ class Connection:
     def __init__(self, address: PostgresAddress) -> None:
         self.silence_s = SILENCE_S
         self._address = address
+        self._forks = liveness.forks
         self._connection = connect(address)
+        park_if_forked(self._forks)
         self._pq = self._connection.pgconn
+        _open.add(self)
         self._rows = Transformer(self._connection)
         self.socket: int = self._pq.socket
         self.backend_pid: int = self._pq.backend_pid
@@ -144,6 +163,13 @@ class Connection:
     def close(self) -> None:
         self._connection.close()
 
+    def disown(self) -> None:
+        """In a forked child, let go of the socket. It would keep the session and its LISTEN alive beyond the parent."""
+        with suppress(psycopg.Error, OSError):  # the connection is closed
+            descriptor = self._pq.socket
+            with socket.socket(socket.AF_UNIX) as placeholder:  # libpq must not meet another file under this number
+                os.dup2(placeholder.fileno(), descriptor, inheritable=False)
+
     def _exchange(self, send: Any, *arguments: object) -> list[tuple[Any, ...]]:
         results = []
         try:
@@ -175,7 +201,9 @@ class Connection:
     def _poll(self, events: int, seconds: float) -> bool:
         poller = select.poll()
         poller.register(self.socket, events)
-        return bool(poller.poll(seconds * 1000))
+        is_ready = bool(poller.poll(seconds * 1000))
+        park_if_forked(self._forks)
+        return is_ready
 
     def _error(self, result: Any) -> Exception:
         def field(name: int) -> str:
@@ -190,6 +218,16 @@ class Connection:
         return _refusal(sqlstate, f"PostgreSQL at {self._address.shown} has refused a request: {text}", self._address)
 
 
+def _disown_all() -> None:
+    for connection in list(_open):
+        connection.disown()
+    _open.clear()
+
+
+_open: Final[weakref.WeakSet[Connection]] = weakref.WeakSet()
+liveness.after_fork(_disown_all)
+
+
 def _refusal(sqlstate: str, text: str, address: PostgresAddress) -> Error:
     if sqlstate == "42501":
         return NoPermission(
@@ -200,4 +238,6 @@ def _refusal(sqlstate: str, text: str, address: PostgresAddress) -> Error:
         return LimitReached(f"{text}. Nothing was changed; make room on the server")
     if sqlstate.startswith("54"):
         return TooLarge(f"{text}. Nothing was changed; ask for less at a time")
+    if sqlstate == "XX001":
+        return StorageError(text)
     return StorageError(f"{text} (SQLSTATE {sqlstate}). Nothing was changed; see the server's log")

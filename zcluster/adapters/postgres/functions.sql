@@ -20,18 +20,45 @@ $$;
 
 -- Reading -------------------------------------------------------------------------------------------------------------
 
--- The first columns of every read. `due_ms` is the next time at which expire() has work.
-create function state() returns table (era int8, commits int8, revision int8, pruned int8, now_ms int8, due_ms int8)
-language plpgsql stable rows 1 as $$
+-- Names this run of the server and the files of this database, so it also changes with a restore or a copy.
+create function this_server() returns text language sql stable as $$
+    select format('%s %s', (date_part('epoch', pg_postmaster_start_time()) * 1e6)::int8, pg_relation_filepath('head'))
+$$;
+
+-- Return the head, if the schema is whole. pg_restore adds the primary keys after the data.
+create function read_head() returns head language plpgsql stable as $$
+declare
+    h head;
 begin
     if pg_is_in_recovery() then
         raise 'the server is a standby' using errcode = 'read_only_sql_transaction';
     end if;
+    select * into h from head order by commits desc limit 1;
+    if h.server is distinct from this_server() then
+        if 12 > (
+            select count(*) from pg_constraint
+            where connamespace = (select relnamespace from pg_class where oid = 'head'::regclass) and contype = 'p'
+        ) then
+            raise 'its schema is incomplete, as during a restore' using errcode = 'cannot_connect_now';
+        end if;
+    end if;
+    if (select count(*) from origins) <> 1 then
+        raise 'a dump was loaded into the existing schema %, which now mixes two copies. Stop all clients, drop the '
+            'schema, and load the dump again', current_schema() using errcode = 'data_corrupted';
+    end if;
+    return h;
+end $$;
+
+-- The first columns of every read. `due_ms` is the next time at which expire() has work.
+create function state() returns table (era int8, commits int8, revision int8, pruned int8, now_ms int8, due_ms int8)
+language plpgsql stable rows 1 as $$
+declare
+    h head := read_head();
+begin
     return query
-    select h.era, h.commits, h.revision, u.pruned, now_ms(), least(
+    select h.era, h.commits, h.revision, (select u.pruned from upkeep u where u.id = 1), now_ms(), least(
         (select min(expires_ms) from keys), (select min(expires_ms) from leases), (select min(expires_ms) from streams)
-    )
-    from head h, upkeep u where h.id = 1 and u.id = 1;
+    );
 end $$;
 
 -- The rows that a batch of operations needs. Each describes a key, a lease or a stream.
@@ -142,9 +169,11 @@ begin
 end $$;
 
 create function has_kept(seen_era int8, seen_commits int8) returns bool language plpgsql stable as $$
+declare
+    h head := read_head();
 begin
-    return exists(select from eras where id = seen_era and commits >= seen_commits)
-        or exists(select from head where id = 1 and era = seen_era and commits >= seen_commits);
+    return (h.era = seen_era and h.commits >= seen_commits)
+        or exists(select from eras where id = seen_era and commits >= seen_commits);
 end $$;
 
 -- Writing -------------------------------------------------------------------------------------------------------------
@@ -162,14 +191,13 @@ end $$;
 create function take_turn() returns head language plpgsql as $$
 declare
     h head;
-    started_us int8 := date_part('epoch', pg_postmaster_start_time()) * 1000000;
-    this_server text := format('%s %s', started_us, pg_relation_filenode('head'));  -- pg_restore makes a new file
 begin
     perform pg_advisory_xact_lock(2053336181, 'head'::regclass::int4), commit_durably();
-    select * into h from head where id = 1;
-    if h.server <> this_server then
+    h := read_head();
+    if h.server <> this_server() then
         insert into eras values (h.era, h.commits);
-        update head set era = (random() * 4e18)::int8 + now_ms(), server = this_server where id = 1 returning * into h;
+        update head set era = (random() * 4e18)::int8 + now_ms(), server = this_server()
+        where commits = h.commits returning * into h;
     end if;
     return h;
 end $$;
@@ -189,25 +217,25 @@ create function earlier_outcome(session int8, write_serial int8) returns int8[] 
 begin
     return (
         select case when serial = write_serial then outcome else '{}' end from sessions
-        where id = session and serial >= write_serial
+        where id = session and serial >= write_serial order by serial desc limit 1
     );
 end $$;
 
 create function remember(session int8, write_serial int8, write_outcome int8[]) returns void language plpgsql as $$
 begin
-    insert into sessions values (session, write_serial, write_outcome, now_ms() / 86400000)
-    on conflict (id) do update set serial = excluded.serial, outcome = excluded.outcome, day = excluded.day;
+    delete from sessions
+    where id = session and serial = (select serial from sessions where id = session order by serial desc limit 1);
+    insert into sessions values (session, write_serial, write_outcome, now_ms() / 86400000);
 end $$;
 
-create function end_turn(change_count int8, notifies bool, outcome int8[]) returns reply language plpgsql as $$
+create function end_turn(change_count int8, outcome int8[]) returns reply language plpgsql as $$
 declare
     r reply;
 begin
-    update head set revision = revision + change_count, commits = commits + 1 where id = 1
+    update head set revision = revision + change_count, commits = commits + 1
+    where commits = (select max(commits) from head)
     returning era, commits, revision, outcome into r;
-    if notifies then
-        perform pg_notify(current_schema(), '');
-    end if;
+    perform pg_notify(current_schema(), '');
     return r;
 end $$;
 
@@ -227,7 +255,8 @@ declare
 begin
     select * into s from streams where name = stream_name;
     if not found then  -- an id from the clock is not given out again by an older copy of the database
-        update head set last_stream = greatest(last_stream + 1, now_ms()) where id = 1 returning last_stream into s.id;
+        update head set last_stream = greatest(last_stream + 1, now_ms())
+        where commits = (select max(commits) from head) returning last_stream into s.id;
         insert into streams (name, id) values (stream_name, s.id) returning * into s;
     end if;
     return s;
@@ -390,7 +419,7 @@ end $$;
 
 -- Apply a batch, if what it has read is unchanged. The outcome: the revision before it, and `write_streams`'s result.
 create function write_batch(
-    session int8, write_serial int8, notifies bool, is_repeat bool,
+    session int8, write_serial int8, is_repeat bool,
     read_era int8, read_commits int8, since int8, read_keys bytea[], key_commits int8[], lows bytea[], highs bytea[],
     lease_ids int8[], revoked int8[], read_names bytea[], read_ids int8[], read_nexts int8[],
     changed bytea[], new_values bytea[], earlier_values bytea[], are_first int8[], births int8[],
@@ -431,11 +460,11 @@ begin
         );
     end if;
     perform remember(session, write_serial, outcome);
-    return end_turn(cardinality(changed), notifies, outcome);
+    return end_turn(cardinality(changed), outcome);
 end $$;
 
 -- The outcome: the number of keys.
-create function delete_range(session int8, write_serial int8, notifies bool, is_repeat bool, low bytea, high bytea)
+create function delete_range(session int8, write_serial int8, is_repeat bool, low bytea, high bytea)
 returns reply language plpgsql as $$
 declare
     h head := take_turn();
@@ -446,13 +475,13 @@ begin
     end if;
     outcome := array[delete_keys(h, array(select place from keys_between(low, high) order by start, rest))];
     perform remember(session, write_serial, outcome);
-    return end_turn(outcome[1], notifies, outcome);
+    return end_turn(outcome[1], outcome);
 end $$;
 
 -- Delete a stream, trim it if it has this id (0: any) and offset, or change its retention, where null keeps a value.
 -- The outcome: the columns of list_streams after the name; for a deletion, those before it.
 create function change_stream(
-    session int8, write_serial int8, notifies bool, is_repeat bool, stream_name bytea, deletes bool,
+    session int8, write_serial int8, is_repeat bool, stream_name bytea, deletes bool,
     below int8, stream_id int8, new_age_ms int8, new_bytes int8, new_until_consumed bool
 ) returns reply language plpgsql as $$
 declare
@@ -481,7 +510,7 @@ begin
         s.id, s.first, s.next, s.next_bytes - s.first_bytes, s.max_age_ms, s.max_bytes, s.until_consumed::int4
     ];
     perform remember(session, write_serial, outcome);
-    return end_turn(0, notifies, outcome);
+    return end_turn(0, outcome);
 end $$;
 
 -- Return the leases that have not expired, with their ttl restarted. This needs no turn.
@@ -494,21 +523,40 @@ end $$;
 
 -- Upkeep --------------------------------------------------------------------------------------------------------------
 
--- Remove the leases, keys and records whose time was over at `due_ms`. Return whether another call has more to do.
-create function expire(due_ms int8, notifies bool) returns bool language plpgsql as $$
+-- expire() and tidy() work in slices of a few megabytes, where each row counts as 1,024 bytes more.
+
+-- Remove a slice of the leases, keys and records whose time was over at `due_ms`. Return whether more may be left.
+create function expire(due_ms int8) returns bool language plpgsql as $$
 declare
     h head := take_turn();
-    own tid[] := array(select ctid from keys where expires_ms <= due_ms order by expires_ms limit 5000);
-    ended int8[] := array(
-        select id from leases where expires_ms <= due_ms order by expires_ms limit 500 for update skip locked
-    );
+    r record;
+    places tid[] := '{}';
+    room int8 := 2 << 20;
+    whole constant int8 := room;
 begin
-    delete from leases where id = any(ended);
+    for r in
+        select l.id, k.places, k.size_bytes from leases l, lateral (
+            select array_agg(ctid) as places, coalesce(sum(1024 + length(value)), 0) as size_bytes
+            from keys where lease = l.id
+        ) k
+        where l.expires_ms <= due_ms order by l.expires_ms
+    loop
+        delete from leases where id = r.id and expires_ms <= due_ms;  -- a renewal may have been under way
+        continue when not found;
+        places := places || r.places;
+        room := room - 1024 - r.size_bytes;
+        exit when room <= 0;
+    end loop;
+    for r in select ctid, length(value) from keys where expires_ms <= due_ms order by expires_ms loop
+        exit when room <= 0;
+        places := places || r.ctid;
+        room := room - 1024 - r.length;
+    end loop;
     perform retain(name, 0) from streams where expires_ms <= due_ms;
-    if found or cardinality(own) + cardinality(ended) > 0 then
-        perform end_turn(delete_keys(h, own || array(select ctid from keys where lease = any(ended))), notifies, null);
+    if found or room < whole then
+        perform end_turn(delete_keys(h, places), null);
     end if;
-    return cardinality(own) = 5000 or cardinality(ended) = 500;
+    return room <= 0;
 end $$;
 
 -- Delete a stream's oldest blocks up to an offset while there is room, and return the room that is left.
@@ -519,7 +567,7 @@ declare
 begin
     for b in select ctid, length(payload) from blocks where stream = stream_id and next <= upto order by next loop
         places := places || b.ctid;
-        room := room - 4096 - b.length;
+        room := room - 1024 - b.length;
         exit when room <= 0;
     end loop;
     delete from blocks where ctid = any(places);
@@ -529,12 +577,12 @@ end $$;
 -- Delete a slice of the old changes, sessions and garbage, unless another client does. Return whether more is left.
 create function tidy(changes_max int8, bytes_max int8, pause_ms int8) returns bool language plpgsql as $$
 declare
-    latest int8 := (select revision from head where id = 1);
+    latest int8 := (read_head()).revision;
     u upkeep;
     c record;
     cut int8;
     places tid[] := '{}';
-    room int8 := 32 << 20;  -- in bytes, where a row counts as 4,096 more
+    room int8 := 8 << 20;
 begin
     select * into u from upkeep where id = 1 and due_ms <= now_ms() for update skip locked;
     if not found then
@@ -552,7 +600,7 @@ begin
     end if;
     for c in select ctid, size_of(key, value, previous) from changes where revision <= cut order by revision loop
         places := places || c.ctid;
-        room := room - 4096 - c.size_of;
+        room := room - 1024 - c.size_of;
         exit when room <= 0;
     end loop;
     delete from changes where ctid = any(places);
@@ -569,36 +617,39 @@ end $$;
 
 -- Record that a client has seen writes which the server lacks. Revisions then jump far beyond those that it may have
 -- given out, so that no fencing token repeats and no watch goes on.
-create function note_loss(seen_revision int8, notifies bool) returns reply language plpgsql as $$
+create function note_loss(seen_revision int8) returns reply language plpgsql as $$
 declare
     h head := take_turn();
 begin
     if h.revision < seen_revision + 500000000 then
-        update head set revision = seen_revision + 1000000000, went_back_ms = now_ms() where id = 1 returning * into h;
+        update head set revision = seen_revision + 1000000000, went_back_ms = now_ms()
+        where commits = h.commits returning * into h;
         update upkeep set pruned = h.revision where id = 1;
     end if;
-    return end_turn(0, notifies, null);
+    return end_turn(0, null);
 end $$;
 
--- The plans are kept while the tables grow, so they must not depend on the tables' sizes. The functions that are
--- left out get these settings from their callers.
-do $$
+-- Tie the functions to their schema, again after it is renamed. Their plans are kept while the tables grow, and so must
+-- not depend on the tables' sizes. The functions that are left out get these settings from their callers.
+create function configure_functions(schema_name name) returns void language plpgsql as $$
 declare
     f regprocedure;
 begin
     for f in
         select p.oid from pg_proc p join pg_language l on l.oid = p.prolang
-        where p.pronamespace = (select oid from pg_namespace where nspname = current_schema()) and l.lanname = 'plpgsql'
+        where p.pronamespace = (select oid from pg_namespace where nspname = schema_name) and l.lanname = 'plpgsql'
             and p.proname not in (
-                'commit_durably', 'earlier_outcome', 'remember', 'end_turn', 'delete_keys', 'open_stream',
-                'discard_blocks', 'delete_blocks', 'is_unchanged', 'write_keys', 'write_streams'
+                'read_head', 'commit_durably', 'earlier_outcome', 'remember', 'end_turn', 'delete_keys', 'open_stream',
+                'discard_blocks', 'delete_blocks', 'is_unchanged', 'write_keys', 'write_streams', 'configure_functions'
             )
     loop
         execute format(
             'alter function %s set search_path = %I, pg_temp set lock_timeout = 3000 set jit = off '
             'set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off '
             'set enable_sort = off set enable_hashjoin = off set enable_mergejoin = off',
-            f, current_schema()
+            f, schema_name
         );
     end loop;
 end $$;
+
+select configure_functions(current_schema());

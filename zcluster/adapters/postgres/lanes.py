@@ -25,7 +25,7 @@ from zcluster.adapters.postgres.batches import (
     Needs,
     StreamWrites,
 )
-from zcluster.adapters.postgres.connection import Parameter, Unavailable, blobs, numbers
+from zcluster.adapters.postgres.connection import CANCELLED, Parameter, Unavailable, blobs, numbers
 from zcluster.adapters.postgres.requests import Command, Request
 from zcluster.adapters.postgres.session import Session, State
 from zcluster.base.raising import copy_error
@@ -33,7 +33,7 @@ from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
 from zcluster.client.requests import Ops
 from zcluster.client.shield import Doorbell
-from zcluster.errors import Error, Unknown
+from zcluster.errors import Error, LimitReached, Unknown
 from zcluster.platform.clock import monotonic
 
 BATCH_OPS: Final = 2_000
@@ -84,6 +84,8 @@ class Lane:
             if requests and not self._attempt(requests):
                 self._waiting.extendleft(reversed(requests))
             del requests
+            if self.session.has_written and self._tidy_at is None:
+                self._tidy_at = monotonic() + TIDY_S * (self._serial != 1)  # a short program does its share at once
             if self._tidy_at is not None and monotonic() >= self._tidy_at:
                 self._tidy()
         self.session.close()
@@ -137,7 +139,12 @@ class Lane:
                 results = [work(self.session)]
         except Unavailable as error:
             self._recover(error)
-            return False
+            if error.sqlstate != CANCELLED or not requests[0].was_cancelled:
+                requests[0].was_cancelled |= error.sqlstate == CANCELLED
+                return False
+            text = f"PostgreSQL at {self.session.address.shown} has cancelled a request twice ({error})"
+            remedy = "Nothing was changed; ask for less at a time, or raise the user's statement_timeout"
+            results = [LimitReached(f"{text}. {remedy}") for _ in requests]
         except Exception as error:
             self.session.close()
             results = [copy_error(error) for _ in requests]
@@ -155,6 +162,7 @@ class Lane:
 
     def _tidy(self) -> None:
         self._tidy_at = None
+        self.session.has_written = False
         began = monotonic()
         try:
             if self.session.call("tidy", SETTINGS.history_changes, HISTORY_BYTES, int(TIDY_S * 1000))[0][0]:
@@ -222,7 +230,7 @@ class Lane:
         outcome: list[int] = []
         try:
             if not any(request.is_abandoned for request in requests):
-                outcome = session.write(function, self._id, self._serial, session.is_direct, False, *parameters)
+                outcome = session.write(function, self._id, self._serial, False, *parameters)
         except Unavailable as error:
             if error.sqlstate:
                 _mark(requests, is_sent=False)
@@ -230,8 +238,6 @@ class Lane:
             outcome = self._repeat(error, requests, function, parameters)
         if not outcome:
             _mark(requests, is_sent=False)
-        elif self._tidy_at is None:
-            self._tidy_at = monotonic() + TIDY_S * (self._serial > 1)  # a short program does its share at once
         self._on_write()
         return outcome
 
@@ -246,7 +252,7 @@ class Lane:
                 if all(request.is_abandoned for request in requests):
                     break
                 try:
-                    return session.write(function, self._id, self._serial, session.is_direct, True, *parameters)
+                    return session.write(function, self._id, self._serial, True, *parameters)
                 except Unavailable as error:
                     failure = error
         raise Unknown(f"PostgreSQL at {session.address.shown} may or may not have applied the write: {failure}")

@@ -74,7 +74,7 @@ class Loader:
 
     def commit(self) -> None:
         """Raise Unknown if the server's answer is lost."""
-        self._connection.execute("select from end_turn(0, true, null)")
+        self._connection.execute("select from end_turn(0, null)")
         try:
             self._connection.execute("commit")
         except Unavailable as error:

@@ -16,8 +16,8 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
-from zcluster.adapters.postgres.connection import Unavailable, blobs, numbers
-from zcluster.adapters.postgres.lanes import IDLE_S, PAUSE_S_MAX
+from zcluster.adapters.postgres.connection import Unavailable, blobs, numbers, park_if_forked
+from zcluster.adapters.postgres.lanes import IDLE_S, PAUSE_S_MAX, PAUSE_S_MIN
 from zcluster.adapters.postgres.requests import Request
 from zcluster.adapters.postgres.session import Row, Session, State
 from zcluster.base.types import SECOND
@@ -35,6 +35,12 @@ from zcluster.streams.tails import Tail
 POLL_S_MIN: Final = 0.002
 POLL_S_MAX: Final = 0.2
 LISTENING_POLL_S: Final = 1.0
+REST_S_MAX: Final = 0.05
+"""While other keys are being written, polls that find nothing grow this far apart."""
+REPORT_S: Final = 2.0
+"""An outage that lasts this long is logged."""
+EXPIRY_RETRY_S: Final = 5.0
+PREFIXES_MAX: Final = 16
 PAGE_REVISIONS: Final = 10_000
 PAGE_BYTES: Final = 4 << 20
 
@@ -60,8 +66,11 @@ class Monitor:
         self._has_news = False
         self._pause_s = POLL_S_MIN
         self._poll_at = 0.0
+        self._rest_until = 0.0
+        self._empty_polls = 0
+        self._renew_at = math.inf
         self._commits = 0
-        self._expiry: Request | None = None
+        self._expire_at = 0.0  # no request to remove what has expired is made before this time
         self._listening: object = None  # the connection that has run LISTEN
         self._leases_changed = Doorbell()
         self._bell, self._ringer = socket.socketpair()
@@ -78,14 +87,12 @@ class Monitor:
     def watch(self, reader: Reader, asked: Asked) -> None:
         with self._lock:
             self._watches[reader] = asked
-        self._has_news = True
-        self._ring()
+        self._poll_now()
 
     def wait_at(self, tail: Tail, receiver: Receiver) -> None:
         with self._lock:
             self._tails.setdefault(tail, WeakSet()).add(receiver)
-        self._has_news = True
-        self._ring()
+        self._poll_now()
 
     def forget(self, holder: Any) -> None:
         """Stop serving a lease or a watch."""
@@ -104,59 +111,72 @@ class Monitor:
         self._leases_changed.set()
         self._ring()
 
+    def _poll_now(self) -> None:
+        self._has_news, self._rest_until, self._empty_polls = True, 0, 0
+        self._ring()
+
     def _ring(self) -> None:
         with suppress(OSError):
             self._ringer.send(b"!")
 
     # -- the loop -----------------------------------------------------------------------------------------------------
     def _run(self) -> None:
+        failing_since: float | None = None
+        is_reported = False
         while not self._is_stopped:
             try:
                 self._turn()
+                if not self._session.problem:
+                    failing_since, is_reported = None, False
             except Exception as error:
-                if not isinstance(error, Unavailable) and not self._session.problem:
-                    LOGGER.warning("cannot renew leases or follow changes, and keeps trying: %s", error)
                 self._session.fail(error if isinstance(error, Unavailable) else Unavailable(str(error)))
+                failing_since = failing_since or monotonic()
+                if not is_reported and monotonic() - failing_since >= REPORT_S:
+                    text = "cannot renew leases or follow changes in PostgreSQL at %s, and keeps trying: %s"
+                    LOGGER.warning(text, self._session.address.shown, error)
+                    is_reported = True
                 self._poll_at = 0
-                Doorbell().wait(PAUSE_S_MAX / 2)
+                Doorbell().wait(min(PAUSE_S_MAX, PAUSE_S_MIN + monotonic() - failing_since))
         self._session.close()
         self._bell.close()
         self._ringer.close()
 
     def _turn(self) -> None:
-        renew_in_s = self._renew()
+        self._renew()
         has_waiters = bool(self._watches or self._tails)
-        if has_waiters and (self._has_news or monotonic() >= self._poll_at):
+        poll_at = max(self._rest_until, 0 if self._has_news else self._poll_at) if has_waiters else math.inf
+        if monotonic() >= poll_at:
             self._poll()
             return
-        seconds = min(renew_in_s, self._poll_at - monotonic() if has_waiters else math.inf)
-        if not self._sleep(max(0, min(seconds, IDLE_S))) and seconds > IDLE_S:
-            self._session.close()
-
-    def _sleep(self, seconds: float) -> bool:
-        """Wait for the bell or a notification, and return whether one has come."""
+        seconds = max(0, min(self._renew_at, poll_at) - monotonic())
         connection = self._session.connection
-        poller = select.poll()
-        poller.register(self._bell, select.POLLIN)
-        if connection is not None and (self._watches or self._tails or self._listening is not connection):
+        if has_waiters and connection is not None and not self._has_news:
             if connection.take_notifications():
                 self._has_news = True
-                return True
-            poller.register(connection.socket, select.POLLIN)
-        elif connection is not None and seconds > LISTENING_POLL_S:  # unread notifications would pile up on the server
-            if poller.poll(LISTENING_POLL_S * 1000):
-                return bool(self._bell.recv(4096))
-            connection.execute("unlisten *")
-            self._listening = None
-            return True
+            else:
+                self._sleep(seconds, connection.socket)
+        elif has_waiters or connection is None:
+            self._sleep(min(seconds, IDLE_S))
+        elif self._listening is connection:  # unread notifications would pile up on the server
+            if not self._sleep(min(seconds, LISTENING_POLL_S)):
+                connection.execute("unlisten *")
+                connection.take_notifications()
+                self._listening = None
+        elif not self._sleep(min(seconds, IDLE_S)) and seconds > IDLE_S:
+            self._session.close()
+
+    def _sleep(self, seconds: float, *sockets: int) -> bool:
+        """Wait for the bell or these sockets, and return whether the bell has rung."""
+        poller = select.poll()
+        for descriptor in (self._bell.fileno(), *sockets):
+            poller.register(descriptor, select.POLLIN)
         ready = dict(poller.poll(seconds * 1000))
-        if self._bell.fileno() in ready:
-            self._bell.recv(4096)
-        return bool(ready)
+        park_if_forked(self._session.forks)
+        return self._bell.fileno() in ready and bool(self._bell.recv(4096))
 
     # -- leases -------------------------------------------------------------------------------------------------------
-    def _renew(self) -> float:
-        """Renew the leases if one is due, with all that are due soon. Return the seconds until the next one is."""
+    def _renew(self) -> None:
+        """Renew the leases if one is due, with all that are due soon."""
         leases = self._live_leases()
         now = monotonic_ns()
         if any(lease.renew_at <= now for lease in leases):
@@ -169,7 +189,8 @@ class Monitor:
                     lease.confirm(now)
                 else:
                     self._lose(lease)
-        return min(((lease.renew_at - monotonic_ns()) / SECOND for lease in leases if lease.alive), default=math.inf)
+        renew_in_ns = min((lease.renew_at for lease in leases if lease.alive), default=math.inf) - monotonic_ns()
+        self._renew_at = monotonic() + renew_in_ns / SECOND
 
     def _live_leases(self) -> list[HeldLease]:
         """Report the leases that are over, and return the others."""
@@ -189,6 +210,7 @@ class Monitor:
     def _end_late_leases(self) -> None:
         """Report a lease as soon as its time is over, although the other thread may be waiting for the server."""
         while not self._is_stopped:
+            park_if_forked(self._session.forks)
             self._leases_changed.clear()
             end = min((lease.valid_until for lease in self._live_leases()), default=None)
             if not self._is_stopped:
@@ -201,7 +223,9 @@ class Monitor:
         if session.is_direct and self._listening is not connection:
             connection.execute(f'listen "{session.address.schema}"')
             self._listening = connection
+        connection.take_notifications()
         had_news, self._has_news = self._has_news, False
+        self._empty_polls += 1
         with self._lock:
             watches = list(self._watches.items())
             self._tails = {tail: receivers for tail, receivers in self._tails.items() if receivers}
@@ -209,7 +233,11 @@ class Monitor:
         groups: defaultdict[int, dict[Reader, Asked]] = defaultdict(dict)
         for reader, asked in watches:
             groups[reader.revision][reader] = asked
-        states = [self._poll_watches(since, group) for since, group in groups.items()]
+        states = []
+        for since, group in groups.items():
+            states.append(self._poll_watches(since, group))
+            if monotonic() >= self._renew_at:
+                self._renew()
         if tails:
             states.append(self._poll_tails(tails))
         if states:
@@ -224,35 +252,39 @@ class Monitor:
         if state.due_ms is not None:
             seconds = min(seconds, max(POLL_S_MAX / 4 * state.is_overdue, (state.due_ms - state.now_ms) / 1000))
         self._poll_at = monotonic() + seconds
-        if state.is_overdue and self._expiry is None:
-            self._expiry = Request(lambda session: session.expire(state.now_ms))
-            self._expiry.deliver = self._end_expiry
-            self._submit(self._expiry)
+        self._rest_until = monotonic() + min(REST_S_MAX, POLL_S_MIN * (self._empty_polls - 3))
+        if state.is_overdue and monotonic() >= self._expire_at:
+            self._expire_at = math.inf
+            request = Request(lambda session: session.expire_some(state.now_ms))
+            request.deliver = self._end_expiry
+            self._submit(request)
 
     def _end_expiry(self, result: Any) -> None:
-        self._expiry = None
-        if not isinstance(result, Error):
-            self.hurry()
+        self._expire_at = monotonic() + EXPIRY_RETRY_S * isinstance(result, Error)
+        self._poll_now()
 
     def _poll_watches(self, since: int, group: dict[Reader, Asked]) -> State:
-        prefixes = blobs([prefix.encode() for prefix in {reader.prefix for reader in group}])
+        prefixes = blobs(_covering({reader.prefix.encode() for reader in group}))
         with_previous = any(reader.previous for reader in group)
         start = min(since, NUMBER_MAX)
         state, rows = self._session.read("list_changes", start, PAGE_REVISIONS, prefixes, with_previous, PAGE_BYTES)
         reached = min(state.revision, since + PAGE_REVISIONS)
         if rows and rows[-1][-1] >= PAGE_BYTES:
             reached = rows[-1][0]
-        self._has_news |= reached < state.revision
-        changes = [(revision, key.decode(), value, previous) for revision, key, value, previous, _ in rows]
+        if reached < state.revision:
+            self._has_news, self._empty_polls = True, 0
+        changes = _by_prefix(rows, {reader.prefix for reader in group})
         for reader, asked in group.items():
             answer: Any = Compacted(state.revision)
             if state.pruned <= since <= state.revision and asked.losses == self._session.history.losses:
-                answer = _changes_for(reader, changes)
+                fields = 4 if reader.previous else 3
+                answer = [part for change in changes.get(reader.prefix, ()) for part in change[:fields]]
                 reader.revision = reached
             if answer:
                 with self._lock:
                     is_wanted = self._watches.pop(reader, None) is not None
                 if is_wanted:
+                    self._empty_polls = 0
                     asked.deliver(reader, answer)
         return state
 
@@ -269,7 +301,25 @@ class Monitor:
         return state
 
 
-def _changes_for(reader: Reader, changes: list[Row]) -> list[Any]:
-    """Return a watch's changes as the flat list that `Reader.receive` takes."""
-    fields = 4 if reader.previous else 3
-    return [part for change in changes if change[1].startswith(reader.prefix) for part in change[:fields]]
+def _covering(prefixes: set[bytes]) -> list[bytes]:
+    """Shorten prefixes until there are few, because the server compares each with every change.
+
+    >>> _covering({b"jobs/%d" % number for number in range(100, 400)} | {b"a"})
+    [b'a', b'jobs/1', b'jobs/2', b'jobs/3']
+    """
+    length = max(map(len, prefixes))
+    while len(prefixes) > PREFIXES_MAX:
+        length = min(length - 1, 255)
+        prefixes = {prefix[:length] for prefix in prefixes}
+    return sorted(prefixes)
+
+
+def _by_prefix(rows: list[Row], prefixes: set[str]) -> dict[str, list[Row]]:
+    """Return the changes that each prefix matches, as (revision, key, value, previous value)."""
+    found: dict[str, list[Row]] = {}
+    lengths = set(map(len, prefixes))
+    for revision, encoded, value, previous, _ in rows:
+        key = encoded.decode()
+        for prefix in prefixes.intersection(key[:length] for length in lengths):
+            found.setdefault(prefix, []).append((revision, key, value, previous))
+    return found

@@ -22,7 +22,7 @@ LONE_READS: Final = (wire.OP_LIST, wire.OP_SCAN, streams.INFO.code, streams.LIST
 
 
 class Command(NamedTuple):
-    """A write: a function, its parameters after the first four, and the conversion of its outcome to a result."""
+    """A write: a function, its parameters after the first three, and the conversion of its outcome to a result."""
 
     function: str
     parameters: list[Parameter]
@@ -37,9 +37,10 @@ class Request:
 
     Attributes:
         deliver: Gets the result or the error. It is called from any thread, and only the first call counts.
+        was_cancelled: The server has cancelled an attempt, as after its `statement_timeout`.
     """
 
-    __slots__ = ("deliver", "is_abandoned", "is_sent", "size_bytes", "work")
+    __slots__ = ("deliver", "is_abandoned", "is_sent", "size_bytes", "was_cancelled", "work")
 
     deliver: Callable[[Any], object]
 
@@ -48,6 +49,7 @@ class Request:
         self.size_bytes = size_bytes
         self.is_sent = False
         self.is_abandoned = False
+        self.was_cancelled = False
 
 
 def command_for(op: Op) -> Command | None:

@@ -16,7 +16,7 @@ LOCK_CLASS: Final = 2053336181
 
 
 def exists(connection: Connection, address: PostgresAddress) -> bool:
-    """Return whether the schema has been created.
+    """Return whether the schema has been created. If it was renamed, make its functions follow.
 
     Raises:
         Conflict: The schema holds another program's tables.
@@ -34,7 +34,20 @@ def exists(connection: Connection, address: PostgresAddress) -> bool:
     versions = connection.execute(f'select version from "{address.schema}".head')
     if versions and versions[0][0] > VERSION:
         raise FormatTooNew(f"{subject} has version {versions[0][0]}, and this zcluster knows {VERSION}; upgrade it")
+    _follow_renaming(connection, address.schema)
     return True
+
+
+def _follow_renaming(connection: Connection, name: str) -> None:
+    """The functions name their schema, and would otherwise use the tables of whichever has its former name."""
+    paths = f"array['search_path={name}, pg_temp', 'search_path=\"{name}\", pg_temp']"
+    if connection.execute(
+        f"select from pg_catalog.pg_proc where pronamespace = '\"{name}\"'::regnamespace "
+        f"and proname = 'state' and not proconfig && {paths}"
+    ):
+        connection.execute(
+            f"select pg_advisory_xact_lock({LOCK_CLASS}, 0); select \"{name}\".configure_functions('{name}')"
+        )
 
 
 def create(connection: Connection, address: PostgresAddress, *, end: str = "commit") -> None:

@@ -2,18 +2,22 @@
 -- Names and keys are UTF-8 in bytea, which takes any character and sorts as Python does. Times are milliseconds since
 -- 1970 by the server's clock. Every table has a primary key, as logical replication demands.
 
--- The one row that each write updates. A writer first calls take_turn().
+-- The one row that each write updates. A writer first calls take_turn(). Here and in `sessions`, each update raises the
+-- key, so the index finds the row at once, however many old versions another transaction's snapshot keeps.
 create table head (
-    id int4 primary key default 1 check (id = 1),
+    commits int8 primary key default 0,
     version int4 not null default 1,
     revision int8 not null default 0,
-    commits int8 not null default 0,
     last_stream int8 not null default 0,  -- the highest id that a stream has had
     era int8 not null default 0,
     server text not null default '',  -- the run of the server in which the era began
     went_back_ms int8  -- when a client last found that the server had lost acknowledged writes
-) with (fillfactor = 10);
+) with (vacuum_truncate = off);
 insert into head default values;
+
+-- One row, unless a dump was loaded into a schema that existed already.
+create table origins (id int8 primary key);
+insert into origins values ((random() * 4e18)::int8);
 
 -- An era is the time between two restarts, failovers or restores. These are the eras that have ended.
 create table eras (id int8 primary key, commits int8 not null);
@@ -43,8 +47,8 @@ create table changes (revision int8 primary key, key bytea not null, value bytea
 with (autovacuum_vacuum_scale_factor = 0.05);
 
 -- The latest write of each process, so that a repeated write applies once.
-create table sessions (id int8 primary key, serial int8 not null, outcome int8[] not null, day int8 not null)
-with (fillfactor = 50);
+create table sessions (id int8, serial int8, outcome int8[] not null, day int8 not null, primary key (id, serial))
+with (vacuum_truncate = off);
 create index on sessions (day);
 
 -- A stream has the offsets from `first` up to `next`, and the size `next_bytes - first_bytes`.

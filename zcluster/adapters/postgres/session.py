@@ -8,14 +8,23 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from functools import cache
 from typing import Any, Final, NamedTuple
 
 from zcluster.adapters.postgres import schema
 from zcluster.adapters.postgres.address import PostgresAddress
-from zcluster.adapters.postgres.connection import LOCK_TIMEOUT, SILENCE_S, Connection, Parameter, Unavailable
+from zcluster.adapters.postgres.connection import (
+    LOCK_TIMEOUT,
+    SILENCE_S,
+    Connection,
+    Parameter,
+    Unavailable,
+    park_if_forked,
+)
 from zcluster.client.log import LOGGER
-from zcluster.errors import Error
+from zcluster.errors import Conflict, Error, InvalidInput
+from zcluster.transport import liveness
 
 FROZEN_S: Final = 3
 """A client that has the turn loses it after being silent this long."""
@@ -88,27 +97,37 @@ class Session:
     Attributes:
         is_direct: No pooler is in between. Behind one, LISTEN would stay on a connection that other clients get.
         needs_begin: The server's default isolation would fail each statement that has waited for the turn.
+        has_written: There may be something to prune. Its lane resets this.
         problem: The reason of the latest failure, until a request succeeds.
     """
 
     def __init__(self, address: PostgresAddress, history: History) -> None:
         self.address = address
         self.history = history
+        self.forks = liveness.forks
         self.connection: Connection | None = None
         self.is_direct = False
         self.needs_begin = False
+        self.has_written = False
         self.problem = ""
         self._silence_s = SILENCE_S
 
     def open(self) -> Connection:
-        """Return the connection. The schema is created only if it was never seen, so as not to disturb a restore."""
+        """Return the connection.
+
+        Once the schema has been seen, its absence or a refused login is an outage, as during a restore of the database.
+        """
+        park_if_forked(self.forks)
         if self.connection is None:
-            connection = Connection(self.address)
             try:
-                self._greet(connection)
-            except BaseException:
-                connection.close()
-                raise
+                with ExitStack() as on_failure:
+                    connection = on_failure.enter_context(closing(Connection(self.address)))
+                    self._greet(connection)
+                    on_failure.pop_all()
+            except (InvalidInput, Conflict) as error:
+                if self.history.seen is None:
+                    raise
+                raise Unavailable(str(error)) from None
             self.connection = connection
         self.connection.silence_s = self._silence_s
         return self.connection
@@ -118,11 +137,13 @@ class Session:
             if self.history.seen is not None:
                 raise Unavailable(f"its schema {self.address.schema} is gone")
             schema.create(connection, self.address)
-        ((pid, isolation),) = connection.execute("select pg_backend_pid(), current_setting('transaction_isolation')")
+        ((pid, self.needs_begin),) = connection.execute(
+            "select pg_backend_pid(), current_setting('transaction_isolation') <> 'read committed'"
+        )
         self.is_direct = pid == connection.backend_pid
-        self.needs_begin = isolation != "read committed"
 
     def close(self) -> None:
+        park_if_forked(self.forks)
         connection, self.connection = self.connection, None
         if connection is not None:
             connection.close()
@@ -176,12 +197,18 @@ class Session:
         return self.read(function, *parameters)
 
     def expire(self, due_ms: int) -> None:
-        while self.call_in_turn("expire", due_ms, self.is_direct)[0]:
+        while self.expire_some(due_ms):
             pass
+
+    def expire_some(self, due_ms: int) -> bool:
+        """Remove a slice of what has expired, and return whether more may be left."""
+        self.has_written = True
+        return bool(self.call_in_turn("expire", due_ms)[0])
 
     def write(self, function: str, *parameters: Parameter) -> list[int]:
         """Call a function that returns a `reply`, and commit. Return the outcome."""
         before = self.history.seen
+        self.has_written = True
         reply = self.call_in_turn(function, *parameters)
         try:
             self._has_lost(before, reply)
@@ -220,7 +247,7 @@ class Session:
             if not self.open().is_in_transaction:  # which may have begun an era that is never committed
                 self.history.advance(before, position)
             return False
-        position = self.call_in_turn("note_loss", before.revision, self.is_direct)
+        position = self.call_in_turn("note_loss", before.revision)
         if self.history.advance(before, position, has_lost=True):
             LOGGER.warning(
                 "PostgreSQL at %s has lost acknowledged writes: it was restored to an older copy, or a standby has "
