@@ -473,6 +473,8 @@ def test_schema_that_cannot_be_used_is_refused(postgres, schema, client):
     postgres.execute(f"create schema {schema}_app; create table {schema}_app.orders ()")
     with pytest.raises(zcluster.Conflict, match="one of its own"):
         zcluster.connect(postgres.address(f"{schema}_app"))
+    with pytest.raises(zcluster.InvalidInput, match="of its own"):
+        zcluster.connect(postgres.address("public"))
 
 
 def test_user_needs_only_a_schema(postgres, schema):

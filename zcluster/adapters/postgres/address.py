@@ -65,6 +65,8 @@ def parse(text: str) -> PostgresAddress:
         )
     if not _SCHEMA.fullmatch(schema):
         raise InvalidInput("schema= takes up to 63 lowercase letters, digits and underscores, such as schema=zcluster")
+    if schema == "public":
+        raise InvalidInput("zcluster needs a schema of its own, not `public`; leave schema= out, or name another")
     return PostgresAddress(text, options, schema, _shown(options))
 
 

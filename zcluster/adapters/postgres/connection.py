@@ -97,7 +97,7 @@ def _encode(parameter: Parameter) -> bytes | None:
 
 
 def connect(address: PostgresAddress) -> Any:
-    """Return a connection of psycopg to the address's primary. It commits each statement, and prepares none.
+    """Return a connection of psycopg to the address's primary. It commits each statement.
 
     Raises:
         Unavailable: No server takes the connection now.
@@ -129,6 +129,7 @@ class Connection:
         self._pq = self._connection.pgconn
         _open.add(self)
         self._rows = Transformer(self._connection)
+        self._prepared: dict[bytes, bytes] = {}
         self.socket: int = self._pq.socket
         self.backend_pid: int = self._pq.backend_pid
 
@@ -145,11 +146,20 @@ class Connection:
         """
         return self._exchange(self._pq.send_query, script.encode())
 
-    def query(self, statement: bytes, parameters: Sequence[Parameter]) -> list[tuple[Any, ...]]:
-        """Run one statement, as `execute` does."""
+    def query(
+        self, statement: bytes, parameters: Sequence[Parameter], *, prepare: bool = False
+    ) -> list[tuple[Any, ...]]:
+        """Run one statement, as `execute` does. With `prepare`, the session keeps it, which a pooler may not allow."""
         values = list(map(_encode, parameters))
         formats = [pq.Format.BINARY] * len(values)
-        return self._exchange(self._pq.send_query_params, statement, values, None, formats, pq.Format.BINARY)
+        if not prepare:
+            return self._exchange(self._pq.send_query_params, statement, values, None, formats, pq.Format.BINARY)
+        name = self._prepared.get(statement)
+        if name is None:
+            name = b"zcluster%d" % len(self._prepared)
+            self._exchange(self._pq.send_prepare, name, statement)
+            self._prepared[statement] = name
+        return self._exchange(self._pq.send_query_prepared, name, values, formats, pq.Format.BINARY)
 
     def take_notifications(self) -> bool:
         """Return whether a notification has arrived, without waiting. Raise Unavailable if the connection has ended."""

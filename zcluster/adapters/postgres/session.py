@@ -95,7 +95,7 @@ class Session:
     """A connection for one thread, which is replaced after a failure.
 
     Attributes:
-        is_direct: No pooler is in between. Behind one, LISTEN would stay on a connection that other clients get.
+        is_direct: No pooler is in between. Behind one, LISTEN and prepared statements would reach other clients.
         needs_begin: The server's default isolation would fail each statement that has waited for the turn.
         has_written: There may be something to prune. Its lane resets this.
         problem: The reason of the latest failure, until a request succeeds.
@@ -171,7 +171,7 @@ class Session:
 
     def call(self, function: str, *parameters: Parameter, with_state: bool = False) -> list[Row]:
         statement = _statement(self.address.schema, function, len(parameters), with_state=with_state)
-        rows = self.open().query(statement, parameters)
+        rows = self.open().query(statement, parameters, prepare=self.is_direct)
         self.problem = ""
         self._silence_s = SILENCE_S
         return rows
