@@ -58,6 +58,7 @@ def test_write_whose_answer_is_lost_applies_once(postgres, schema, client, monke
     monkeypatch.setattr("zcluster.adapters.postgres.lanes.TIDY_S", 3_600)  # its answer would be the one that is lost
     with Relay(postgres.port) as relay, zcluster.connect(through(relay, postgres, schema)) as far:
         assert far.stream("log").append(b"first") == 0
+        assert far.stream("log").trim(0) == 0  # the statements are now prepared
         for expected, write in enumerate([far.stream("log").append, lambda _: far.stream("log").trim(2)], 1):
             far.kv.put("connected", b"")
             before = client.stream("log").info()
@@ -351,9 +352,11 @@ def test_many_watches_each_get_their_own_changes(client):
     with client.kv.pipeline() as pipeline:
         for number in reversed(watches):
             pipeline.put(f"user/{number}", b"")
+    resumed = {since: client.kv.watch("user/", since=since) for since in range(0, 200, 7)}
     for number, watch in watches.items():
         expected = [f"user/{other}" for other in reversed(watches) if str(other).startswith(str(number))]
         assert [watch.next(60).key for _ in expected] == expected
+    assert [watch.next(60).revision for watch in resumed.values()] == [since + 1 for since in resumed]
 
 
 def test_process_has_three_connections_until_its_last_client_closes(postgres, schema):

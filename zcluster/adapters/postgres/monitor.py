@@ -10,7 +10,6 @@ import math
 import select
 import socket
 import threading
-from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -230,9 +229,12 @@ class Monitor:
             watches = list(self._watches.items())
             self._tails = {tail: receivers for tail, receivers in self._tails.items() if receivers}
             tails = list(self._tails)
-        groups: defaultdict[int, dict[Reader, Asked]] = defaultdict(dict)
-        for reader, asked in watches:
-            groups[reader.revision][reader] = asked
+        groups: dict[int, dict[Reader, Asked]] = {}  # by their lowest revision; each takes one request
+        since = -PAGE_REVISIONS
+        for reader, asked in sorted(watches, key=lambda watch: watch[0].revision):
+            if reader.revision >= since + PAGE_REVISIONS:
+                since = reader.revision
+            groups.setdefault(since, {})[reader] = asked
         states = []
         for since, group in groups.items():
             states.append(self._poll_watches(since, group))
@@ -276,10 +278,11 @@ class Monitor:
         changes = _by_prefix(rows, {reader.prefix for reader in group})
         for reader, asked in group.items():
             answer: Any = Compacted(state.revision)
-            if state.pruned <= since <= state.revision and asked.losses == self._session.history.losses:
+            if state.pruned <= reader.revision <= state.revision and asked.losses == self._session.history.losses:
                 fields = 4 if reader.previous else 3
-                answer = [part for change in changes.get(reader.prefix, ()) for part in change[:fields]]
-                reader.revision = reached
+                news = [change for change in changes.get(reader.prefix, ()) if change[0] > reader.revision]
+                answer = [part for change in news for part in change[:fields]]
+                reader.revision = max(reader.revision, reached)
             if answer:
                 with self._lock:
                     is_wanted = self._watches.pop(reader, None) is not None
