@@ -21,6 +21,7 @@ from tests.adapters.conftest import require
 from tests.adapters.postgres_server import HOST, PROGRAMS, PostgreSQL, new_schema
 from tests.adapters.relay import Relay
 from tests.polling import until
+from zcluster import moving
 from zcluster.coordination import Lock
 
 
@@ -58,9 +59,9 @@ def test_write_whose_answer_is_lost_applies_once(postgres, schema, client, monke
     monkeypatch.setattr("zcluster.adapters.postgres.lanes.TIDY_S", 3_600)  # its answer would be the one that is lost
     with Relay(postgres.port) as relay, zcluster.connect(through(relay, postgres, schema)) as far:
         assert far.stream("log").append(b"first") == 0
-        assert far.stream("log").trim(0) == 0  # the statements are now prepared
         for expected, write in enumerate([far.stream("log").append, lambda _: far.stream("log").trim(2)], 1):
             far.kv.put("connected", b"")
+            far.stream("log").trim(0)  # both statements are now prepared
             before = client.stream("log").info()
             relay.passing.clear()
             with ThreadPoolExecutor(1) as pool:
@@ -246,7 +247,7 @@ def test_client_follows_a_failover(own_server, schema):
             assert client.kv.backend.health().went_back_at is None
 
 
-def test_dump_is_refused_until_it_is_whole_and_alone(postgres, schema, client):
+def test_dump_is_refused_until_it_is_whole_and_alone(postgres, schema, client, tmp_path):
     client.kv.put("a", b"1")
     dump = [PROGRAMS / "pg_dump", "--dbname", postgres.url, "--schema", schema]
     data, rest = (
@@ -261,6 +262,8 @@ def test_dump_is_refused_until_it_is_whole_and_alone(postgres, schema, client):
     load(data)
     with pytest.raises(zcluster.Timeout, match="incomplete"):
         client.kv.get("a", timeout=2)
+    with pytest.raises(zcluster.Timeout, match="incomplete"):
+        moving.backup(postgres.address(schema), tmp_path / "half.zb")
     load(rest)
     assert client.kv.increment("a", timeout=60) == 2
     client.close()
@@ -297,6 +300,7 @@ def test_refused_login_is_an_outage_for_a_running_client(postgres, schema, caplo
 # -- processes --------------------------------------------------------------------------------------------------------
 FORKING = """
 import os, sys, zcluster
+from zcluster import moving
 from zcluster.coordination import Lock
 
 client = zcluster.connect(sys.argv[1])
@@ -446,6 +450,15 @@ def test_expired_values_go_in_slices(postgres, schema, client):
     assert postgres.execute(f"select {schema}.expire(1)") == [(True,)]
     assert postgres.execute(f"select count(*) from {schema}.keys") == [(3,)]
     assert client.kv.count() == 0
+
+
+def test_steady_expiry_takes_few_commits(postgres, schema, client):
+    watch = client.kv.watch("cache/")
+    with client.kv.pipeline() as pipeline:
+        for number in range(200):
+            pipeline.put(f"cache/{number}", b"", ttl=0.2 + number / 200)
+    assert [watch.next(60).value for _ in range(400)] == [b""] * 200 + [None] * 200
+    assert postgres.execute(f"select commits from {schema}.head")[0][0] <= 15
 
 
 def test_request_beyond_the_statement_timeout_fails_instead_of_repeating(postgres, schema, client):

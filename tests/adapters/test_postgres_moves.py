@@ -170,6 +170,7 @@ def test_work_goes_on_after_each_leg(old, backup, postgres, stack):
     with Lock(old, "report") as fence:
         path = backup()
 
+    assert "These tokens of the gateway work" in " ".join(moving.check(path, address).outcome.changes)
     there = moved(stack, path, address)
     assert there.kv.list("zcluster/lock/") == {}
     there.jobs.get("a").send("vote", 3)

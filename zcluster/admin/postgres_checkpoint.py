@@ -25,7 +25,7 @@ from zcluster.base import wire
 from zcluster.base.owned_files import FileSet, OwnedFile, ReadAt, ReadFile
 from zcluster.base.types import Configuration, SnapshotMeta
 from zcluster.config import ClusterSpec, Settings, highest_value, to_stored
-from zcluster.errors import InvalidInput
+from zcluster.errors import Error, InvalidInput
 from zcluster.machines.kv import sections as key_sections
 from zcluster.machines.kv.keymap import View
 from zcluster.machines.kv.leases import OWN, Leases
@@ -101,6 +101,8 @@ def checkpoint_of(
 def _writing_in(directory: Path) -> Iterator[None]:
     try:
         yield
+    except Error:  # a Timeout is an OSError too
+        raise
     except (FileNotFoundError, NotADirectoryError, PermissionError) as error:
         raise InvalidInput(f"cannot write in {directory}: {error.strerror}; choose another place") from None
     except OSError as error:

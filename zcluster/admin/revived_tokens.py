@@ -39,7 +39,7 @@ def revived_tokens(
     restored: SeedState, manifest: Manifest, from_archive: Callable[[SeedState], LaterTokens] | None = None
 ) -> Revived:
     """Compare a state's tokens with the latest ones that can be found. A failure to find them is no error."""
-    tokens = _tokens_in(restored)
+    tokens = tokens_in(restored)
     if not tokens:
         return Revived([], [])
     later = _tokens_of_running(manifest.cluster_id)
@@ -64,13 +64,13 @@ def tokens_at_end(located: Located, scratch: Path, progress: Tell, restored: See
     span = last.ranges()[-1]
     is_final = not last.doubts and last.without_base() is None
     if last is start and restored.index == span.last_index:
-        return LaterTokens(_tokens_in(restored), is_final)
+        return LaterTokens(tokens_in(restored), is_final)
     end = located._replace(moment=Moment(located.moment.address), history=last, span=span)
     with replay_to(end, scratch, lambda line: progress(f"looking for removed tokens: {line}"), silent) as (state, _):
-        return LaterTokens(_tokens_in(state), is_final)
+        return LaterTokens(tokens_in(state), is_final)
 
 
-def _tokens_in(state: SeedState) -> dict[str, bytes]:
+def tokens_in(state: SeedState) -> dict[str, bytes]:
     return {key: value for key, value in state.machine.kv.items() if key.startswith(PREFIX)}
 
 

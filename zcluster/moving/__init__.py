@@ -15,5 +15,6 @@ The way back from PostgreSQL, `backup`, is in `admin.backup`, where `Cluster.bac
 
 from zcluster.admin.backup import backup_address as backup
 from zcluster.moving.restoring import Checked, Restored, check, restore
+from zcluster.storage.backup_file import Manifest
 
-__all__ = ["Checked", "Restored", "backup", "check", "restore"]
+__all__ = ["Checked", "Manifest", "Restored", "backup", "check", "restore"]

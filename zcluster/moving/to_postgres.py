@@ -18,8 +18,10 @@ from zcluster.adapters.postgres.address import parse
 from zcluster.adapters.postgres.connection import Connection
 from zcluster.adapters.postgres.dumping import SchemaReader, StoredKey, StoredStream, begin, connected
 from zcluster.adapters.postgres.loading import Loader, check_writable
+from zcluster.admin.revived_tokens import tokens_in
 from zcluster.base.wire import OP_GET_META
 from zcluster.errors import Conflict, Error, FormatTooNew, NoPermission, NotSupported, StorageError
+from zcluster.gateway.tokens import PREFIX
 from zcluster.machines.kv.leases import OWN
 from zcluster.moving import differences
 from zcluster.moving.contents import Progress, SavedStream, batches, streams_of
@@ -43,6 +45,7 @@ class PostgresMove:
         self._address = parse(address)
         self._timeout = timeout
         self._progress = progress
+        self._state = state
         self._store = state.machine.kv
         self._service = streams_of(state)
         self._leased_keys = sorted(key for key, owner in self._store.leases.owner.items() if owner != OWN)
@@ -189,6 +192,9 @@ class PostgresMove:
             )
         yield "The history of changes is left out, so a watch from an earlier revision gets Compacted."
         yield from differences.of_leases(self._leased_keys)
+        if tokens := [key.removeprefix(PREFIX) for key in tokens_in(self._state)]:
+            names = ", ".join(map(repr, tokens))
+            yield f"These tokens of the gateway work, even if they were removed after the backup: {names}."
         if self._manifest.deployments:
             yield "Deployed modules, settings and named actors belong to a host, and do not move."
         yield from self._changes_of_times()

@@ -93,6 +93,7 @@ def restart_and_deploy(installation: Installation, client: Client, release: Rele
     installation.command("deploy", "shop", "--timeout", "2m")
 
 
+@pytest.mark.deep(keep=[EARLIER[0].number])
 @pytest.mark.parametrize("release", REPLACEABLE, ids=lambda release: release.number)
 def test_a_released_cluster_is_upgraded_in_place_while_it_runs(
     tmp_path: Path, private_home: Path, release: Release
@@ -130,7 +131,7 @@ def current_name(name: str) -> str:
     return name.replace("zcluster.tasks.shipping.", "zcluster.shipping.")
 
 
-@pytest.mark.deep(keep=[EARLIER[0].number, EARLIER[-1].number])
+@pytest.mark.deep(keep=[release.number for release in EARLIER[:3]])
 @pytest.mark.parametrize("release", EARLIER, ids=lambda release: release.number)
 def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, release: Release) -> None:
     old = Installation(tmp_path / "old")

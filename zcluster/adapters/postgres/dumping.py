@@ -84,7 +84,9 @@ class SchemaReader:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        (row,) = connection.execute("select revision, last_stream, now_ms(), (select count(*) from keys) from head")
+        (row,) = connection.execute(
+            "select revision, last_stream, now_ms(), (select count(*) from keys) from read_head()"
+        )
         self.revision: int = row[0]
         self.last_stream: int = row[1]
         self.now_ms: int = row[2]

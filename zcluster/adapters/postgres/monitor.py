@@ -25,7 +25,7 @@ from zcluster.client.kv.watch import Reader
 from zcluster.client.log import LOGGER
 from zcluster.client.shield import Doorbell
 from zcluster.client.standing import Receiver
-from zcluster.errors import Compacted, Error
+from zcluster.errors import Compacted
 from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.streams.operations import NUMBER_MAX
 from zcluster.streams.records import NO_STREAM
@@ -38,6 +38,8 @@ REST_S_MAX: Final = 0.05
 """While other keys are being written, polls that find nothing grow this far apart."""
 REPORT_S: Final = 2.0
 """An outage that lasts this long is logged."""
+EXPIRY_S: Final = 0.1
+"""While keys expire all the time, a process has them removed this often."""
 EXPIRY_RETRY_S: Final = 5.0
 PREFIXES_MAX: Final = 16
 PAGE_REVISIONS: Final = 10_000
@@ -157,7 +159,9 @@ class Monitor:
         elif has_waiters or connection is None:
             self._sleep(min(seconds, IDLE_S))
         elif self._listening is connection:  # unread notifications would pile up on the server
-            if not self._sleep(min(seconds, LISTENING_POLL_S)):
+            if monotonic() < self._poll_at:
+                self._sleep(min(seconds, self._poll_at - monotonic()))
+            else:
                 connection.execute("unlisten *")
                 connection.take_notifications()
                 self._listening = None
@@ -169,7 +173,7 @@ class Monitor:
         poller = select.poll()
         for descriptor in (self._bell.fileno(), *sockets):
             poller.register(descriptor, select.POLLIN)
-        ready = dict(poller.poll(seconds * 1000))
+        ready = dict(poller.poll(max(0, seconds) * 1000))
         park_if_forked(self._session.forks)
         return self._bell.fileno() in ready and bool(self._bell.recv(4096))
 
@@ -247,22 +251,26 @@ class Monitor:
 
     def _plan(self, state: State, *, had_news: bool) -> None:
         """Set the time of the next poll, and have what is overdue removed."""
-        is_busy = had_news or state.commits != self._commits
-        self._commits = state.commits
-        self._pause_s = POLL_S_MIN * 2 if is_busy else min(POLL_S_MAX, self._pause_s * 1.5)
-        seconds = LISTENING_POLL_S if self._session.is_direct else self._pause_s
-        if state.due_ms is not None:
-            seconds = min(seconds, max(POLL_S_MAX / 4 * state.is_overdue, (state.due_ms - state.now_ms) / 1000))
-        self._poll_at = monotonic() + seconds
-        self._rest_until = monotonic() + min(REST_S_MAX, POLL_S_MIN * (self._empty_polls - 3))
         if state.is_overdue and monotonic() >= self._expire_at:
             self._expire_at = math.inf
             request = Request(lambda session: session.expire_some(state.now_ms))
             request.deliver = self._end_expiry
             self._submit(request)
+        is_busy = had_news or state.commits != self._commits
+        self._commits = state.commits
+        self._pause_s = POLL_S_MIN * 2 if is_busy else min(POLL_S_MAX, self._pause_s * 1.5)
+        seconds = LISTENING_POLL_S if self._session.is_direct else self._pause_s
+        if state.due_ms is not None:
+            allowed_in_s = self._expire_at - monotonic()
+            seconds = min(seconds, max(POLL_S_MIN, allowed_in_s, (state.due_ms - state.now_ms) / 1000))
+        self._poll_at = monotonic() + seconds
+        self._rest_until = monotonic() + min(REST_S_MAX, POLL_S_MIN * (self._empty_polls - 3))
 
-    def _end_expiry(self, result: Any) -> None:
-        self._expire_at = monotonic() + EXPIRY_RETRY_S * isinstance(result, Error)
+    def _end_expiry(self, has_more: bool | Exception) -> None:
+        if isinstance(has_more, Exception):
+            self._expire_at = monotonic() + EXPIRY_RETRY_S
+        else:
+            self._expire_at = 0 if has_more else monotonic() + EXPIRY_S
         self._poll_now()
 
     def _poll_watches(self, since: int, group: dict[Reader, Asked]) -> State:
