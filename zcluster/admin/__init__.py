@@ -17,6 +17,8 @@ Each file imports only those above it:
     unrepeatable let the work with `rerun=False` end before a restart
     inspect      read one node's files, list the router's tasks, verify that all states are equal
     redeploy     carry the record of the deployed modules through a backup
+    postgres_checkpoint
+                 turn a snapshot of PostgreSQL into a checkpoint, for a backup
     backup       write a running cluster's acknowledged data to one file
     cluster      `Cluster`, the handle that users and the command line hold, and `Node`
     archive_base ask the archiver for a base, or tell it of damage

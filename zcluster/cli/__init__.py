@@ -11,6 +11,7 @@ The other files:
     up_data         up --kv, --streams and --own-data
     archive_changes archive --changes
     restore_keys    restore --keys; `restore_notes` has the warnings that it shares with `restore`
+    restore_shared  restore and restore --check with the address of PostgreSQL or etcd
     trend           jobs trend and streams trend
     lock_processes  the process tree of the command that `lock` runs
     jobs_controls   the sub-commands of `jobs` for queues and schedules (`jobs run` is in `deploy`)
