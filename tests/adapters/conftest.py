@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,6 +16,8 @@ from tests.adapters.etcd_nodes import ETCD, EtcdNodes
 from tests.adapters.nats_servers import NATS, NatsServers
 from tests.adapters.postgres_cluster import ClusterOnPostgres
 from tests.adapters.postgres_server import PGBOUNCER, PROGRAMS, PgBouncer, PostgreSQL
+from tests.skips import LINUX_ONLY
+from zcluster import platform
 
 PACKAGES = {
     "zcluster": "zmq",
@@ -32,6 +35,8 @@ def missing(backend: str) -> str | None:
     """Return what must be installed for a backend, or None if it is complete."""
     if importlib.util.find_spec(PACKAGES[backend]) is None:
         return f"{backend} is not installed: bin/test --adapters"
+    if backend in ("postgres", "pgbouncer") and platform.PORTABLE and sys.platform == "linux":
+        return f"{LINUX_ONLY} prctl, without which PostgreSQL's build for Linux does not start"
     if backend in SERVERS and SERVERS[backend] is None:
         return f"{backend}-server is not installed: bin/test --adapters"
     return None

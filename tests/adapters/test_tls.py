@@ -9,7 +9,7 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -25,9 +25,11 @@ from tests.polling import until
 if reason := missing("etcd") or missing("nats"):
     pytest.skip(reason, allow_module_level=True)
 
+from nats.aio.client import Client as NatsClient
+
 from zcluster.adapters.etcd import address as etcd_address
-from zcluster.adapters.nats import client as nats_client
 from zcluster.adapters.nats import connection, health
+from zcluster.adapters.nats import loop as nats_loop
 from zcluster.adapters.nats.address import parse
 from zcluster.adapters.tls import TlsFiles
 
@@ -180,7 +182,7 @@ def test_server_with_handshake_first_is_reached(pairs: list[Pair]) -> None:
 def test_late_greeting_is_not_taken_for_handshake_first(
     pairs: list[Pair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (nats_client, health):
+    for module in (nats_loop, health):
         monkeypatch.setattr(module, "GREETING_S", 0.001)
     files = install(pairs[0], tmp_path)
     with ExitStack() as stack:
@@ -192,17 +194,27 @@ def test_late_greeting_is_not_taken_for_handshake_first(
         assert health.server_error(parse(address), relay.address, 60) is None
 
 
-def test_greeting_that_arrives_while_the_loop_is_held_up_counts() -> None:
-    async def main() -> None:
-        reader = asyncio.StreamReader()
-        greets = asyncio.create_task(nats_client._greets(reader, 0.01))
-        await asyncio.sleep(0)
-        time.sleep(0.02)
-        asyncio.get_running_loop().call_soon(reader.feed_data, b"INFO {}\r\n")  # in the same turn as the timeout
-        assert await greets
-        assert await reader.readline() == b"INFO {}\r\n"
+def test_greeting_that_arrives_while_the_loop_is_held_up_counts(
+    pairs: list[Pair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(nats_loop, "GREETING_S", 0.01)
+    near, far = socket.socketpair()
+    client = NatsClient()
 
-    asyncio.run(main())
+    def greet_and_hold_up() -> None:
+        far.sendall(b"INFO {}\r\n")
+        time.sleep(0.02)  # the greeting and the timeout come in the same turn
+
+    class Plain(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            loop.call_soon(loop.call_soon, loop.call_soon, greet_and_hold_up)
+
+    with near, far, closing(nats_loop.NatsLoop(TlsFiles(install(pairs[0], tmp_path)))) as loop:
+        loop.clients.add(client)
+        transport, _ = loop.run_until_complete(loop.create_connection(Plain, sock=near))
+        transport.close()
+        loop.run_until_complete(asyncio.sleep(0))
+    assert client.options["tls_handshake_first"] is False
 
 
 def test_key_that_only_python_finds_too_weak_is_left_to_grpc(tmp_path: Path) -> None:

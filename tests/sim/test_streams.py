@@ -68,7 +68,7 @@ def keep_one_too_few(stream: StreamState, *time: Any, right: Any = StreamState.f
     return min(first + 1, stream.head.end) if first > stream.head.first else first
 
 
-def skip_trimmed(head: Any, fetch: Any, right: Any = fetches._is_gone) -> bool:
+def skip_trimmed(head: Any, fetch: Any, right: Any = fetches.is_gone) -> bool:
     if fetch.offset is not None and fetch.offset < head.first:
         msgspec.structs.force_setattr(fetch, "offset", head.first)
     return bool(right(head, fetch))
@@ -84,7 +84,7 @@ BUGS = {
     "aborted append stays": Bug(Streams, "_undo_append", lambda *_: None, (), "results"),
     "aborted transaction trims": Bug(Journal, "on_commit", lambda _, work: work(), (), "retention", 14),
     "retention removes too much": Bug(StreamState, "first_to_keep", keep_one_too_few, (), "retention", 14),
-    "trimmed records are skipped": Bug(fetches, "_is_gone", skip_trimmed, (), "stream read"),
+    "trimmed records are skipped": Bug(fetches, "is_gone", skip_trimmed, (), "stream read"),
     "read without a barrier": Bug(fetches.Fetches, "take", skip_barrier, (CRASH,), "stream read"),
     "checkpoint before its files": Bug(Replica, "_release_capture", publish_at_once, (CRASH, DISK), "files", 20),
     "checkpoint loses its files": Bug(FileDirectory, "_named_by_checkpoints", lambda *_: set(), (CRASH,), "files", 14),

@@ -4,7 +4,7 @@
     streams     appending, reading, retention and trimming, as coroutines
     messages    how streams and records are named and stored, and the replies of JetStream's API
     connection  the client's thread and event loop, and requests that outlast a change of server
-    client      nats-py's client, adapted for TLS and hung servers
+    loop        that event loop, which adapts nats-py's sockets for TLS and hung servers
     address     parsing `nats://…`
     history     noticing that a stream has lost its newest records
     health      whether one server is alive

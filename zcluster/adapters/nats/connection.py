@@ -14,12 +14,13 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import nats.errors
+from nats.aio.client import Client as NatsClient
 
 from zcluster.adapters.nats.address import NatsAddress
-from zcluster.adapters.nats.client import LateGreeting, NatsClient
+from zcluster.adapters.nats.loop import LateGreeting, NatsLoop
 from zcluster.client.session import CLOSED
 from zcluster.client.shield import Doorbell, interruptible, shielded
 from zcluster.errors import Closed, InvalidInput, NotRunning
@@ -75,9 +76,8 @@ class Connection:
         self._forks = liveness.forks
         self._closed = False
         self._stop = asyncio.Event()
-        started: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread = threading.Thread(target=asyncio.run, args=[self._serve(started)], name="zcluster-nats")
-        self._thread.daemon = True
+        started: Future[NatsLoop] = Future()
+        self._thread = threading.Thread(target=self._run_loop, args=[started], name="zcluster-nats", daemon=True)
         self._thread.start()
         self._loop = started.result()
         try:
@@ -132,9 +132,13 @@ class Connection:
             self._thread.join()
 
     # -- in the connection's loop -------------------------------------------------------------------------------------
-    async def _serve(self, started: Future[asyncio.AbstractEventLoop]) -> None:
+    def _run_loop(self, started: Future[NatsLoop]) -> None:
+        with asyncio.Runner(loop_factory=lambda: NatsLoop(self._tls_files)) as runner:
+            runner.run(self._serve(started))
+
+    async def _serve(self, started: Future[NatsLoop]) -> None:
         """Keep the thread's loop running until `close`. Then cancel the calls in progress, and disconnect."""
-        started.set_result(asyncio.get_running_loop())
+        started.set_result(cast(NatsLoop, asyncio.get_running_loop()))
         await self._stop.wait()
         while self._calls:  # repeated, because `asyncio.wait_for` can swallow a cancellation
             for call in filter(None, self._calls):
@@ -167,7 +171,8 @@ class Connection:
         if servers is not None:
             options = options | {"servers": servers, "dont_randomize": True}
         failures: asyncio.Queue[Exception] = asyncio.Queue(len(options["servers"]))
-        client = NatsClient(self._tls_files)
+        client = NatsClient()
+        self._loop.clients.add(client)
 
         async def note(error: Exception) -> None:
             if not failures.full() and not isinstance(error, LateGreeting):

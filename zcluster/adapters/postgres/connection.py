@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import select
-import socket
 import struct
 import weakref
 from collections.abc import Sequence
@@ -177,7 +176,7 @@ class Connection:
         """In a forked child, let go of the socket. It would keep the session and its LISTEN alive beyond the parent."""
         with suppress(psycopg.Error, OSError):  # the connection is closed
             descriptor = self._pq.socket
-            with socket.socket(socket.AF_UNIX) as placeholder:  # libpq must not meet another file under this number
+            with open(os.devnull, "rb") as placeholder:  # libpq must not meet another file under this number
                 os.dup2(placeholder.fileno(), descriptor, inheritable=False)
 
     def _exchange(self, send: Any, *arguments: object) -> list[tuple[Any, ...]]:
