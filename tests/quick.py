@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from zcluster import platform
+
 UNIT = "tests/unit/"
 NEED_NUMPY = {
     "tests/unit/jobs/test_results.py",
@@ -88,6 +90,8 @@ CHOSEN = {
     "adapters.md": ["adapters/test_promises.py::test_backend_keeps_promise[dask-submit]"],
 }
 """For each guide of the manual, the end-to-end tests that show its feature at work. An id covers all its cases."""
+ABOVE_THE_PLATFORM = ("adapters/", "e2e/manual/test_moving.py", "e2e/testing/", "integration/test_fixtures.py")
+"""Portable mode's quick run leaves these out. They are slow, and reach the platform only as its other tests do."""
 
 _outcomes: dict[str, bool] = {}
 
@@ -124,7 +128,8 @@ def _left_out_of_quick_run(items) -> set[str]:
         names = {item.nodeid, item.nodeid.partition("[")[0]}
         missing -= names
         is_fast_unit_test = item.nodeid.startswith(UNIT) and not item.get_closest_marker("slow")
-        if not is_fast_unit_test and chosen.isdisjoint(names):
+        is_repeat = platform.PORTABLE and item.nodeid.removeprefix("tests/").startswith(ABOVE_THE_PLATFORM)
+        if is_repeat or (not is_fast_unit_test and chosen.isdisjoint(names)):
             left_out.add(item.nodeid)
     if missing:
         raise pytest.UsageError(f"tests/quick.py chooses tests that do not exist: {sorted(missing)}")

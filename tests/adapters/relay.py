@@ -32,7 +32,11 @@ class Relay:
         with suppress(OSError):
             while True:
                 self._sockets.append(near := self._listener.accept()[0])
-                self._sockets.append(far := socket.create_connection(self._target))
+                try:
+                    self._sockets.append(far := socket.create_connection(self._target))
+                except ConnectionError:  # the server is down, and may come back
+                    near.close()
+                    continue
                 for arguments in ((near, far, False), (far, near, True)):
                     self._copiers.append(threading.Thread(target=self._copy, args=arguments))
                     self._copiers[-1].start()

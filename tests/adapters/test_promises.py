@@ -23,11 +23,14 @@ CASES = sorted(((backend, promise) for promise in PROMISES for backend in promis
 
 
 def case(backend: str, promise: Promise) -> Any:
-    """Most of the cluster's rows about actors are deep, because tests/integration/actors covers them too."""
+    """Most of the cluster's rows about actors are deep, because tests/integration/actors covers them too.
+
+    So is the slowest row of Dask, whose backlog the other backends and its own other rows cover.
+    """
     check = promise.check
     is_deep = (
         backend == "zcluster" and check.__module__ == actor_promises.__name__ and check is not actor_promises.actor
-    )
+    ) or (backend, check.__name__) == ("dask+etcd", "backlog")
     return pytest.param(backend, promise, id=f"{backend}-{check.__name__}", marks=[pytest.mark.deep] if is_deep else [])
 
 

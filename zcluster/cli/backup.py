@@ -16,6 +16,7 @@ import click
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, complete_selector
+from zcluster.text.addresses import POSTGRES_PREFIXES
 from zcluster.text.formatting import plural, size_text
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ def _save(app: App, target: Path | BinaryIO, node: str | None, timeout: float, *
     from zcluster.admin import backup as saving
 
     reading = counted_progress(app)
-    if app.has_address:
+    if app.name.startswith(POSTGRES_PREFIXES):
         if node is not None:
             raise click.UsageError("--node is for a cluster, not for an address")
         os.nice(POLITE)

@@ -6,8 +6,8 @@ store               the settings and translations that both backends share
 calls               the store's operations, translated into etcd's requests
 attempts            which failed requests may be retried (pure)
 updates             combined increments and appends
-key_leases          the leases behind the ttls of keys (pure)
-history             noticing a restore (pure)
+key_leases          the leases behind the ttls of keys
+history             noticing a restore
 leases, watches     lease renewal; the feeds of watches, which `progress` (pure) lets resume
 address, messages   the etcd:// address; the gRPC messages
 usage               how full a node is

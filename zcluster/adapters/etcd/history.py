@@ -1,4 +1,4 @@
-"""Notice that etcd has gone back to an older copy of its data, as after `snapshot restore`. Pure.
+"""Notice that etcd has gone back to an older copy of its data, as after `snapshot restore`.
 
 A restored cluster can have the same id and the same Raft term as before, and it hands out the lost revisions again.
 There are two signs:

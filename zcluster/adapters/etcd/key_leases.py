@@ -1,4 +1,4 @@
-"""The leases that stand for the ttls of keys: their ids, and which of them a write has left without a key. Pure.
+"""The leases that stand for the ttls of keys: their ids, and which of them a write has left without a key.
 
 etcd keeps a lease until its time is over, also after its key was overwritten or deleted. So every write asks for the
 keys that it replaces (`prev_kv`), and the writer revokes their leases. That removes no key: such a lease is granted for
