@@ -135,7 +135,7 @@ class Loaded(NamedTuple):
 
 
 class Reads(NamedTuple):
-    """What must be unchanged when a batch is written. None stands for a missing key, or for any end."""
+    """The rows that must be unchanged when a batch is written. None stands for a missing key, or for any end."""
 
     keys: list[bytes]
     key_commits: list[int | None]

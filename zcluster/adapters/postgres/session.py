@@ -57,7 +57,7 @@ class Seen(NamedTuple):
 
 
 class History:
-    """What the sessions of a process have seen of one schema."""
+    """The latest position of one schema that the sessions of a process have seen."""
 
     def __init__(self) -> None:
         self.seen: Seen | None = None
