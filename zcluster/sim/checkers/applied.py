@@ -690,8 +690,8 @@ class KeyValueModel(FrameModel):
         self._check_size(value)
         if lease not in self.ttls:
             raise Refused(wire.E_NO_LEASE)
-        others = [other for other, owner in self.tied.items() if owner == lease and other != key]
-        if len(others) >= self._settings.lease_keys_max:
+        keys = [tied for tied, owner in self.tied.items() if owner == lease]
+        if key not in keys and len(keys) >= self._settings.lease_keys_max:
             raise Refused(wire.E_LIMIT)
         revision = self._change(key, value)
         self.tied[key] = lease
