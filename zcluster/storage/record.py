@@ -26,6 +26,7 @@ The payload is a row of records, 24 bytes of header each:
               kind INSTALLED: the checkpoint (index, epoch) took the place of the log up to `index`
               kind CHOSEN: the slots up to `index` are chosen; `recover` decides which values that proves
               kind CLEAN_STOP: written and synced last by an orderly stop; `index` is the time, in monotonic nanoseconds
+              In these two, `epoch` is the highest index in any earlier frame, or 0 for unknown (see `salvage`).
 
 **The torn-tail rule.** Reading stops at the first offset where no valid frame begins. If a valid frame header further
 on says `synced` > that offset, then bytes that had been synced are gone: *damage*. If none does, no replica or client

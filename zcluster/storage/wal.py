@@ -33,7 +33,7 @@ as large as the file is by then, up to `FILL_BYTES_MAX`: few of them under load,
 4. Nothing is ever written behind bytes that a failed write or sync left uncertain: after the first failure every call
    raises that same error.
 5. After each sync the watermark is rewritten; it is synced itself where the hard state has changed, so that this is
-   durable twice before it counts.
+   durable twice before it counts. Its copy outside the data directory (`witness`) follows it.
 
 Threads: one at a time; the owner is the writer.
 """
@@ -235,14 +235,14 @@ def read_segments(disk: Disk, wal: Path, digest: bytes) -> list[Segment]:
     return [read_segment(disk, wal / name, segment_id, digest) for segment_id, name in sorted(found)]
 
 
-def read_watermark(disk: Disk, wal: Path, digest: bytes) -> SyncWatermark | None:
+def read_watermark(disk: Disk, wal: Path, digest: bytes, name: str = WATERMARK) -> SyncWatermark | None:
     """Read the sync watermark. Return None if it is missing or damaged; recovery then relies on the log alone.
 
     Raises:
         FormatTooNew: A newer zcluster wrote the watermark.
         OSError: The watermark's file cannot be opened or read.
     """
-    path = wal / WATERMARK
+    path = wal / name
     if not disk.exists(path):
         return None
     handle = disk.open(path)
@@ -291,7 +291,7 @@ class WalPosition(msgspec.Struct, kw_only=True):
     segments: oldest first, the active one last; offset: end of its valid frames; size: of the active file.
     link: (id, end) that the next segment's header names as its predecessor, where there is no active segment.
     floor: the highest index that may be needed from somewhere else than later segments; see the module docstring.
-    watermark: the one on disk, if it agrees with the log.
+    watermark: the one on disk, if it agrees with the log. witness: the file that gets a copy of each watermark.
     start: the mark of the previous start; boot_id, suspect_after: for that of this one.
     """
 
@@ -303,6 +303,7 @@ class WalPosition(msgspec.Struct, kw_only=True):
     floor: Index = 0
     state: WalState = WalState()
     watermark: SyncWatermark | None = None
+    witness: Path | None = None
     start: StartMark
     boot_id: str
     suspect_after: Term | None = None
@@ -337,8 +338,8 @@ class Wal:
         self._large = False  # the last frame was
         self._synced = position.offset
         self._watermark = position.watermark
-        self._watermark_path = directory / WATERMARK
-        self._watermark_handle = -1
+        self._watermark_paths = [path for path in (directory / WATERMARK, position.witness) if path is not None]
+        self._watermark_handles: dict[Path, int] = {}
         if self._link is None:
             self._handle = self._attempt("open", self._segments[-1].path, disk.open, self._segments[-1].path)
 
@@ -401,7 +402,7 @@ class Wal:
                 parts += record.put_record(entry)
                 indices.append(entry.index)
             if batch.chosen:
-                parts.append(record.mark_record(record.MARK_CHOSEN, batch.chosen))
+                parts.append(record.mark_record(record.MARK_CHOSEN, batch.chosen, self._highest))
             if batch.sound:
                 self._suspect_after = None
                 self.start = StartMark(self.start.boot_id, self.start.durability)
@@ -416,7 +417,7 @@ class Wal:
 
     def mark_clean_stop(self, now: Nanoseconds) -> None:
         """The last frame of an orderly stop at `now` (monotonic); the caller syncs before and after."""
-        self._write_frame([record.mark_record(record.MARK_CLEAN_STOP, index=now)], self.state)
+        self._write_frame([record.mark_record(record.MARK_CLEAN_STOP, now, self._highest)], self.state)
 
     def sync(self) -> None:
         """Make everything appended durable. A failure is final."""
@@ -452,7 +453,8 @@ class Wal:
 
     def close(self) -> None:
         """Release the files; nothing is synced."""
-        handles, self._handle, self._watermark_handle = (self._handle, self._watermark_handle), -1, -1
+        handles = (self._handle, *self._watermark_handles.values())
+        self._handle, self._watermark_handles = -1, {}
         for handle in handles:
             if handle >= 0:
                 self.disk.close(handle)
@@ -502,24 +504,26 @@ class Wal:
         self._write_watermark()
 
     def _write_watermark(self) -> None:
-        """Write to the watermark's file how far the log is synced. Sync it only if the hard state has changed."""
+        """Write to the watermark's files how far the log is synced. Sync them only if the hard state has changed."""
         watermark, before = SyncWatermark(self._segments[-1].id, self._synced, self.state), self._watermark
         if watermark == before:
             return
-        path = self._watermark_path
-        if self._watermark_handle < 0:
-            self._watermark_handle = self._attempt("create", path, self._open_watermark, path)
+        if not self._watermark_handles:
+            for path in self._watermark_paths:
+                self._watermark_handles[path] = self._attempt("create", path, self._open_watermark, path)
         data = encode_watermark(watermark, self._digest)
-        self._attempt("write", path, self.disk.pwritev, self._watermark_handle, [data], 0)
-        if before is None or before.state != watermark.state:
-            self._attempt("sync", path, self.disk.fdatasync, self._watermark_handle)
+        is_new_state = before is None or before.state != watermark.state
+        for path, handle in self._watermark_handles.items():
+            self._attempt("write", path, self.disk.pwritev, handle, [data], 0)
+            if is_new_state:
+                self._attempt("sync", path, self.disk.fdatasync, handle)
         self._watermark = watermark
 
     def _open_watermark(self, path: Path) -> int:
         if self.disk.exists(path):
             return self.disk.open(path)
         handle = self.disk.open(path, create=True)
-        self.disk.fsync_directory(self.directory)
+        self.disk.fsync_directory(path.parent)
         return handle
 
     def _fits(self, payload_bytes: int) -> bool:
