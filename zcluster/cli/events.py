@@ -328,6 +328,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "set_aside": lambda e: f"a new cluster was created from the data of {e['node']}; this one is kept as {e['kept']}",
     "diverged": lambda e: f"STATES DIFFER at entry {e['index']:,}: mismatch on {_value(e['odd'])}",
     "checkpoint": lambda e: f"wrote a checkpoint at {e['index']:,}, {e['bytes']:,} bytes",
+    "checkpoint_damaged": lambda e: f"checkpoint at {e['index']:,} is DAMAGED, and will be replaced: {e['reason']}",
     "checkpoint_failed": lambda e: f"checkpoint at {e['index']:,} failed: {e['reason']}",
     "checkpoint_sent": lambda e: f"checkpoint to {e['to']}: {'delivered' if e['delivered'] else 'not delivered'}",
     "checkpoint_received": lambda e: f"received the checkpoint at {e['index']:,} from {e['from']}",

@@ -6,7 +6,8 @@
 
 At most WINDOW pieces are unanswered. A piece that does not continue the transfer in progress (other sender,
 incarnation, checkpoint or offset) is refused; the whole file is verified by its own checksums before anything is
-believed. Pieces are raw bytes of the checkpoint file, so what arrives is a checkpoint file.
+believed. Pieces are raw bytes of the checkpoint file, so what arrives is a checkpoint file. A refusal names no
+reason, so after any failed transfer the sender checks its own file (`snapshots.Checkpoints`).
 
 In Paxos several replicas may offer theirs at once, again and again. Only the leader takes the place of another sender
 whose pieces still come: else they would end each other's transfers for ever.
@@ -25,10 +26,10 @@ import msgspec
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import MS, NO_REPLICA, Nanoseconds, ReplicaId, SnapshotMeta
 from zcluster.consensus.api import InstallSnapshot
-from zcluster.errors import StorageError
+from zcluster.errors import Corrupt, StorageError
 from zcluster.machines.api import Machine
 from zcluster.node.files.fetch import FileReply, FileRequest
-from zcluster.storage.checkpoint import CheckpointFile, CheckpointReceiver, list_checkpoints, read_checkpoint
+from zcluster.storage.checkpoint import CheckpointFile, CheckpointReceiver, copies_of, read_checkpoint
 from zcluster.storage.disk import Disk
 
 CHUNK_BYTES: Final = 256 << 10
@@ -99,11 +100,13 @@ class Outgoing:
         """Return the next piece, until `sent` is called; None while the window is full or all is sent.
 
         Raises:
-            StorageError: The checkpoint file cannot be read.
+            StorageError: The checkpoint file cannot be read, or has become shorter.
         """
         if self._sent >= self._file.size or self._sent - self._answered >= WINDOW * self._chunk_bytes:
             return None
         data = self._file.read_at(self._sent, self._chunk_bytes)
+        if not data:
+            raise Corrupt(self._file.path, self._sent, "the file was cut while it was being sent")
         return Piece(self._term, self._file.meta, self._file.size, self._sent), data
 
     def sent(self, size_bytes: int) -> None:
@@ -132,14 +135,12 @@ def open_outgoing(
     disk: Disk, checkpoints: Path, meta: SnapshotMeta, term: int, now: Nanoseconds, chunk_bytes: int = CHUNK_BYTES
 ) -> Outgoing | None:
     """Open the checkpoint that `meta` names for sending. Return None if it is gone or cannot be read."""
-    for info in list_checkpoints(disk, checkpoints):
-        if (info.index, info.epoch) == (meta.index, meta.epoch):
-            break
-    else:
-        return None
     try:
-        file = CheckpointFile(disk, info.path)
+        file = CheckpointFile(disk, copies_of(disk, checkpoints, meta)[0])
     except StorageError:
+        return None
+    if (file.meta.index, file.meta.epoch) != (meta.index, meta.epoch):
+        file.close()
         return None
     return Outgoing(file, term, now, chunk_bytes)
 

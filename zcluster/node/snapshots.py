@@ -46,10 +46,12 @@ RELEASE_SPACING: Final = 5
 """A checkpoint that frees less than its own size waits for this multiple of the spacing: 1 s per MB of the last one."""
 RETRY_AFTER: Final[Nanoseconds] = 10_000 * MS
 """The wait after a failed checkpoint. The cause, usually a full disk, tends to last, and each attempt writes a lot."""
+CHECK_SPACING: Final[Nanoseconds] = 1000 * MS
+"""While transfers keep failing, a checkpoint is read again after this long, plus SPACING_PER_BYTE."""
 
 
 class CheckpointPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """When to write a checkpoint. Except to release files, none is written unless the state has changed.
+    """When to write a checkpoint. An unchanged state is written again only to release files, or after damage.
 
     Attributes:
         checkpoint_bytes: After this many bytes of applied entries, or the size of the last checkpoint if that is
@@ -71,12 +73,19 @@ class Checkpoints:
           +------------------ failed: not again for a while <--------+
 
     `index`: of the newest one that is complete. `bytes_since`: of entries applied since the last capture that became
-    one. `capturing`: what is being written. `awaited`: a client waits for it.
+    one. `capturing`: what is being written. `awaited`: a client or a peer waits for it.
     `due`: when `wanted` turns True by time alone. `repeat`: the next one is wanted even if nothing has changed.
+
+    The newest file may be damaged after it was written. So it is checked when its transfer has failed, and before a
+    client is answered with it. `check_due`: when the loop is to `begin_check`. `is_lost`: the check has failed, and a
+    new checkpoint is wanted even if nothing has changed.
     """
 
     __slots__ = (
         "_captured",
+        "_check_spaced_at",
+        "_check_waiters",
+        "_is_checking",
         "_policy",
         "_repeats",
         "_retry_at",
@@ -86,8 +95,10 @@ class Checkpoints:
         "awaited",
         "bytes_since",
         "capturing",
+        "check_due",
         "due",
         "index",
+        "is_lost",
         "repeat",
     )
 
@@ -104,11 +115,15 @@ class Checkpoints:
         self._retry_at: Nanoseconds = 0
         self._spaced_at: Nanoseconds = 0
         self._waiters: list[tuple[Waiter, Index]] = []
+        self.check_due: Nanoseconds = NEVER
+        self.is_lost = self._is_checking = False
+        self._check_spaced_at: Nanoseconds = 0
+        self._check_waiters: list[Waiter] = []
         self._arm(now)
 
     def ask(self, waiter: Waiter, covering: Index) -> bool:
         """Add a waiter for a checkpoint captured at `covering` or later. Return False if too many are waiting."""
-        if len(self._waiters) >= WAITERS_MAX:
+        if len(self._waiters) + len(self._check_waiters) >= WAITERS_MAX:
             return False
         self._waiters.append((waiter, covering))
         self.awaited = True
@@ -125,11 +140,35 @@ class Checkpoints:
         if self.capturing is None and now >= self._retry_at and (is_spaced or held_bytes >= self._size_bytes):
             self.due, self.repeat = now, self._repeats < 2  # two cannot push out a newer one that was received
 
+    def doubt(self, now: Nanoseconds, waiters: Sequence[Waiter] = ()) -> None:
+        """Have the newest checkpoint checked: at once if there are `waiters`, who are to be answered with it."""
+        self._check_waiters += waiters
+        if waiters and not self._is_checking:
+            self.check_due = now
+        elif self.index and not self._is_checking and not self.is_lost:
+            self.check_due = min(self.check_due, max(now, self._check_spaced_at))
+
+    def begin_check(self) -> None:
+        self._is_checking, self.check_due = True, NEVER
+
+    def end_check(self, now: Nanoseconds, *, is_intact: bool) -> list[Waiter]:
+        """Return those who can be answered with the newest checkpoint. If it is lost, they wait for the next."""
+        waiters, self._check_waiters = self._check_waiters, []
+        self._is_checking = False
+        self._check_spaced_at = now + CHECK_SPACING + SPACING_PER_BYTE * self._size_bytes
+        if is_intact:
+            return waiters
+        self.is_lost = True
+        self._waiters += [(waiter, self.index) for waiter in waiters]
+        if self.capturing is None and now < self._retry_at:
+            self.due = min(self.due, self._retry_at)
+        return []
+
     def wanted(self, now: Nanoseconds, applied: Index, needed: Index = 0) -> bool:
         """Whether to begin a checkpoint. `needed`: another replica waits for one that covers this index."""
         if self.capturing is not None:
             return False
-        if self.index < needed <= applied and now >= self._retry_at:
+        if (self.is_lost or self.index < needed <= applied) and now >= self._retry_at:
             return True
         if now >= self.due or (self._waiters and min(covering for _, covering in self._waiters) <= applied):
             return True
@@ -139,12 +178,13 @@ class Checkpoints:
 
     def begin(self, meta: SnapshotMeta) -> None:
         self.capturing = meta
-        self.awaited = bool(self._waiters)
+        self.awaited = bool(self._waiters) or self.is_lost
         self._captured = self.bytes_since
         self.due = NEVER
 
     def complete(self, meta: SnapshotMeta) -> bool:
         """Record a durable checkpoint, written here or received. Return False unless it is newer than the last."""
+        self.is_lost = self.is_lost and meta.index < self.index
         if meta.index <= self.index and self.index:
             self._repeats += meta.index == self.index
             return False

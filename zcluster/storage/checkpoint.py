@@ -25,6 +25,7 @@ Threads: one per object; only `BackgroundCheckpoint` has a thread of its own.
 from __future__ import annotations
 
 import contextlib
+import errno
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -58,6 +59,7 @@ DAMAGED: Final = ".damaged"
 QUEUE_CHUNKS: Final = 32
 """Chunks between the event loop and the thread of a `BackgroundCheckpoint`."""
 
+_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # these say nothing about a file
 _NAME: Final = re.compile(r"(\d{20})-(\d{20})(?:\.again)?\.ckpt")
 
 
@@ -239,18 +241,26 @@ def list_checkpoints(disk: Disk, directory: Path) -> list[CheckpointInfo]:
     for name in disk.listdir(directory):
         if match := _NAME.fullmatch(name):
             path = directory / name
-            with contextlib.suppress(FileNotFoundError):  # pruned at this moment, by another thread
-                found.append(CheckpointInfo(path, int(match[1]), int(match[2]), _size(disk, path)))
+            try:
+                size = _size(disk, path)
+            except FileNotFoundError:  # pruned at this moment, by another thread
+                continue
+            except OSError:  # only those who read this file are to fail
+                size = 0
+            found.append(CheckpointInfo(path, int(match[1]), int(match[2]), size))
     found.sort(key=lambda info: (info.index, info.epoch), reverse=True)
     return found
 
 
-def prune(disk: Disk, directory: Path, keep: int = 2) -> Index:
+def prune(disk: Disk, directory: Path, keep: int = 2, *, up_to: Index | None = None) -> Index:
     """Remove all but the `keep` newest; returns the index of the oldest one left (0: fewer than `keep`): the log is
     still needed above it. A received checkpoint must not be counted (call this) before its installation is persisted.
+
+    `up_to` is the index of the replica's newest checkpoint. Later ones were received but not installed, so recovery may
+    reject them. They are neither counted nor removed.
     """
     assert keep >= 1
-    found = list_checkpoints(disk, directory)
+    found = [info for info in list_checkpoints(disk, directory) if up_to is None or info.index <= up_to]
     for info in found[keep:]:
         _attempt_unlink(disk, info.path)
     if len(found) > keep:
@@ -301,6 +311,50 @@ def verify(disk: Disk, path: Path, cluster_id: str | None = None) -> SnapshotMet
         for _ in reader.chunks():
             pass
         return reader.meta
+
+
+def copies_of(disk: Disk, directory: Path, meta: SnapshotMeta) -> list[Path]:
+    """Return the files that are named after this checkpoint: one, or two if it was written again.
+
+    Raises:
+        StorageError: There is none, or the directory cannot be listed.
+    """
+    try:
+        found = list_checkpoints(disk, directory)
+    except OSError as error:
+        raise storage_error("list", directory, error) from error
+    paths = [info.path for info in found if (info.index, info.epoch) == (meta.index, meta.epoch)]
+    if not paths:
+        raise StorageError(f"{directory / checkpoint_name(meta.index, meta.epoch)}: the file is missing")
+    return paths
+
+
+def verify_or_set_aside(disk: Disk, directory: Path, meta: SnapshotMeta, cluster_id: str) -> None:
+    """Read each copy of a checkpoint, and set those aside that are damaged or unreadable.
+
+    Raises:
+        StorageError: The checkpoint is missing, or a copy could not be verified.
+    """
+    failure = None
+    for path in copies_of(disk, directory, meta):
+        # A file is given up only if it fails twice, since an error of the device may pass.
+        if _fault_of(disk, path, meta, cluster_id) and (fault := _fault_of(disk, path, meta, cluster_id)):
+            failure = fault
+            if getattr(fault.__cause__, "errno", None) not in _SHORTAGES:
+                with contextlib.suppress(OSError):  # a new checkpoint is needed all the same
+                    set_aside(disk, path)
+    if failure is not None:
+        raise failure
+
+
+def _fault_of(disk: Disk, path: Path, meta: SnapshotMeta, cluster_id: str) -> StorageError | None:
+    try:
+        found = verify(disk, path, cluster_id)
+    except StorageError as error:
+        return error
+    if (found.index, found.epoch) != (meta.index, meta.epoch):
+        return Corrupt(path, 0, f"holds the checkpoint {found.index} of epoch {found.epoch}")
+    return None
 
 
 class CheckpointWriter:
@@ -558,6 +612,8 @@ def _size(disk: Disk, path: Path) -> int:
 def _attempt_unlink(disk: Disk, path: Path) -> None:
     try:
         disk.unlink(path)
+    except FileNotFoundError:  # set aside at this moment, by another thread
+        pass
     except OSError as error:
         raise storage_error("remove", path, error) from error
 

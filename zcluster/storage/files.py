@@ -95,6 +95,10 @@ class FileDirectory:
         self._disk = disk
         self._created = False
 
+    @property
+    def disk(self) -> Disk:
+        return self._disk
+
     def exists(self) -> bool:
         return self._disk.exists(self.path)
 

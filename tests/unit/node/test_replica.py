@@ -340,6 +340,9 @@ def test_checkpoint_after_enough_bytes_answers_waiters() -> None:
     assert effects(replica) == {"compacted": meta, "replies": [result(A, 8, wire.encode([1]))]}
     assert ("compacted", 1) in core.told
     replica.client_message(A, wire.CHECKPOINT, 9, b"", 0)
+    assert (effects(replica), replica.checkpoints.check_due) == ({}, 0)
+    replica.checkpoints.begin_check()
+    replica.checkpoint_checked(0, is_intact=True)
     assert effects(replica) == {"replies": [result(A, 9, wire.encode([1]))]}
 
 

@@ -184,7 +184,7 @@ def test_old_checkpoints_are_pruned_outside_the_loop(
         raise AssertionError("the loop would wait here")
 
     monkeypatch.setattr(server._disk, "fsync_directory", stalled)
-    monkeypatch.setattr(server, "_prune", lambda: 1)
+    monkeypatch.setattr(server, "_prune", lambda newest: 1)
     out = Effects()
     out.compacted = SnapshotMeta(1, 1, Configuration((1,)))
     server._carry_out(out)

@@ -165,6 +165,29 @@ def test_prune_keeps_newest_and_returns_log_floor() -> None:
     assert prune(disk, CHECKPOINTS, keep=3) == 0, "fewer than asked for: the whole log is needed"
 
 
+def test_prune_passes_over_checkpoints_that_were_not_installed() -> None:
+    disk = new_disk()
+    for index in (5, 10, 20, 30, 40):
+        write(disk, index)
+    assert prune(disk, CHECKPOINTS, up_to=20) == 10
+    assert [info.index for info in list_checkpoints(disk, CHECKPOINTS)] == [40, 30, 20, 10]
+
+
+@pytest.mark.parametrize(("code", "left"), [(errno.EIO, 0), (errno.EACCES, 0), (errno.EMFILE, 1)])
+def test_unreadable_checkpoint_is_set_aside_unless_the_process_is_at_fault(
+    code: int, left: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(path: object) -> int:
+        raise OSError(code, "refused")
+
+    disk = new_disk()
+    write(disk)
+    monkeypatch.setattr(disk, "open", refuse)
+    with pytest.raises(StorageError, match="refused"):
+        module.verify_or_set_aside(disk, CHECKPOINTS, meta(7, 1), CLUSTER)
+    assert len(list_checkpoints(disk, CHECKPOINTS)) == left
+
+
 def test_aborted_checkpoint_leaves_nothing() -> None:
     disk = new_disk()
     writer = CheckpointWriter(disk, CHECKPOINTS, meta(1), CLUSTER)

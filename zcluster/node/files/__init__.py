@@ -14,6 +14,7 @@ Rules:
     keeper      `NodeFiles`, which the loop calls; start here
     sweeper     deletes files
     checks      reads whole files, for `verify` and in the background
+    checkpoint_check    reads the newest checkpoint when the replica doubts it
     repairs     answers readers, and replaces damaged files; gathers the files of a received checkpoint
     fetch       which piece of which file to ask for next, and whom
     local       this node's files: the directory, and the two threads that write and read it

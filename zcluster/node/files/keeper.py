@@ -10,6 +10,7 @@ from typing import Any, Final
 from zcluster.base.owned_files import FileChanges, NewFile, OwnedFile
 from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId
 from zcluster.errors import StorageError
+from zcluster.node.files.checkpoint_check import check_checkpoint
 from zcluster.node.files.checks import Checks
 from zcluster.node.files.fetch import PIECE_BYTES
 from zcluster.node.files.local import DiskQueue, FileLoop, LocalFiles
@@ -45,6 +46,7 @@ class NodeFiles:
         self._repairs = repairs = Repairs(local, piece_bytes)
         self._sweeper = Sweeper(local, checkpoints)
         self._checks = Checks(local, repairs)
+        self._check_checkpoint = partial(check_checkpoint, local, reader, checkpoints)
         self._rewrites: list[NewFile] = []
         self._rewrite_at: Nanoseconds = NEVER
         self._in_use = False  # a node that has never had a file pays nothing for `due`
@@ -63,13 +65,16 @@ class NodeFiles:
 
     @property
     def due(self) -> Nanoseconds:
+        check_due = self._replica.checkpoints.check_due
         if not self._in_use:
-            return NEVER
+            return check_due
         timers = self._rewrite_at, self._sweeper.due, self._checks.scrub_at, self._local.measure_at
-        return min(self._repairs.next_deadline(), *timers)
+        return min(self._repairs.next_deadline(), check_due, *timers)
 
     def turn(self, now: Nanoseconds) -> None:
-        """Do what is due: repairs, another attempt at failed writes, a sweep, a scrub, and measuring free space."""
+        """Do what is due: repairs, another attempt at failed writes, a sweep, checks, and measuring free space."""
+        if now >= self._replica.checkpoints.check_due:
+            self._check_checkpoint()
         self._repairs.turn(now)
         if now >= self._rewrite_at:
             rewrites, self._rewrites, self._rewrite_at = self._rewrites, [], NEVER
