@@ -57,7 +57,8 @@ Engine = Literal["raft", "paxos"]
 Balance = Literal["round_robin", "random", "least_loaded", "power_of_two"]
 """The named balancing policies, of tasks and of services. Every other list of them is derived from this one."""
 Transport = Literal["ipc", "tcp"]
-Durability = Literal["fsync", "none"] | str  # or "interval:10ms", with any number: no type can say that
+Durability = Literal["fsync", "buffered", "none"] | str  # or "buffered:10ms" or "interval:10ms", with any number
+BUFFERED_INTERVAL_MS: Final = 10  # of a plain "buffered"
 ENGINES: Final[tuple[str, ...]] = get_args(Engine)
 NAMED_BALANCERS: Final[tuple[str, ...]] = get_args(Balance)
 AUTO_BALANCE: Final = "auto"
@@ -277,19 +278,21 @@ def gateway_url(host: str, port: int) -> str:
 
 
 def parse_durability(text: str) -> tuple[str, int]:
-    """Parse a durability setting into ("fsync", 0), ("interval", milliseconds) or ("none", 0).
+    """Parse a durability setting into its mode and its interval in milliseconds, which is 0 for fsync and none.
 
     Raises:
         InvalidInput: The text has another form, or the interval is not between 1 ms and 60 s.
     """
     if text in ("fsync", "none"):
         return text, 0
-    match = re.fullmatch(r"interval:(\d{1,6})(ms|s)?", text)
+    if text == "buffered":
+        return text, BUFFERED_INTERVAL_MS
+    match = re.fullmatch(r"(buffered|interval):(\d{1,6})(ms|s)?", text)
     if match:
-        interval_ms = int(match[1]) * (1000 if match[2] == "s" else 1)
+        interval_ms = int(match[2]) * (1000 if match[3] == "s" else 1)
         if 1 <= interval_ms <= 60_000:
-            return "interval", interval_ms
-    raise InvalidInput(f"durability {text!r}: use fsync, none, or interval:10ms (1 ms to 60 s)")
+            return match[1], interval_ms
+    raise InvalidInput(f"durability {text!r}: use fsync, buffered, none, buffered:10ms or interval:10ms (1 ms to 60 s)")
 
 
 _RANGES: Final[dict[str, tuple[int, int]]] = {

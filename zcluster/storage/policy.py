@@ -2,7 +2,8 @@
 
     mode          acknowledged              synced
     fsync         after the sync            after every write
-    interval:MS   after write(2)            at most MS ms after the first unsynced write
+    interval:MS   after write(2)            at most MS ms after the first unsynced write; writes wait meanwhile
+    buffered:MS   after write(2)            as often, but in the background; writes wait only if it is `LAG_MAX` late
     none          after write(2)            when a segment is full, before trimming, at a clean stop
 
     In every mode a batch with a hard state, an incarnation, a repair flag, an installed snapshot or an entry that is no
@@ -25,13 +26,15 @@ from zcluster.config import parse_durability
 GROUP_BYTES_MAX: Final = 4 << 20
 """Bytes of entries in one write: bounds how long a hard state waits behind data. A single larger batch goes alone."""
 
+LAG_MAX: Final[Nanoseconds] = 1000 * MS
+"""Buffered writes are held back while a sync has not ended this long after it was due."""
+
 FSYNC: Final = "fsync"
-INTERVAL: Final = "interval"
-NONE: Final = "none"
+BUFFERED: Final = "buffered"
 
 
 class Durability(msgspec.Struct, frozen=True):
-    """A parsed durability setting. interval: only for mode "interval"."""
+    """A parsed durability setting. interval: only for the modes "buffered" and "interval"."""
 
     mode: str
     interval: Nanoseconds = 0
@@ -46,29 +49,54 @@ class Durability(msgspec.Struct, frozen=True):
         return cls(mode, interval_ms * MS)
 
     def __str__(self) -> str:
-        return f"{self.mode}:{self.interval // MS}" if self.mode == INTERVAL else self.mode
+        return f"{self.mode}:{self.interval // MS}" if self.interval else self.mode
+
+
+class _RunningSync(msgspec.Struct):
+    """What a background sync covers, and when it was due. next_since: when the first write after its start was made."""
+
+    seq: int
+    size: int
+    due: Nanoseconds
+    next_since: Nanoseconds = 0
 
 
 class WriterPolicy:
-    """Decides; never touches a disk or a clock. Calls come in the order submit* (take written synced?)* ."""
+    """Decides; never touches a disk or a clock.
+
+    Calls come in the order submit* (take written synced?)* . A background sync is reported by `sync_began` and
+    `sync_ended` instead, and writes may come between the two.
+
+    Attributes:
+        submitted, acknowledged, durable: The `seq` of the last such batch.
+        unsynced_since, unsynced_bytes: What is written but not durable, including what a running sync covers.
+    """
 
     def __init__(self, durability: Durability) -> None:
         self.durability = durability
+        self.is_buffered = durability.mode == BUFFERED
+        self.submitted = -1
         self.acknowledged = 0
+        self.durable = -1
         self.unsynced_since: Nanoseconds = 0
         self.unsynced_bytes = 0
         self._waiting: deque[WriteBatch] = deque()
-        self._submitted = -1
         self._written = 0
-        self._force_sync = False
+        self._force_sync = False  # the last write is not acknowledged before it is synced
+        self._due: Nanoseconds = NEVER  # for the writes that no running sync covers
+        self._running: _RunningSync | None = None
 
     def submit(self, batch: WriteBatch) -> None:
-        assert batch.seq > self._submitted, "seq grows with every batch"
-        self._submitted = batch.seq
+        assert batch.seq > self.submitted, "seq grows with every batch"
+        self.submitted = batch.seq
         self._waiting.append(batch)
 
-    def waiting(self) -> bool:
-        return bool(self._waiting)
+    def may_write(self, now: Nanoseconds) -> bool:
+        """Whether batches wait and are not held back. Only the end of a sync releases those that are."""
+        if not self._waiting or not self.is_buffered:
+            return bool(self._waiting)
+        due = min(self._due, self._running.due) if self._running else self._due
+        return not self._force_sync and now - due < LAG_MAX
 
     def take(self) -> list[WriteBatch]:
         """The batches of the next write, in order; empty if nothing waits."""
@@ -81,7 +109,6 @@ class WriterPolicy:
             if group and size > GROUP_BYTES_MAX:
                 break
             group.append(self._waiting.popleft())
-            self._force_sync = self._force_sync or (self.durability.mode != FSYNC and _needs_sync(batch))
         return group
 
     def written(self, group: list[WriteBatch], size: int, now: Nanoseconds) -> bool:
@@ -89,23 +116,52 @@ class WriterPolicy:
         self._written = group[-1].seq
         self.unsynced_bytes += size
         self.unsynced_since = self.unsynced_since or now
-        if self.durability.mode == FSYNC or self._force_sync:
+        if self.durability.mode == FSYNC:
+            return True
+        if self._running:
+            self._running.next_since = self._running.next_since or now
+        self._force_sync = any(map(_needs_sync, group))
+        if self._force_sync:
+            self._due = min(self._due, now)
             return True
         self.acknowledged = self._written
-        return self.sync_deadline() <= now
+        if self.durability.interval:
+            self._due = min(self._due, now + self.durability.interval)
+        return self._due <= now
 
     def synced(self) -> None:
         """Everything written is durable."""
-        self.acknowledged = self._written
+        self.acknowledged = self.durable = self._written
         self.unsynced_since = 0
         self.unsynced_bytes = 0
         self._force_sync = False
+        self._due = NEVER
+
+    def hurry(self, now: Nanoseconds) -> None:
+        """Make the next sync due at once, if one is planned."""
+        if self._due != NEVER:
+            self._due = min(self._due, now)
+
+    def sync_began(self) -> None:
+        """A background sync has begun. It covers what is written by now."""
+        assert self._running is None, "of two syncs at once, only one would report a failure"
+        self._running = _RunningSync(self._written, self.unsynced_bytes, self._due)
+        self._due = NEVER
+
+    def sync_ended(self) -> None:
+        """The background sync has succeeded."""
+        ended, self._running = self._running, None
+        assert ended is not None
+        if ended.seq == self._written:
+            self.synced()
+        else:
+            self.durable = ended.seq
+            self.unsynced_since = ended.next_since
+            self.unsynced_bytes -= ended.size
 
     def sync_deadline(self) -> Nanoseconds:
-        """When a sync is due although nothing forces one; NEVER if none is."""
-        if self.durability.mode != INTERVAL or not self.unsynced_since:
-            return NEVER
-        return self.unsynced_since + self.durability.interval
+        """When the next sync is due; NEVER if none is."""
+        return self._due
 
 
 def _needs_sync(batch: WriteBatch) -> bool:

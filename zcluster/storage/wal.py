@@ -27,7 +27,7 @@ file system commit its journal, and every sync on that file system waits for it 
 as large as the file is by then, up to `FILL_BYTES_MAX`: few of them under load, little disk for a log that stays small.
 
 **Order.**
-1. A segment is synced before the next one begins, in every durability mode.
+1. A segment is synced before the next one begins.
 2. The name of a new segment is synced into the directory before its first byte is written.
 3. Before a segment is trimmed the active one is synced: it carries the hard state.
 4. Nothing is ever written behind bytes that a failed write or sync left uncertain: after the first failure every call
@@ -35,7 +35,12 @@ as large as the file is by then, up to `FILL_BYTES_MAX`: few of them under load,
 5. After each sync the watermark is rewritten; it is synced itself where the hard state has changed, so that this is
    durable twice before it counts. Its copy outside the data directory (`witness`) follows it.
 
-Threads: one at a time; the owner is the writer.
+**A buffered log** never syncs within `append`, so rules 1 and 2 do not hold for it. Instead, the frames of a new
+segment say `synced == 0`, and the watermark does not name it, until its predecessor and its name are synced. No further
+segment begins before that; the active one grows past its size. Such a log has no use for `fill_ahead`, and recycles
+nothing: a power cut could undo a spare's renaming and leave frames in it that are valid for the next segment.
+
+Threads: one at a time; the owner is the writer. In a buffered log, one call of `sync_to` or `trim` may run beside it.
 """
 
 from __future__ import annotations
@@ -54,6 +59,7 @@ from zcluster.base.types import HardState, Index, Nanoseconds, SnapshotMeta, Ter
 from zcluster.errors import Corrupt, FormatTooNew, StorageError, WrongCluster
 from zcluster.storage import record
 from zcluster.storage.disk import Buffer, Disk, storage_error
+from zcluster.storage.policy import BUFFERED
 from zcluster.storage.record import (
     FRAME_HEADER_BYTES,
     WATERMARK,
@@ -310,6 +316,15 @@ class WalPosition(msgspec.Struct, kw_only=True):
     spares: list[Path] = msgspec.field(default_factory=list)
 
 
+class SyncPoint(msgspec.Struct, frozen=True, gc=False):
+    """A segment's open file, and the watermark that a sync of it will justify."""
+
+    path: Path
+    handle: int
+    watermark: SyncWatermark
+    predecessor: SyncPoint | None
+
+
 class Wal:
     """One log, positioned for appending. Every method may raise StorageError; after that all of them do."""
 
@@ -337,6 +352,8 @@ class Wal:
         self._filled = position.size  # the file holds bytes (zeros, old frames) up to here
         self._large = False  # the last frame was
         self._synced = position.offset
+        self._is_buffered = False
+        self.unsynced_predecessor: SyncPoint | None = None
         self._watermark = position.watermark
         self._watermark_paths = [path for path in (directory / WATERMARK, position.witness) if path is not None]
         self._watermark_handles: dict[Path, int] = {}
@@ -347,6 +364,7 @@ class Wal:
 
     @property
     def unsynced_bytes(self) -> int:
+        """Those of the active segment."""
         return self._offset - self._synced
 
     @property
@@ -354,6 +372,7 @@ class Wal:
         """Whether `fill_ahead` has work: too few zeros are left ahead of the next write."""
         return (
             self._link is None
+            and not self._is_buffered
             and not self._large
             and self._filled < self.segment_bytes
             and self._filled - self._offset < ZERO_FILL_BYTES // 2
@@ -383,6 +402,7 @@ class Wal:
         (Until then the previous start's mark stays in force, so that a crash is judged by its mode and boot once
         more.)"""
         self.start = StartMark(self._boot_id, durability, self._suspect_after)
+        self._is_buffered = durability.startswith(BUFFERED)
         self._start_pending = True
 
     def append(self, batches: Iterable[WriteBatch]) -> int:
@@ -424,6 +444,28 @@ class Wal:
         if self._link is None and self._synced != self._offset:
             self._sync_segment()
 
+    def sync_point(self) -> SyncPoint:
+        """Return the present end of the log, for `sync_to` and then `note_synced`. Its files stay open until then."""
+        active = self._segments[-1]
+        watermark = SyncWatermark(active.id, self._offset, self.state)
+        return SyncPoint(active.path, self._handle, watermark, self.unsynced_predecessor)
+
+    def sync_to(self, point: SyncPoint) -> None:
+        """Make the log durable up to `point`. It changes nothing that `append` uses, unless it fails."""
+        if point.predecessor is not None:
+            self._attempt("sync", point.predecessor.path, self.disk.fdatasync, point.predecessor.handle)
+            self._sync_directory()
+        self._attempt("sync", point.path, self.disk.fdatasync, point.handle)
+        self._write_watermark(point.watermark)
+
+    def note_synced(self, point: SyncPoint) -> None:
+        """Let later frames vouch for what `sync_to` has made durable."""
+        if point.watermark.segment_id == self._segments[-1].id:
+            self._synced = point.watermark.end
+        if point.predecessor is not None:
+            self.unsynced_predecessor = None
+            self.disk.close(point.predecessor.handle)
+
     def fill_ahead(self) -> bool:
         """Fill the file further with zeros if little is left; for idle moments. Returns whether there was work."""
         if not self.needs_filling:
@@ -439,22 +481,28 @@ class Wal:
 
     def trim(self, keep_from: Index) -> int:
         """Drop the oldest segments that hold nothing at or above `keep_from`; returns how many. The last one stays."""
+        count_max = len(self._segments) - 1
+        if self.unsynced_predecessor is not None:  # a power cut may make it the last one again
+            count_max -= 1
         count = 0
-        while count < len(self._segments) - 1 and self._segments[count].max_index < keep_from:
+        while count < count_max and self._segments[count].max_index < keep_from:
             count += 1
         if self._link is not None or count == 0:
             return 0
-        self.sync()  # the segments that go may carry the only synced hard state
+        if not self._is_buffered:
+            self.sync()  # the segments that go may carry the only synced hard state
         for segment in self._segments[:count]:
             self._attempt("recycle", segment.path, self._recycle, segment)
         del self._segments[:count]
-        self._attempt("sync", self.directory, self.disk.fsync_directory, self.directory)
+        self._sync_directory()
         return count
 
     def close(self) -> None:
         """Release the files; nothing is synced."""
-        handles = (self._handle, *self._watermark_handles.values())
-        self._handle, self._watermark_handles = -1, {}
+        handles = [self._handle, *self._watermark_handles.values()]
+        if self.unsynced_predecessor is not None:
+            handles.append(self.unsynced_predecessor.handle)
+        self._handle, self._watermark_handles, self.unsynced_predecessor = -1, {}, None
         for handle in handles:
             if handle >= 0:
                 self.disk.close(handle)
@@ -472,7 +520,7 @@ class Wal:
         if self._start_pending:
             records.insert(0, record.start_record(self.start))
         payload = b"".join(records)
-        if self._link is None and not self._fits(len(payload)):
+        if self._link is None and not self._fits(len(payload)) and self.unsynced_predecessor is None:
             self._finish_segment()
         buffers: list[Buffer] = []
         if self._link is not None:
@@ -499,13 +547,16 @@ class Wal:
         return written
 
     def _sync_segment(self) -> None:
-        self._attempt("sync", self.active_path, self.disk.fdatasync, self._handle)
-        self._synced = self._offset
-        self._write_watermark()
+        point = self.sync_point()
+        self.sync_to(point)
+        self.note_synced(point)
 
-    def _write_watermark(self) -> None:
+    def _sync_directory(self) -> None:
+        self._attempt("sync", self.directory, self.disk.fsync_directory, self.directory)
+
+    def _write_watermark(self, watermark: SyncWatermark) -> None:
         """Write to the watermark's files how far the log is synced. Sync them only if the hard state has changed."""
-        watermark, before = SyncWatermark(self._segments[-1].id, self._synced, self.state), self._watermark
+        before = self._watermark
         if watermark == before:
             return
         if not self._watermark_handles:
@@ -530,15 +581,19 @@ class Wal:
         return self._offset + FRAME_HEADER_BYTES + payload_bytes <= max(self.segment_bytes, self._filled)
 
     def _finish_segment(self) -> None:
-        """Sync and close the active segment, so that everything before the next segment's header is certain."""
-        self.sync()
+        """Sync and close the active segment. A buffered log leaves both to its next sync."""
+        if self._is_buffered:
+            self.unsynced_predecessor = self.sync_point()
+        else:
+            self.sync()
         self._segments[-1].size = self._filled
         self._link = (self._segments[-1].id, self._offset)
         handle, self._handle = self._handle, -1
-        self.disk.close(handle)
+        if not self._is_buffered:
+            self.disk.close(handle)
 
     def _begin_segment(self, link: tuple[int, int]) -> bytes:
-        """Create the next segment's file and sync its name. Return the header that goes before the first frame."""
+        """Create the next segment's file. Return the header that goes before the first frame."""
         segment_id = self._next_id
         path = self.directory / segment_name(segment_id, self._highest)
         self._attempt("create", path, self._create, path)
@@ -549,15 +604,16 @@ class Wal:
 
     def _create(self, path: Path) -> None:
         """Open a new segment's file as the active one, reusing a spare file if there is one."""
-        if self._spares:
+        if self._spares and not self._is_buffered:
             self.disk.rename(self._spares.pop(), path)
         self._handle = self.disk.open(path, create=True)
-        self.disk.fsync_directory(self.directory)
+        if self.unsynced_predecessor is None:
+            self.disk.fsync_directory(self.directory)
         self._filled = self.disk.size(self._handle)
 
     def _recycle(self, segment: LiveSegment) -> None:
-        """Keep a trimmed segment's file as a spare, or delete it if there are enough spares or it is oversized."""
-        if len(self._spares) >= SPARES_MAX or segment.size > 2 * self.segment_bytes:
+        """Keep a trimmed segment's file as a spare, or delete it if no spare is needed or it is oversized."""
+        if self._is_buffered or len(self._spares) >= SPARES_MAX or segment.size > 2 * self.segment_bytes:
             self.disk.unlink(segment.path)
             return
         spare = self.directory / spare_name(segment.id)

@@ -4,6 +4,12 @@
 without a helper, for tests and the simulator. A failed write or sync is never tried again: the error is in
 `completed()`, and nothing is acknowledged or accepted afterwards. The node must stop.
 
+A *job* is slow work that runs beside the writes: deleting old checkpoints and, in mode `buffered`, every sync and
+trim. There is one at a time, so no two syncs of a file overlap.
+
+    with the log's lock    begin_job   write   write   write   end_job
+    without it                       [ perform ............. ]
+
 Threads: `submit`, `pump`, `trim` and `close` belong to the event loop's thread; any thread may read `completed`.
 The interpreter lock is released during the write and the sync.
 """
@@ -12,6 +18,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
@@ -22,7 +29,7 @@ import msgspec
 from zcluster.base.types import NEVER, Index, Nanoseconds, WriteBatch
 from zcluster.errors import Closed, StorageError
 from zcluster.storage.policy import Durability, WriterPolicy
-from zcluster.storage.wal import Wal
+from zcluster.storage.wal import SyncPoint, Wal
 
 
 class Completion(msgspec.Struct, frozen=True):
@@ -66,6 +73,23 @@ class LogWriter(Protocol):
         """
 
 
+class _Trim(msgspec.Struct):
+    """A trim that waits until the batch `seq` is durable. keep_from: what `clear` has returned."""
+
+    clear: Callable[[], Index]
+    seq: int
+    keep_from: Index = 0
+
+
+class _Job(msgspec.Struct):
+    """Slow work beside the writes, and its outcome."""
+
+    work: SyncPoint | _Trim
+    began: Nanoseconds
+    is_performed: bool = False
+    error: Exception | None = None
+
+
 class _Executor:
     """Carries out the policy's decisions on a log; the common part of both writers."""
 
@@ -73,6 +97,8 @@ class _Executor:
         self.policy = WriterPolicy(Durability.parse(durability))
         self.completion = Completion(error=wal.failed)
         self.quiet = False  # no notification: the caller of `pump` looks at the completion itself
+        self.job: _Job | None = None
+        self._trims: deque[_Trim] = deque()
         self._wal = wal
         self.notify = notify
         self._clock = clock
@@ -82,25 +108,76 @@ class _Executor:
         if wal.failed is None:
             wal.begin_mode(str(self.policy.durability))
 
-    def run(self) -> None:
-        """Write everything that waits, a group at a time."""
-        while self.completion.error is None and (group := self.policy.take()):
-            self._guard(partial(self._write, group))
+    def next_deadline(self) -> Nanoseconds:
+        """Return when a sync is to begin, or NEVER while none can."""
+        if self.completion.error is not None or (self.job is not None and self.policy.is_buffered):
+            return NEVER
+        return self.policy.sync_deadline()
 
-    def tick(self, now: Nanoseconds) -> None:
-        """Sync if it is due."""
-        if self.completion.error is None and self.policy.sync_deadline() <= now:
+    def may_write(self) -> bool:
+        return self.completion.error is None and self.policy.may_write(self._clock())
+
+    def run(self) -> None:
+        """Write what waits and is not held back, a group at a time. Then sync if that is due, and is not a job."""
+        policy = self.policy
+        while self.may_write():
+            self._guard(self._write)
+        if policy.unsynced_bytes and not policy.is_buffered and self.next_deadline() <= self._clock():
             self._guard(self._sync_and_publish)
 
     def fill_ahead(self) -> None:
         """Fill the log's segment with zeros ahead of the next writes; see `Wal.fill_ahead`."""
-        if self.completion.error is None:
-            self._guard(self._wal.fill_ahead)
+        self._guard(self._fill_ahead)
 
-    def trim(self, keep_from: Index | Exception) -> None:
-        """Delete the segments below an index, or fail the writer with the exception that was raised in finding it."""
-        if self.completion.error is None:
-            self._guard(partial(self._trim, keep_from))
+    def queue_trim(self, clear: Callable[[], Index]) -> None:
+        self._trims.append(_Trim(clear, self.policy.submitted))
+
+    def begin_job(self) -> _Job | None:
+        """Begin and return the next job, if one is due and none is running. In mode `buffered` it uses no disk."""
+        policy, now = self.policy, self._clock()
+        is_trim_waiting = bool(self._trims) and self._trims[0].seq > policy.durable
+        if policy.is_buffered:
+            if is_trim_waiting or self._wal.unsynced_predecessor is not None:
+                policy.hurry(now)
+        elif is_trim_waiting and policy.unsynced_bytes:
+            self._guard(self._sync_and_publish)
+        if self.job is not None or self.completion.error is not None:
+            return None
+        if self._trims and self._trims[0].seq <= policy.durable:
+            self.job = _Job(self._trims.popleft(), now)
+        elif policy.is_buffered and policy.sync_deadline() <= now:
+            policy.sync_began()
+            self.job = _Job(self._wal.sync_point(), now)
+        return self.job
+
+    def perform(self, job: _Job) -> None:
+        """Make a job's slow calls. Another thread may write meanwhile."""
+        job.is_performed = True
+        if self.completion.error is not None:
+            return
+        try:
+            if isinstance(job.work, SyncPoint):
+                self._wal.sync_to(job.work)
+            elif self.policy.is_buffered:
+                self._wal.trim(job.work.clear())
+            else:
+                job.work.keep_from = job.work.clear()
+        except Exception as error:
+            job.error = error
+
+    def end_job(self, job: _Job) -> None:
+        """Record and publish the outcome of a job that was performed."""
+        self.job = None
+        self._guard(partial(self._record, job))
+
+    def run_with_jobs(self) -> None:
+        """Do all writes and jobs that are due, in this thread."""
+        self.run()
+        while job := self.job or self.begin_job():
+            if not job.is_performed:
+                self.perform(job)
+            self.end_job(job)
+            self.run()
 
     def check_open(self, closed: bool) -> None:
         """Check that the writer still accepts work.
@@ -115,33 +192,56 @@ class _Executor:
             raise Closed("the log writer is closed")
 
     def close(self, clean: bool) -> None:
-        self.run()
-        if clean and self.completion.error is None:
+        self.run_with_jobs()
+        if clean:
             self._guard(self._stop_cleanly)
         self._wal.close()
 
-    def _write(self, group: list[WriteBatch]) -> None:
+    def _write(self) -> None:
+        policy = self.policy
+        group = policy.take()
         size = self._wal.append(group)
-        if self.policy.written(group, size, self._clock()):
+        if policy.unsynced_bytes and not policy.is_buffered and self._wal.unsynced_bytes == size:
+            policy.synced()  # the log has synced a full segment
+        if policy.written(group, size, self._clock()) and not policy.is_buffered:
             self._sync()
         self._publish()
 
     def _sync(self) -> None:
-        before = self._clock()
+        began = self._clock()
         self._wal.sync()
-        self._last_sync = self._clock() - before
+        self._count_sync(began)
+        self.policy.synced()
+
+    def _count_sync(self, began: Nanoseconds) -> None:
+        self._last_sync = self._clock() - began
         self._max_sync = max(self._max_sync, self._last_sync)
         self._syncs += 1
-        self.policy.synced()
 
     def _sync_and_publish(self) -> None:
         self._sync()
         self._publish()
 
-    def _trim(self, keep_from: Index | Exception) -> None:
-        if isinstance(keep_from, Exception):
-            raise keep_from
-        self._wal.trim(keep_from)
+    def _record(self, job: _Job) -> None:
+        if job.error is not None:
+            raise job.error
+        if isinstance(job.work, SyncPoint):
+            self._wal.note_synced(job.work)
+            self._count_sync(job.began)
+            self.policy.sync_ended()
+            self._publish()
+        elif not self.policy.is_buffered and self._wal.trim(job.work.keep_from):
+            self._note_log_synced()
+
+    def _fill_ahead(self) -> None:
+        if self._wal.fill_ahead():
+            self._note_log_synced()
+
+    def _note_log_synced(self) -> None:
+        """Publish that the log has synced itself, as it does to trim or to fill."""
+        if self.policy.unsynced_bytes:
+            self.policy.synced()
+            self._publish()
 
     def _stop_cleanly(self) -> None:
         """Sync the log, append the mark of a clean stop, and sync that too."""
@@ -166,7 +266,9 @@ class _Executor:
             self.notify()
 
     def _guard(self, action: Callable[[], object]) -> None:
-        """Run a disk action. Any exception, even that of a bug, stops the writer for good."""
+        """Run a disk action. Any exception, even that of a bug, stops the writer: no action runs after it."""
+        if self.completion.error is not None:
+            return
         try:
             action()
         except StorageError as error:
@@ -183,11 +285,12 @@ class Writer:
     `pump`, called at the end of a turn, writes and syncs what was submitted in the calling thread: handing it to
     another thread and back costs half as much as a sync. A helper thread does the work that no write waits for
     (zero-filling ahead, trimming); while it has the disk, `pump` returns at once and the helper writes what is
-    submitted meanwhile. So no call ever waits for more than its own write.
+    submitted meanwhile. So no call ever waits for more than its own write. In mode `buffered` the helper makes
+    all syncs and `pump` all writes, side by side.
 
     Args:
         wal: owned from here on.
-        durability: "fsync" | "interval:MS" | "none".
+        durability: "fsync" | "buffered[:MS]" | "interval:MS" | "none".
         notify: called whenever `completed()` has changed, in whichever thread changed it.
     """
 
@@ -198,7 +301,7 @@ class Writer:
         self._wal = wal
         self._clock = clock
         self._disk = threading.Lock()  # its holder may touch the log
-        self._commands: SimpleQueue[_FillAhead | _Trim | _Close] = SimpleQueue()
+        self._commands: SimpleQueue[_Job | _FindJob | _FillAhead | _Close] = SimpleQueue()
         self._filling = False
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="zcluster-log-helper", daemon=True)
@@ -216,17 +319,17 @@ class Writer:
 
     def pump(self) -> None:
         """Write and sync what waits or is due, in this thread; or leave it to the helper if that has the disk."""
-        policy = self._executor.policy
-        now = self._clock()
-        while (policy.waiting() or policy.sync_deadline() <= now) and self._executor.completion.error is None:
-            if not self._disk.acquire(blocking=False):
-                return
-            self._executor.quiet = True
-            try:
-                self._work()
-            finally:
-                self._executor.quiet = False
-                self._disk.release()
+        executor = self._executor
+        if not self._disk.acquire(blocking=False):
+            return
+        executor.quiet = True
+        try:
+            executor.run()
+            if executor.policy.is_buffered and (job := executor.begin_job()):
+                self._commands.put(job)
+        finally:
+            executor.quiet = False
+            self._disk.release()
         if self._wal.needs_filling and not self._filling:
             self._filling = True
             self._commands.put(_FillAhead())
@@ -234,12 +337,11 @@ class Writer:
     def next_deadline(self) -> Nanoseconds:
         """Return when `pump` next has work, or 0 if it has work now.
 
-        While the helper has the disk, the answer is NEVER, and `notify` is called when the helper releases it.
+        Work that waits for the helper does not count: `notify` is called when the helper is done.
         """
         if self._disk.locked():
             return NEVER
-        policy = self._executor.policy
-        return 0 if policy.waiting() else policy.sync_deadline()
+        return 0 if self._executor.may_write() else self._executor.next_deadline()
 
     def completed(self) -> Completion:
         return self._executor.completion
@@ -247,11 +349,12 @@ class Writer:
     def trim(self, clear: Callable[[], Index]) -> None:
         """Let the log forget whole segments below the index that `clear` returns.
 
-        `clear` is called in the helper, once everything submitted so far is written, and may use the disk as long as it
+        `clear` is called in the helper, once everything submitted so far is synced, and may use the disk as long as it
         likes: neither the loop nor `pump` waits for it. What it raises ends the writer as a failed write does.
         """
         self._executor.check_open(self._closed)
-        self._commands.put(_Trim(clear))
+        self._executor.queue_trim(clear)
+        self._commands.put(_FindJob())
 
     def close(self, clean: bool) -> None:
         """Write out what is queued, end the thread, close the log; see `LogWriter`."""
@@ -260,58 +363,52 @@ class Writer:
             self._commands.put(_Close(clean))
             self._thread.join()
 
-    def _work(self) -> None:
-        """Write the waiting batches, and sync if that is due. The caller holds `_disk`."""
-        self._executor.run()
-        self._executor.tick(self._clock())
-
-    def _clear(self, command: _Trim) -> Index | Exception:
-        """Call a trim's `clear` function in the helper, and return its index or its exception."""
-        with self._disk:  # an installed checkpoint must be in the log before older ones may go
-            self._work()
-        self._take_over()
-        try:
-            return command.clear()
-        except Exception as error:
-            return error
-
     def _run(self) -> None:
-        """Run the helper thread: carry out each command, then write what was submitted meanwhile."""
-        while True:
-            command = self._commands.get()
-            keep_from = self._clear(command) if isinstance(command, _Trim) else 0
-            with self._disk:
-                if isinstance(command, _Close):
-                    self._executor.close(command.clean)
-                    return
-                self._work()
-                if isinstance(command, _Trim):
-                    self._executor.trim(keep_from)
-                else:
-                    self._executor.fill_ahead()
-                    self._filling = False
+        """Run the helper thread: carry out each command, and the jobs that are due after it."""
+        while not isinstance(command := self._commands.get(), _Close):
+            job = self._carry_out(command)
+            while job is not None:
+                job = self._carry_out(job)
+        with self._disk:
+            self._executor.close(command.clean)
+
+    def _carry_out(self, command: _Job | _FindJob | _FillAhead) -> _Job | None:
+        """Carry out one command in the helper, and return the job that begins after it."""
+        executor = self._executor
+        writes = not executor.policy.is_buffered  # a steady flow of writes would keep the helper from its syncs
+        if isinstance(command, _Job):
+            executor.perform(command)
+        with self._disk:
+            executor.quiet = not writes
+            if writes:
+                executor.run()
+            if isinstance(command, _Job):
+                executor.end_job(command)
+            elif isinstance(command, _FillAhead):
+                executor.fill_ahead()
+                self._filling = False
+            job = executor.begin_job()
+            executor.quiet = False
+        if writes:
             self._take_over()
+        executor.notify()  # the event loop must ask for `next_deadline` again
+        return job
 
     def _take_over(self) -> None:
         """Write the batches that `pump` had to leave while the helper held the disk."""
-        while (
-            self._executor.policy.waiting()
-            and self._executor.completion.error is None
-            and self._disk.acquire(blocking=False)
-        ):
+        while self._executor.may_write() and self._disk.acquire(blocking=False):
             try:
-                self._work()
+                self._executor.run()
             finally:
                 self._disk.release()
-        self._executor.notify()  # the event loop must ask for `next_deadline` again
 
 
 class _FillAhead(msgspec.Struct, frozen=True):
     """Fill the segment with zeros ahead of the next writes."""
 
 
-class _Trim(msgspec.Struct, frozen=True):
-    clear: Callable[[], Index]
+class _FindJob(msgspec.Struct, frozen=True):
+    """Begin a job if one is due."""
 
 
 class _Close(msgspec.Struct, frozen=True):
@@ -322,7 +419,8 @@ class InlineWriter:
     """A log writer without a thread, for tests and the simulator. It makes the same decisions as `Writer`.
 
     `submit` returns when the batch is acknowledged or has failed. With `immediate=False` nothing happens before `pump`,
-    so that a simulator decides when the disk works.
+    so that a simulator decides when the disk works. In mode `buffered`, `pump` then only begins a job, and
+    `background_step` plays the helper thread.
     """
 
     def __init__(
@@ -335,9 +433,7 @@ class InlineWriter:
         immediate: bool = True,
     ) -> None:
         self._executor = _Executor(wal, durability, notify, clock)
-        self._clock = clock
         self._immediate = immediate
-        self._trims: list[Index] = []
         self._closed = False
 
     def submit(self, batch: WriteBatch) -> None:
@@ -355,25 +451,40 @@ class InlineWriter:
     def completed(self) -> Completion:
         return self._executor.completion
 
-    def trim(self, keep_from: Index) -> None:
-        """Let the log forget whole segments below `keep_from`, after everything submitted so far."""
+    def trim(self, clear: Callable[[], Index] | Index) -> None:
+        """Let the log forget whole segments below an index, or below what a function returns; see `Writer.trim`."""
         self._executor.check_open(self._closed)
-        self._trims.append(keep_from)
+        self._executor.queue_trim(clear if callable(clear) else lambda: clear)
         if self._immediate:
             self.pump()
 
     def pump(self) -> None:
-        """Do everything that is queued or due."""
-        self._executor.run()
-        trims, self._trims = self._trims, []
-        for keep_from in trims:
-            self._executor.trim(keep_from)
-        self._executor.tick(self._clock())
-        self._executor.fill_ahead()
+        """Do everything that is queued or due, except what is left to `background_step`."""
+        if self._executor.policy.is_buffered and not self._immediate:
+            self._executor.run()
+            self._executor.begin_job()
+        else:
+            self._executor.run_with_jobs()
+            self._executor.fill_ahead()
+
+    @property
+    def has_background_work(self) -> bool:
+        return self._executor.job is not None
+
+    def background_step(self) -> None:
+        """Make the running job's disk calls or, at the second step, publish its outcome and `pump`."""
+        job = self._executor.job
+        if job is None:
+            return
+        if job.is_performed:
+            self._executor.end_job(job)
+            self.pump()
+        else:
+            self._executor.perform(job)
 
     def next_deadline(self) -> Nanoseconds:
         """Return when `pump` must be called for a sync even if nothing is submitted, or NEVER."""
-        return self._executor.policy.sync_deadline()
+        return self._executor.next_deadline()
 
     def close(self, clean: bool) -> None:
         """Write out what is queued, close the log; see `LogWriter`."""
