@@ -29,7 +29,7 @@ from zcluster.system.shared_data import Addresses, write_addresses
 CHANGEABLE: Final = frozenset(Settings.__struct_fields__) - {"nodes", *NEVER}
 """Settings that can change while a cluster is stopped. The others define the meaning of its data, or its voters."""
 
-_PARTS: Final = ("run", "logs", "data", "keys")
+_PARTS: Final = ("run", "logs", "data", "keys", "witness")
 LEFTOVER_AGE_S: Final = 5
 _PRIVATE: Final = "zcluster-private-"
 """`<this><owner's pid>-<random>`: the directory of an ephemeral cluster."""

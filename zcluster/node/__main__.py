@@ -91,8 +91,9 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     disk: Disk = PosixDisk()
     boot_id = platform.boot_id()
     limits = start.core_settings(spec)
+    witness = start.witness_for(spec, node, lambda name: disk)
     store = start.open_node_store(
-        disk, spec, node, create=create, boot_id=boot_id, memory_bytes_max=limits.memory_bytes_max
+        disk, spec, node, create=create, boot_id=boot_id, memory_bytes_max=limits.memory_bytes_max, witness=witness
     )
     recovered, locked_at = store.recovered, time.monotonic_ns()
     start.check_usable(store, spec, node)

@@ -30,6 +30,7 @@ from zcluster.config import FORMAT, FRESH, LEAVING, MEMBER, ClusterSpec, command
 from zcluster.consensus import engine_class
 from zcluster.consensus.api import CoreSettings, Recovered
 from zcluster.consensus.log import recovered_size_bytes
+from zcluster.consensus.quorum import prepare_quorum_size
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
 from zcluster.node.features import duties_for, machine_for
@@ -39,7 +40,9 @@ from zcluster.node.replica import QUICK_FOR, NameOf, Replica, unnamed
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.storage.checkpoint import read_checkpoint
 from zcluster.storage.disk import Disk
-from zcluster.storage.recover import RecoveredStore, Store, open_store
+from zcluster.storage.record import cluster_digest
+from zcluster.storage.recover import WAL, RecoveredStore, Store, open_store
+from zcluster.storage.witness import WITNESSES, Witness
 from zcluster.storage.writer import Completion
 
 if TYPE_CHECKING:
@@ -66,10 +69,31 @@ class PumpedWriter(Protocol):
     def completed(self) -> Completion: ...
 
 
+def witness_for(spec: ClusterSpec, node: str, disk_of: Callable[[str], Disk]) -> Witness:
+    """Return the evidence by which `node` notices an older copy of its files. `disk_of` gives each node's disk."""
+    voters = [member for member in spec.nodes if member.phase in (MEMBER, LEAVING)]
+    peers = [voter for voter in voters if voter.name != node]
+    return Witness(
+        disk=disk_of(node),
+        directory=spec.path / WITNESSES,
+        replica=spec.replica_id(node),
+        digest=cluster_digest(spec.cluster_id),
+        peers={peer.replica_id: (disk_of(peer.name), spec.data_directory(peer.name) / WAL) for peer in peers},
+        election_quorum=prepare_quorum_size(len(voters), spec.settings.accept_quorum),
+    )
+
+
 def open_node_store(
-    disk: Disk, spec: ClusterSpec, node: str, *, create: bool, boot_id: str, memory_bytes_max: int | None = None
+    disk: Disk,
+    spec: ClusterSpec,
+    node: str,
+    *,
+    create: bool,
+    boot_id: str,
+    memory_bytes_max: int | None = None,
+    witness: Witness | None = None,
 ) -> Store:
-    """Open the data directory of `node`. For `memory_bytes_max`, see `open_store`.
+    """Open the data directory of `node`. For `memory_bytes_max` and `witness`, see `open_store`.
 
     `create` is set for the nodes of a new cluster until all have been seen up, and likewise for a node that joins
     later. A process that died in between finds its store already created. A joining node starts with an empty
@@ -91,6 +115,7 @@ def open_node_store(
         create=not exists,
         segment_bytes=spec.settings.segment_bytes,
         memory_bytes_max=memory_bytes_max,
+        witness=witness,
     )
 
 
@@ -99,8 +124,9 @@ def _data_lost(spec: ClusterSpec, node: str, what: str) -> Refused:
     zcluster = command(spec.path)
     text = f"{spec.data_directory(node)}: {what}; {node} must not serve without them: it might vote twice"
     if len(spec.nodes) > 1:
-        return DataLost(f"{text}. Restore its files, or begin with an empty disk: {zcluster} start {node} --wipe")
-    return Refused(f"{text}. It is the only node: restore its files. {_last_resorts(spec)}")
+        return DataLost(f"{text}. Let it copy the data from its peers: {zcluster} start {node} --wipe")
+    advice = "It is the only node: restore its files, which loses the writes made since they were copied"
+    return Refused(f"{text}. {advice}. {_last_resorts(spec)}")
 
 
 def _last_resorts(spec: ClusterSpec) -> str:

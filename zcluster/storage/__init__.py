@@ -14,6 +14,8 @@ and never drops any silently.
     checkpoint       checkpoint files: write, read, verify, prune, ship, receive
     files            immutable files that services own, such as stream segments: write, read, delete
     recover          a data directory: `open_store` creates or opens it, and says what it remembers
+    salvage          keeps the intact log behind damage that a checkpoint covers
+    witness          evidence outside the data directory, which shows that it is an older copy
     backup_file      a checkpoint and its files behind a manifest, for taking away
 
     open_store ──> Store.recovered ──> consensus, machines
@@ -41,9 +43,10 @@ Invariants.
 6. Bytes that had been synced and cannot be read are damage: reported, set aside, never taken for a torn tail. The
    reverse holds too: a torn tail is never taken for damage.
 7. The log is kept back to the older of two checkpoints; a gap between a checkpoint and the log is damage.
+8. Files that are older than what their replica has synced never pass for current, as long as the witness survives.
 
-Trade-offs. Every write carries 36 bytes of header, and each new hard state costs a second sync (of the watermark), so
+Trade-offs. Every write carries 36 bytes of header, and each new hard state also syncs the watermark and its witness, so
 that no single damaged place or lost file can take the vote, or an acknowledged batch unnoticed, away. A segment is
-synced when it is full even in mode `none` (one sync in 8 MiB), so that only the newest segment can be torn. Checksums
-are crc32: they find accidents, not attackers.
+synced when it is full even in mode `none` (one sync in 8 MiB), so that only the newest segment can be torn, or with
+buffered writes the newest two. Checksums are crc32: they find accidents, not attackers.
 """

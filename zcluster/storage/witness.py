@@ -1,0 +1,94 @@
+"""Evidence outside a data directory, by which a replica notices that its files are an older copy.
+
+    <cluster>/witness/<replica id>            a copy of the replica's sync watermark, which its log keeps up to date
+    <cluster>/witness/<replica id>.together   the witnesses of the peers that were put back together with it
+
+An older copy is consistent in itself, but lacks votes and entries that the replica has acknowledged. The witness gives
+the vote back. The entries must come from a leader, so the replica starts in repair mode.
+
+If so many replicas were put back that the others cannot elect a leader, nothing would ever repair them. They then start
+as *suspect*, as after a power cut: the next election needs every voter, and so finds whatever any disk still holds.
+The first of them to start ceases to look older. So it leaves a note, by which the others reach the same decision.
+
+A witness is never ahead of the log. One that is behind, missing or damaged proves less, and nothing false.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zcluster.base.types import ReplicaId
+from zcluster.storage.checkpoint import TemporaryFile
+from zcluster.storage.disk import Disk
+from zcluster.storage.record import SyncWatermark, encode_watermark
+from zcluster.storage.wal import read_watermark
+
+WITNESSES: Final = "witness"
+
+
+def is_behind(found: SyncWatermark, witnessed: SyncWatermark) -> bool:
+    """Return whether a log that ends at `found` lacks something that its replica had synced."""
+    position = (found.state.incarnation, found.segment_id, found.end)
+    return position < (witnessed.state.incarnation, witnessed.segment_id, witnessed.end)
+
+
+class Witness(msgspec.Struct, frozen=True, kw_only=True):
+    """One replica's view of its cluster's witnesses.
+
+    Attributes:
+        digest: identifies the cluster.
+        peers: the disk and the log's directory of every other voter.
+        election_quorum: how many voters an election needs.
+    """
+
+    disk: Disk
+    directory: Path
+    replica: ReplicaId
+    digest: bytes
+    peers: Mapping[ReplicaId, tuple[Disk, Path]]
+    election_quorum: int
+
+    @property
+    def path(self) -> Path:
+        return self.directory / str(self.replica)
+
+    def read(self) -> SyncWatermark | None:
+        return read_watermark(self.disk, self.directory, self.digest, self.path.name)
+
+    def decide_rollback(self, witnessed: SyncWatermark, voters: Collection[ReplicaId]) -> bool:
+        """Return whether this replica, whose files are older, starts as suspect instead of waiting for a repair.
+
+        Args:
+            witnessed: its own witness.
+            voters: those that its files know. An election among them must not leave out one of today's voters.
+        """
+        if not all(peer in voters for peer in self.peers):
+            return False
+        older = [mark for peer in self.peers if (mark := self._witness_if_older(peer)) is not None]
+        if len(self.peers) - len(older) >= self.election_quorum:
+            own = encode_watermark(witnessed, self.digest)
+            return any(own in self._note_of(peer) for peer in self.peers)  # read last: a peer may have just started
+        note = TemporaryFile(self.disk, self._note_path(self.replica))
+        note.append([b"".join(encode_watermark(mark, self.digest) for mark in older)])
+        note.publish()
+        return True
+
+    def _witness_if_older(self, peer: ReplicaId) -> SyncWatermark | None:
+        disk, wal = self.peers[peer]
+        witnessed = read_watermark(disk, self.directory, self.digest, str(peer))  # first: a running peer writes it last
+        found = read_watermark(disk, wal, self.digest)
+        if witnessed is not None and found is not None and is_behind(found, witnessed):
+            return witnessed
+        return None
+
+    def _note_of(self, peer: ReplicaId) -> bytes:
+        disk, _ = self.peers[peer]
+        path = self._note_path(peer)
+        return disk.read(path) if disk.exists(path) else b""
+
+    def _note_path(self, replica: ReplicaId) -> Path:
+        return self.directory / f"{replica}.together"
