@@ -91,12 +91,13 @@ class WriterPolicy:
         self.submitted = batch.seq
         self._waiting.append(batch)
 
-    def may_write(self, now: Nanoseconds) -> bool:
-        """Whether batches wait and are not held back. Only the end of a sync releases those that are."""
-        if not self._waiting or not self.is_buffered:
-            return bool(self._waiting)
+    def waiting(self) -> bool:
+        return bool(self._waiting)
+
+    def holds_back(self, now: Nanoseconds) -> bool:
+        """Whether buffered writes must wait. Only the end of a sync releases them."""
         due = min(self._due, self._running.due) if self._running else self._due
-        return not self._force_sync and now - due < LAG_MAX
+        return self._force_sync or now - due >= LAG_MAX
 
     def take(self) -> list[WriteBatch]:
         """The batches of the next write, in order; empty if nothing waits."""

@@ -371,11 +371,11 @@ class Wal:
     def needs_filling(self) -> bool:
         """Whether `fill_ahead` has work: too few zeros are left ahead of the next write."""
         return (
-            self._link is None
+            self._filled - self._offset < ZERO_FILL_BYTES // 2
+            and self._link is None
             and not self._is_buffered
             and not self._large
             and self._filled < self.segment_bytes
-            and self._filled - self._offset < ZERO_FILL_BYTES // 2
         )
 
     @property
@@ -516,10 +516,9 @@ class Wal:
         The start mark is put first in a new segment and in the first frame of a start. Zeros that fill the file ahead
         may go with the same write, and are not counted.
         """
-        records = list(parts)
+        payload = b"".join(parts)
         if self._start_pending:
-            records.insert(0, record.start_record(self.start))
-        payload = b"".join(records)
+            payload = record.start_record(self.start) + payload
         if self._link is None and not self._fits(len(payload)) and self.unsynced_predecessor is None:
             self._finish_segment()
         buffers: list[Buffer] = []
@@ -527,9 +526,9 @@ class Wal:
             buffers.append(self._begin_segment(self._link))
             if not self._start_pending:
                 payload = record.start_record(self.start) + payload
-        segment_id = self._segments[-1].id
-        place = self._offset + sum(map(len, buffers))
-        header = record.encode_frame_header(self._digest, segment_id, place, self._synced, state, payload)
+        active = self._segments[-1]
+        place = SEGMENT_HEADER_BYTES if buffers else self._offset
+        header = record.encode_frame_header(self._digest, active.id, place, self._synced, state, payload)
         end = place + len(header) + len(payload)
         buffers += (header, payload)
         filled = max(self._filled, end)
@@ -537,7 +536,7 @@ class Wal:
         if self._filled < end < self.segment_bytes and not self._large:
             filled = min(end + ZERO_FILL_BYTES, self.segment_bytes)
             buffers.append(_ZEROS[: filled - end])
-        self._attempt("write", self.active_path, self.disk.pwritev, self._handle, buffers, self._offset)
+        self._attempt("write", active.path, self.disk.pwritev, self._handle, buffers, self._offset)
         written = end - self._offset
         self._offset, self._filled = end, filled
         self._link = None
@@ -578,7 +577,8 @@ class Wal:
         return handle
 
     def _fits(self, payload_bytes: int) -> bool:
-        return self._offset + FRAME_HEADER_BYTES + payload_bytes <= max(self.segment_bytes, self._filled)
+        end = self._offset + FRAME_HEADER_BYTES + payload_bytes
+        return end <= self.segment_bytes or end <= self._filled
 
     def _finish_segment(self) -> None:
         """Sync and close the active segment. A buffered log leaves both to its next sync."""

@@ -115,7 +115,11 @@ class _Executor:
         return self.policy.sync_deadline()
 
     def may_write(self) -> bool:
-        return self.completion.error is None and self.policy.may_write(self._clock())
+        """Whether batches wait, and are not held back."""
+        policy = self.policy
+        if not policy.waiting() or self.completion.error is not None:
+            return False
+        return not (policy.is_buffered and policy.holds_back(self._clock()))
 
     def run(self) -> None:
         """Write what waits and is not held back, a group at a time. Then sync if that is due, and is not a job."""
