@@ -170,6 +170,13 @@ def test_checkpoints_are_deleted_only_after_earlier_batches_are_synced(durabilit
     assert found == [[1, 2]] and log.writer.completed().unsynced_bytes == 0
 
 
+def test_trim_syncs_what_was_written_while_checkpoints_were_deleted() -> None:
+    log = Log("none")
+    log.put(MOST_OF_A_SEGMENT)
+    log.wal.append([WriteBatch(2, entries=(entry(2, 1, MOST_OF_A_SEGMENT),))])
+    assert log.wal.trim(2) == 1 and log.wal.unsynced_bytes == 0
+
+
 @pytest.mark.parametrize("durability", ["interval:60s", "none"])
 @pytest.mark.parametrize("size", [SEGMENT, 1 << 20], ids=["roll", "fill"])
 def test_unsynced_figures_follow_the_syncs_of_the_log_itself(durability: str, size: int) -> None:
