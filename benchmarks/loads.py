@@ -40,7 +40,7 @@ def inputs_directory() -> Path:
 
 @contextmanager
 def own_cluster(system: str, workers: int = 0, **settings: Any) -> Iterator[tuple[Any, zcluster.Client]]:
-    """Provide a new cluster and its client. Every write is synced, as by default."""
+    """Provide a new cluster and its client. By default, every write is synced."""
     with zcluster.LocalCluster(workers=workers, **SETTINGS[system], **settings) as cluster, cluster.connect() as client:
         yield cluster, client
 

@@ -1,19 +1,34 @@
 """Write the results into docs/reference/performance.md, its chart and the README's headlines.
 
 The pages keep their text. Only the part between `<!-- NAME -->` and `<!-- end -->` is generated, from results.json.
-After changing a table's layout, write them again with `python -m benchmarks.report`.
+After changing a table's layout, write them again with `python -m benchmarks.report`. Given a file of
+`bin/benchmarks --json`, that command also takes over its results of the STANDALONE experiments.
 """
 
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
-from benchmarks import adapters, backup, chart, failover, gateway, hosts, jobs, map_reduce, store, streams, tasks
+from benchmarks import (
+    adapters,
+    backup,
+    chart,
+    durability,
+    failover,
+    gateway,
+    hosts,
+    jobs,
+    map_reduce,
+    store,
+    streams,
+    tasks,
+)
 from benchmarks.isolation import ROOT, uninterrupted
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES
 from benchmarks.scorecard import (
@@ -69,6 +84,9 @@ HEADLINES = (
 NODES = {OWN: "3 nodes", ONE_NODE: "1 node"}
 OURS = {OWN: "zcluster"}
 MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
+MODES = {system: f"`{mode}`" for system, mode in durability.MODES.items()}
+STANDALONE = ("durability.disk", "durability.slow_disk")
+"""These are compared with no peer and no other experiment. So they may be from another run, which their table names."""
 TABLES = {
     "processes": Table(
         ["store.processes"],
@@ -89,6 +107,8 @@ TABLES = {
             *(store.MEDIUM_PUTS, store.LARGE_PUTS, store.LARGE_MEMORY),
         ],
     ),
+    "durability": Table(["durability.disk"], MODES),
+    "slow_disk": Table(["durability.slow_disk"], MODES),
     "cached_reads": Table(["cached_reads"], NODES | {REDIS: "Redis"}),
     "coordination": Table(["coordination"], NODES | {ETCD: "etcd"}),
     "nodes": Table(
@@ -166,8 +186,8 @@ def publish(results: Results) -> None:
 
 # -- which run the figures are from -----------------------------------------------------------------------------------
 def run_of(results: Results) -> Run:
-    """Raises: ValueError, unless all results are from one run."""
-    runs = {outcome.run for outcome in results.values()}
+    """Raises: ValueError, unless all results but the STANDALONE ones are from one run."""
+    runs = {results[name].run for name in results.keys() - STANDALONE or results}
     if len(runs) != 1:
         raise ValueError(f"the page shows one run, but these results are from {len(runs)}")
     return runs.pop()
@@ -186,12 +206,14 @@ def conditions(results: Results) -> str:
 
 
 def remarks(names: Sequence[str], systems: Iterable[str], results: Results) -> list[str]:
-    """Say what is missing from these experiments."""
+    """Say what is missing from these experiments, and which are from another run."""
     found = []
     for name in names:
         if name not in results:
             found.append(f"Experiment {name} was not measured.")
             continue
+        if results[name].run != run_of(results):
+            found.append(f"Measured separately: {describe(results[name].run)}.")
         found += [f"Experiment {name} failed for {system}." for system in results[name].failures if system in systems]
     return found
 
@@ -276,4 +298,4 @@ def picture(results: Results) -> str:
 
 
 if __name__ == "__main__":
-    publish(load())
+    publish(load() | (load(Path(sys.argv[1])) if sys.argv[1:] else {}))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Collection
-from importlib.metadata import version
+from importlib.metadata import distributions, version
 
 from benchmarks.peers import etcd, nats, postgresql, redis
 
@@ -52,4 +52,5 @@ def versions() -> str:
     servers = [peer.version() for program, peer in programs.items() if shutil.which(program)]
     if postgresql.is_installed():
         servers.append(postgresql.version())
-    return ", ".join([*servers, *(f"{_TITLES.get(name, name)} {version(name)}" for name in _PYTHON_PEERS)])
+    installed = [name for name in _PYTHON_PEERS if any(distributions(name=name))]
+    return ", ".join([*servers, *(f"{_TITLES.get(name, name)} {version(name)}" for name in installed)])

@@ -92,6 +92,13 @@ def test_figures_of_two_runs_are_not_published(results: Results, pages: Path) ->
     assert contents(pages) == before
 
 
+def test_a_standalone_table_names_its_own_run(results: Results, pages: Path) -> None:
+    later = replace(RUN, started="2032-01-01 00:00:00 UTC")
+    report.publish(results | {"durability.disk": Outcome(later, {PUTS: {"zcluster-buffered": [1.0]}})})
+    page = report.PAGE.read_text()
+    assert f"**The run:** {RUN.started}" in page and f"Measured separately: {later.started}" in page
+
+
 def test_pages_show_the_stored_results() -> None:
     for path in (report.PAGE, report.README):
         assert path.read_text() == report.page(path.read_text(), report.load()), "run: python -m benchmarks.report"
