@@ -102,7 +102,7 @@ class LocalCluster(Cluster):
         workers: number of workers per node. Default: 1.
         engine: the consensus protocol, raft (default) or paxos. With paxos, the setting `accept_quorum` is the number
             of nodes that must accept a write, by default a majority; a new proposer needs nodes - accept_quorum + 1.
-        durability: when writes are synced to disk: fsync (default), interval:10ms (buffered writes) or none.
+        durability: when writes are synced to disk: fsync (default), buffered[:10ms], interval:10ms or none.
         balance: how tasks are spread over workers: auto (default), a named policy of `config.Balance` such as
             round_robin, or "module:function" for a policy of your own (see `zcluster.tasks.balancing`).
         transport: ipc (default), or tcp (127.0.0.1, encrypted).

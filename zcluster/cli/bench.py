@@ -140,7 +140,7 @@ def _last_value(ctx: click.Context, parameter: click.Parameter, given: tuple[Any
     multiple=True,
     callback=_last_value,
     metavar="MODE",
-    help="With --engine: fsync (default), interval:10ms, none.",
+    help="With --engine: fsync (default), buffered[:10ms], interval:10ms, none.",
 )
 @click.option(
     "--transport", multiple=True, callback=_last_value, metavar="KIND", help="With --engine: ipc (default), tcp."

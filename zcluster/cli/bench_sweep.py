@@ -72,7 +72,7 @@ def _setting(*flags: str, kind: click.ParamType[Any] = click.STRING, metavar: st
 @click.option("--svg", type=NEW_FILE, callback=take_output, metavar="FILE", help="Draw the curves to FILE as SVG.")
 @_setting("--engine", kind=click.Choice(["raft", "paxos", BOTH]), metavar="NAME,…", text="raft (default), paxos, both.")
 @_setting("-n", "--nodes", kind=click.INT, metavar="N,…", text="Number of nodes (default 3; 1 with --balance).")
-@_setting("--durability", metavar="MODE,…", text="fsync (default), interval:10ms, none.")
+@_setting("--durability", metavar="MODE,…", text="fsync (default), buffered[:10ms], interval:10ms, none.")
 @_setting("--transport", metavar="KIND,…", text="ipc (default), tcp.")
 @_setting("--balance", metavar="POLICY,…", text="With tasks: balancing policies, or all. The tasks have mixed lengths.")
 @_setting(

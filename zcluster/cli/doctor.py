@@ -252,7 +252,7 @@ def check_sync() -> Finding:
     median = statistics.median(times)
     text = f"{median:.2f} ms (median of {SYNCS}), {max(times):.2f} ms at most"
     if median > SLOW_SYNC_MS:
-        return Finding("sync time", WARN, f"{text}: slow; try another disk, or --durability interval:10ms")
+        return Finding("sync time", WARN, f"{text}: slow; try another disk, or --durability buffered")
     return Finding("sync time", OK, text)
 
 

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     help="Paxos only: number of nodes that must accept a write; 0: a majority.",
 )
 @click.option(
-    "--durability", metavar="MODE", help="When writes are synced to disk: fsync, interval:10ms (buffered writes), none."
+    "--durability", metavar="MODE", help="When writes are synced to disk: fsync, buffered[:10ms], interval:10ms, none."
 )
 @click.option("--balance", metavar="POLICY", help=f"How the router spreads tasks over workers: {BALANCE_CHOICES}.")
 @click.option("--transport", metavar="KIND", help="Socket type: ipc, tcp.")

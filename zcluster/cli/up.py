@@ -61,8 +61,8 @@ SETTING_FLAGS: Final = (
 @click.option(
     "--durability",
     metavar="MODE",
-    help="When writes are synced to disk: fsync (default; before each answer), interval:10ms (buffered writes; a "
-    "power cut can lose the last interval), none.",
+    help="When writes are synced to disk: fsync (default; before each answer), buffered[:10ms] (in the background), "
+    "interval:10ms (writes wait for each sync), none. Without fsync, a power cut can lose the latest writes.",
 )
 @click.option(
     "--checkpoint-bytes",

@@ -116,7 +116,7 @@ def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
     assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
     assert "2432902008176640000\n" in output
     assert "\nsent to ada in attempt 2\n" in output
-    assert "paxos · durability interval:10ms" in output
+    assert "paxos · durability buffered" in output
     assert "\n1024\n" in output
     assert "<svg" in (clone / "plot.svg").read_text()
 
@@ -127,7 +127,7 @@ def test_tour_of_a_cluster_shows_each_part(clone: Path) -> None:
     assert failed == [], output
     assert "5/5 up" in output
     assert "wrote a checkpoint" in output
-    assert "paxos n=3 · durability interval:10ms" in output
+    assert "paxos n=3 · durability buffered" in output
     (turns,) = re.findall(r"^\[\d(?:, \d){5}\]$", output, re.MULTILINE)
     assert sorted(json.loads(turns)) == [0, 0, 1, 1, 2, 2]
     assert "<svg" in (clone / "plot.svg").read_text()

@@ -85,7 +85,7 @@ def test_a_home_that_cannot_hold_data_is_found(monkeypatch: pytest.MonkeyPatch) 
 
 def test_a_slow_disk_is_found_with_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "SLOW_SYNC_MS", -1.0)
-    assert "--durability interval:10ms" in doctor.check_sync().text
+    assert "--durability buffered" in doctor.check_sync().text
 
 
 @pytest.mark.parametrize(("package", "verdict"), [("zcluster", WARN), ("zCluster", OK)])

@@ -53,7 +53,7 @@ OPTIONS: Final[dict[str, Words]] = {
     "--engine": _of_setting,
     "--balance": _of_setting,
     "--transport": _of_setting,
-    "--durability": lambda ctx, parameter: ("fsync", "interval:10ms", "none"),
+    "--durability": lambda ctx, parameter: ("fsync", "buffered", "interval:10ms", "none"),
     "--consistency": lambda ctx, parameter: ("linearizable", "cached", "lease", "bounded:50ms", "eventual"),
     "--preferred-leader": _nodes,
     "--isolate": _selectors,
