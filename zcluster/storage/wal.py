@@ -127,8 +127,8 @@ class Segment(msgspec.Struct, frozen=True):
         return self.scan.last
 
     def has_frame_end(self, end: int) -> bool:
-        """Whether the valid frames reach `end` exactly (more may follow)."""
-        return end in self.scan.ends
+        """Whether the valid frames reach `end` exactly (more may follow). A repair may keep the header alone."""
+        return end == SEGMENT_HEADER_BYTES or end in self.scan.ends
 
     def corrupt(self) -> Corrupt:
         """Return, without raising it, the error that says where this segment stops being readable."""
