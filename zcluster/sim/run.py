@@ -6,6 +6,8 @@
                client must complete a write and a read, and all repairable replicas must agree
     end        the whole history is checked once more
 
+Most seeds are *storms*, whose safety phase has one quiet client and a dense row of faults (`world.storm`).
+
 A run is a pure function of its `Case`. `run_case` returns a violation instead of raising it.
 """
 
@@ -63,8 +65,9 @@ from zcluster.sim.world.generation import (
     spec_of,
 )
 from zcluster.sim.world.operator import Operator
-from zcluster.sim.world.process import Life, core_of
+from zcluster.sim.world.process import AMPLE_BYTES, Life, core_of
 from zcluster.sim.world.restores import ARCHIVIST, Archive, Restores, Successor
+from zcluster.sim.world.storm import Storm, draw_storm
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass
@@ -82,6 +85,9 @@ STREAMS_SHARE: Final = 0.6
 """Of the worlds that use the features after cluster version 1, those that use streams."""
 CACHED_SHARE: Final = 0.7
 """Of the same worlds, those in which clients make cached reads."""
+STORM_SHARE: Final = 0.7
+"""Of the cases that ask for no particular world, those that are storms."""
+STORM_LOAD: Final = Load(sessions=1, callers=1, think=150 * MS, read_share=0.3, timeout=(100 * MS, 8000 * MS))
 FILES_WITHIN: Final[Nanoseconds] = 30_000 * MS
 
 HistoryCheck = Callable[[list[Record]], str | None]
@@ -103,6 +109,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
             draws it, unless `later` is given.
         cached: Whether clients also make cached reads. True implies `later`. None draws it, unless `later` or `streams`
             is given.
+        storm: Whether the world is a storm. None draws it, unless another field asks for particular clients or faults.
     """
 
     seed: int
@@ -119,6 +126,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     later: bool | None = None
     streams: bool | None = None
     cached: bool | None = None
+    storm: bool | None = None
 
     @property
     def engine(self) -> str:
@@ -152,11 +160,17 @@ class Run:
         self.world = World(case.seed)
         draw = self.world.random("plan")
         count = case.nodes or draw.choice((3, 3, 3, 4, 5, 5, 6, 7))
-        self.plan = self._draw_plan(draw)
+        if self._is_storm():
+            count = case.nodes or draw.choice((1, 5, *[3] * 10))
+            self.plan = self._draw_storm_plan(draw, count)
+        else:
+            self.plan = self._draw_plan(draw)
         timeout = self.plan.election_timeout
         replicas = tuple(range(1, count + 1))
         quorum = self._draw_quorum(count)
         settings = draw_settings(count, case.engine, quorum, self.plan.durability, timeout, draw)
+        if self.plan.is_storm:
+            settings = msgspec.structs.replace(settings, segment_bytes=4096, checkpoint_bytes=10_000)
         later = self.world.random("later")  # a separate generator, so that the other draws of a seed stay the same
         self.uses_later = self._uses_later(later)
         if self.uses_later:
@@ -168,7 +182,7 @@ class Run:
             self.plan = draw_memory(self.plan, self.world.random("memory"))
         self.plan = msgspec.structs.replace(self.plan, cached_reads=self._uses_cached_reads())
         spec = spec_of(f"simulated-{case.seed}", replicas, settings)
-        if NETWORK in case.groups and not case.calm:
+        if NETWORK in case.groups and not case.calm and not self.plan.is_storm:
             self.plan = msgspec.structs.replace(self.plan, latency=draw.choice(LATENCIES))
         new_model = partial(_new_model, case, spec)
         self.generation = Generation(self.world, self.plan, spec, case.core_class, draw, new_model)
@@ -187,7 +201,7 @@ class Run:
         self._connect()
         self.span = case.span or draw.choice((3, 6, 10, 20)) * 1000 * MS
         self.archive, self.restores = self._make_restores()
-        self.schedule = self._draw_schedule()
+        self.schedule = [fault for i, fault in enumerate(self._draw_schedule()) if case.only is None or i in case.only]
 
     @property
     def cluster(self) -> Cluster:
@@ -201,10 +215,35 @@ class Run:
     def operator(self) -> Operator:
         return self.generation.operator
 
+    def _is_storm(self) -> bool:
+        case = self.case
+        if case.storm is not None:
+            return case.storm
+        plain = Case(
+            seed=case.seed,
+            nodes=case.nodes,
+            accept_quorum=case.accept_quorum,
+            only=case.only,
+            core_class=case.core_class,
+        )
+        return case == plain and self.world.random("is storm").random() < STORM_SHARE
+
+    def _draw_storm_plan(self, draw: Random, count: int) -> Plan:
+        self.changes = draw.random() < 0.3 and count > 1 and not self._draw_quorum(count)
+        return Plan(
+            election_timeout=150 * MS,
+            durability=draw.choice(("fsync",) * 4 + ("buffered", "buffered:200ms", "interval:200ms", "none")),
+            new_machine=_machines(self.case),
+            latency=None,
+            drifts=False,
+            memory_bytes_max=draw.choice((0, AMPLE_BYTES, AMPLE_BYTES)),
+            is_storm=True,
+        )
+
     def _draw_plan(self, draw: Random) -> Plan:
         case = self.case
         timeout = draw.choice((150, 300, 600)) * MS
-        durability = draw.choice(("fsync",) * 5 + ("interval:20ms", "interval:200ms", "none"))
+        durability = draw.choice(("fsync",) * 5 + ("interval:20ms", "buffered:200ms", "none"))
         if case.calm:
             timeout = 600 * MS
             durability = "fsync"
@@ -229,7 +268,7 @@ class Run:
         """
         case = self.case
         drawn = draw.random() < 0.5  # drawn in every case, so that the following draws do not depend on the case
-        if case.workload is not None or case.calm or self.plan.drifts:
+        if case.workload is not None or case.calm or self.plan.drifts or self.plan.is_storm:
             return False
         if case.streams or case.cached:
             return True
@@ -259,14 +298,17 @@ class Run:
 
     def _draw_load(self, draw: Random) -> Load:
         load = draw_load(draw, drifts=self.plan.drifts)
+        if self.plan.is_storm:
+            return STORM_LOAD
         return CALM if self.case.calm else load
 
     def _draw_schedule(self) -> list[Fault]:
-        """Draw the run's faults, and return those that `Case.only` keeps."""
         case = self.case
         plan = self.plan
         if case.calm:
             return []
+        if plan.is_storm:
+            return draw_storm(self.world.random("schedule"), changes=self.changes)
         schedule = draw_schedule(
             self.world.random("schedule"),
             case.groups,
@@ -284,7 +326,7 @@ class Run:
             schedule += draw_file_damage(self.world.random("file damage"), self.span)
         if plan.cached_reads and DISK in case.groups:
             schedule += draw_table_faults(self.world.random("table faults"), self.span)
-        return [fault for i, fault in enumerate(schedule) if case.only is None or i in case.only]
+        return schedule
 
     def _members_change(self, draw: Random) -> bool:
         """Decide whether the members change.
@@ -428,6 +470,9 @@ class Run:
         for replica in self.cluster.nodes:
             self.cluster.start(replica)
         self._begin_clients()
+        if isinstance(self.generation.faults, Storm):
+            self.generation.faults.play(self.schedule)
+            return
         for fault in self.schedule:
             self.world.after(fault.at, self._do, fault)
         self.world.run_until(START + self.span)

@@ -113,7 +113,7 @@ class PaxosCheckers(Checkers):
         model = self.replicas[replica]
         held = {entry.index: entry.epoch for entry in found.entries}
         covered = found.checkpoint.index if found.checkpoint else 0
-        if not model.damaged and not model.suspect_tail:
+        if not model.may_lack_entries(found):
             for index, epoch in self._accepted[replica].items():
                 if index > covered and held.get(index, 0) < epoch:
                     raise Violation("promises are kept", f"{replica} lost what it had accepted in slot {index}")
@@ -128,8 +128,8 @@ class PaxosCheckers(Checkers):
 
     def _is_committed(self, entry: Entry) -> bool:
         """Compare values, since a chosen value may be held under any ballot."""
-        written = self._written[entry.index, entry.epoch]
-        return self._values.get(entry.index) == (written.kind, written.data)
+        written = self._written.get((entry.index, entry.epoch))
+        return written is not None and self._values.get(entry.index) == (written.kind, written.data)
 
     # -- messages -----------------------------------------------------------------------------------------------------
 

@@ -204,9 +204,9 @@ class Checkers:
             newer = found.hard_state.term > hard.term or (found.hard_state.term == hard.term and not hard.voted_for)
             if not newer:
                 raise Violation("durability", f"{replica} forgot {hard}, it came back with {found.hard_state}")
-        if not model.damaged and (found.damage is not None or found.repair):
+        if (found.damage is not None and not model.damaged) or (found.repair and not model.is_impaired):
             raise Violation("recovery", f"{replica}: a healthy disk is called damaged: {found.damage}")
-        if not model.damaged and not model.suspect_tail:
+        if not model.may_lack_entries(found):
             cuts = [batch.truncate_after for batch in model.pending if batch.truncate_after is not None]
             expected = min([model.last_index, *cuts])
             if last < expected:
@@ -230,6 +230,18 @@ class Checkers:
         self._check_final(replica, found)
         self._begin_life(model, found, last)
         self.applied_log.restarted(replica, found.checkpoint.log_time_ms if found.checkpoint else 0)
+
+    def check_started(self, replica: ReplicaId, found: RecoveredStore, core: Core) -> None:
+        """Check that a new core knows what its disk knows, and would apply and export only committed entries."""
+        invariants.check_state(core, 0)
+        if core.repair != found.repair or (found.suspect_after is not None and not core.status().suspect):
+            raise Violation("amnesia", f"the core of {replica} is not told that it may lack entries")
+        if (core.term, core.voted_for) < (found.hard_state.term, found.hard_state.voted_for):
+            raise Violation("durability", f"the core of {replica} is not told of {found.hard_state}")
+        self._check_final(replica, found)
+        for entry in found.entries:
+            if core.handed_index < entry.index <= core.commit_index and not self._is_committed(entry):
+                raise Violation("state-machine safety", f"{replica} would apply a value that lost at {entry.index}")
 
     def _check_final(self, replica: ReplicaId, found: RecoveredStore) -> None:
         """Check the entries from `final_from` to the checkpoint, which the replica would give to an archive."""
@@ -255,7 +267,7 @@ class Checkers:
         model.before = None
         model.acknowledged = (0, 0)
         model.repair = found.repair
-        model.suspect_tail = False
+        model.damaged = model.suspect_tail = False
         hard = found.hard_state
         model.said = {hard.term: hard.voted_for} if hard.voted_for else {}
 
@@ -479,8 +491,17 @@ class ReplicaModel:
         self.committed: Index = 0
         self.said: dict[Term, ReplicaId] = {}  # votes of this life, also those on their way to the disk
         self.terms: dict[Index, Term] = {0: 0}  # of the entries as they were handed to the disk in this life
-        self.damaged = False  # on purpose
+        self.damaged = False  # on purpose, since its last start
         self.suspect_tail = False  # a power cut in a weak durability mode
+
+    @property
+    def is_impaired(self) -> bool:
+        """Whether its next start may be in repair mode."""
+        return self.damaged or self.repair or any(batch.repair is not None for batch in self.pending)
+
+    def may_lack_entries(self, found: RecoveredStore) -> bool:
+        """Return whether a start is excused from finding all that was acknowledged."""
+        return self.suspect_tail or (self.damaged and (found.repair or found.suspect_after is not None))
 
     def step(self, replica: ReplicaId, core: Core) -> invariants.CoreSummary:
         """Look at the core after a turn: each of its own invariants must hold."""

@@ -13,6 +13,9 @@ The modules of this package are the things in a world:
     cluster         all nodes of a cluster
     operator        changes the members of a cluster
     faults          draws the schedule of faults, and injects them
+    storm           the faults of a world that is all about recovery
+    harm            kinds of lasting damage to a replica's files
+    rehearsal       starts on a copy of a disk, after any crash and damage
     generation      one cluster with its operator, faults and checkers, from its creation to its end
     restores        takes backups, and replaces a cluster by one that is restored
 """
@@ -31,6 +34,8 @@ from zcluster.base.types import MS, Nanoseconds
 
 START: Final[Nanoseconds] = 10_000 * MS
 RECENT_EVENTS: Final = 60
+BURST_MAX: Final = 20_000
+"""So many actions within one simulated millisecond are a busy loop."""
 _BUFFER_BYTES: Final = 1 << 16
 _HEAD: Final = Struct("<QHHI")
 
@@ -103,12 +108,21 @@ class World:
 
         Returns:
             Whether `done` was given and has returned true.
+
+        Raises:
+            Violation: The actions keep each other busy while the time all but stands still.
         """
+        burst_began, burst_count = self.now, 0
         heap = self._heap
         pop = heapq.heappop
         while heap and heap[0][0] <= end:
             time, _, action, arguments = pop(heap)
             self.now = max(self.now, time)
+            burst_count += 1
+            if burst_count == BURST_MAX:
+                if self.now - burst_began < MS:
+                    raise Violation("busy loop", f"{BURST_MAX} actions within a millisecond")
+                burst_began, burst_count = self.now, 0
             action(*arguments)
             if done is not None and done():
                 return True

@@ -16,9 +16,9 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.base import wire
-from zcluster.base.types import MS, NEVER, Identity, Nanoseconds, ReplicaId
+from zcluster.base.types import MS, NEVER, PAXOS, Identity, Nanoseconds, ReplicaId
 from zcluster.cached_reads.table import COLUMNS, SINCE_VERSION
-from zcluster.config import FORMAT, Settings
+from zcluster.config import FORMAT, JOINING, MEMBER, NodeSpec, Settings
 from zcluster.errors import Corrupt, StorageError, WrongCluster
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
@@ -26,13 +26,15 @@ from zcluster.node.gathering import Gathering, GatheringLimits
 from zcluster.node.replica import Replica
 from zcluster.sim.checkers.applied import WatchedMachine
 from zcluster.sim.checkers.files import check_started
+from zcluster.sim.checkers.recovery import Mishap, covered_index
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
 from zcluster.sim.world.change_table import SimulatedTableWriter, TableFile
 from zcluster.sim.world.disk import Crashed, SimulatedDisk
 from zcluster.sim.world.network import CLIENTS, Network
-from zcluster.sim.world.process import Life, Loop, Node, Options, core_of
-from zcluster.storage.recover import Store, open_store
+from zcluster.sim.world.process import Copy, Life, Loop, Node, Options, core_of
+from zcluster.storage.recover import RecoveredStore, Store, open_store
+from zcluster.storage.witness import Witness
 from zcluster.storage.writer import InlineWriter
 
 OPERATOR: Final = b""  # the client id of requests that bypass the network
@@ -78,6 +80,15 @@ class Cluster:
         """Return the time up to which all processes were syncing: since when one is down or paused, or else now."""
         return min(self._world.now, *(node.idle_since for node in self.present()))
 
+    def is_harmed(self, node: Node) -> bool:
+        """Return whether a node's files have damage that no start has dealt with."""
+        return self._checkers.replicas[node.id].damaged or node.disk.has_latent_harm
+
+    def would_notice(self, node: Node, copy: Copy) -> bool:
+        """Return whether the node's witness must show all that `copy` lacks. It knows only of synced writes."""
+        is_all_synced = self.spec.settings.durability == "fsync" and node.life is not None
+        return is_all_synced or copy.incarnation < node.log_model.incarnation
+
     def lives(self) -> list[Life]:
         return [node.life for node in self.nodes.values() if node.life is not None]
 
@@ -108,6 +119,7 @@ class Cluster:
         if not keep_fault:
             node.disk.kill()
         errors = node.disk.errors
+        self._checkers.replicas[replica].damaged = self.is_harmed(node)
         try:
             life = self._begin(node)
             life.errors = errors
@@ -143,10 +155,11 @@ class Cluster:
         store = self.open_store(node, disk, options.core.memory_bytes_max)
         found = store.recovered
         start.check_usable(store, self.spec, node.name)
-        self._checkers.recovered(node.id, found)
+        self._check_recovered(node, found)
         clock = self._world
         writer = InlineWriter(store.wal, self.spec.settings.durability, _nothing, lambda: clock.now, immediate=False)
-        incarnation = start.take_incarnation(writer, _nothing, found)
+        incarnation = start.take_incarnation(writer, writer.background_step, found)
+        node.log_model.incarnation, node.log_model.stopped_cleanly, node.boot = incarnation, False, self.boot
         fresh = 0 if found.checkpoint_path is None else None
         machine = WatchedMachine(options.new_machine(self.spec), node.id, self._checkers.applied_log, fresh)
         start.drop_covered(found, options.core.retained_bytes_max)
@@ -187,6 +200,22 @@ class Cluster:
         )
         return life
 
+    def _check_recovered(self, node: Node, found: RecoveredStore) -> None:
+        """Judge what a start has found. From here on, no earlier damage excuses the replica."""
+        settings, model = self.spec.settings, node.log_model
+        harmed, rebooted = self._checkers.replicas[node.id].damaged, node.boot != self.boot
+        drops_unsynced = rebooted and settings.durability != "fsync"
+        mishap = Mishap(
+            harmed=harmed, put_back=node.disk.was_put_back, rebooted=rebooted, drops_unsynced=drops_unsynced
+        )
+        node.disk.was_put_back = False
+        self._checkers.recovered(node.id, found)
+        model.check(found, mishap, is_paxos=settings.engine == PAXOS)
+        model.recovered(found)
+        if harmed:
+            model.fallback_from = max(model.fallback_from, covered_index(found))
+        node.rotten = node.disk.has_latent_harm
+
     def _free_column(self) -> int | None:
         """Return a column of the change table that no running process writes, or None if there is none."""
         taken = [life.table_writer.column_number for life in self.lives() if life.table_writer is not None]
@@ -216,16 +245,30 @@ class Cluster:
         for duty in replica.duties:
             duty.configure(wanted)
 
-    def open_store(self, node: Node, disk: SimulatedDisk, memory_bytes_max: int | None = None) -> Store:
-        """Open the store on `disk`, which is the node's or a copy.
+    def open_store(
+        self,
+        node: Node,
+        disk: SimulatedDisk,
+        memory_bytes_max: int | None = None,
+        boot: int = 0,
+        has_witness: bool = True,
+    ) -> Store:
+        """Open the store on `disk`, which is the node's or a copy, in the machine's current boot or in `boot`.
 
         The cluster's first nodes start with its first configuration. A node that joins learns it from the leader.
         """
-        boot_id, spec = f"boot-{self.boot}", self.spec
+        boot_id, spec = f"boot-{boot or self.boot}", self.spec
+        witness = self._witness(node, disk) if has_witness else None
         if not node.joined:
             create = not all(other.created for other in self.nodes.values() if not other.joined)
             return start.open_node_store(
-                disk, spec, node.name, create=create, boot_id=boot_id, memory_bytes_max=memory_bytes_max
+                disk,
+                spec,
+                node.name,
+                create=create,
+                boot_id=boot_id,
+                memory_bytes_max=memory_bytes_max,
+                witness=witness,
             )
         directory = spec.data_directory(node.name)
         return open_store(
@@ -236,7 +279,17 @@ class Cluster:
             create=not node.created and not disk.exists(directory / "identity.json"),
             segment_bytes=spec.settings.segment_bytes,
             memory_bytes_max=memory_bytes_max,
+            witness=witness,
         )
+
+    def _witness(self, node: Node, disk: SimulatedDisk) -> Witness:
+        """Return a node's witness, by the description that a supervisor would have written for today's members."""
+        voters = self._checkers.configurations.committed.voters
+        nodes = tuple(
+            NodeSpec(one.name, one.id, MEMBER if one.id in voters else JOINING) for one in self.nodes.values()
+        )
+        disks = {one.name: one.disk for one in self.nodes.values()} | {node.name: disk}
+        return start.witness_for(msgspec.structs.replace(self.spec, nodes=nodes), node.name, disks.__getitem__)
 
     def join(self) -> ReplicaId:
         """Add and start a node with an empty disk and an unused id. It is no member until a change adds it."""
@@ -263,6 +316,14 @@ class Cluster:
     def present(self) -> list[Node]:
         """Return the nodes that are running or may run again."""
         return [node for node in self.nodes.values() if not node.out]
+
+    def stop(self, replica: ReplicaId) -> None:
+        """End a node's process in order: it closes its log with the mark of a clean stop."""
+        node = self.nodes[replica]
+        if node.life is not None:
+            node.log_model.stopped_cleanly = True
+            self._guard(node.life, node.life.writer.close, True)
+            self.crash(replica)
 
     def crash(self, replica: ReplicaId, keep: str | None = None) -> None:
         """Kill a node's process, as SIGKILL does.
@@ -344,6 +405,8 @@ class Cluster:
             self.crash(life.node.id, life.node.crash_keeps)
             self.restart_later(life.node)
         except StorageError as error:
+            if isinstance(error.__cause__, Violation):  # caught by the log writer
+                raise error.__cause__ from None
             if life.node.disk.errors == life.errors and not life.node.rotten:
                 raise Violation("storage", f"{life.node.name} stops without a fault of its disk: {error}") from error
             self.crash(life.node.id)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -37,13 +37,19 @@ class Crashed(BaseException):
 class Inode:
     """One file. Dirty sectors are counted in units of 512 bytes; dicts, because the order must be that of writing."""
 
-    __slots__ = ("current", "dirty", "durable", "older")
+    __slots__ = ("current", "dirty", "durable", "is_harmed", "older")
 
     def __init__(self) -> None:
         self.current = bytearray()
         self.durable = bytearray()
         self.dirty: dict[int, None] = {}
         self.older: dict[int, bytes] = {}
+        self.is_harmed = False
+
+    def copy(self) -> Inode:
+        twin = Inode()
+        twin.current, twin.durable, twin.dirty = self.current.copy(), self.durable.copy(), self.dirty.copy()
+        return twin
 
     def store(self, data: bytes, offset: int) -> None:
         """Write into the page cache, and mark the touched units as dirty. A gap before `offset` gets zeros."""
@@ -107,8 +113,10 @@ class SimulatedDisk:
         self.random = draw
         self.sector = sector
         self.remember = False
+        self.was_put_back = False  # since the last start
         self.capacity: int | None = None
         self.crash_after: int | None = None
+        self.on_change: Callable[[str, str], None] | None = None  # told of each changing call and its path, before it
         self.errors = 0  # raised so far
         self.current: dict[str, Inode] = {}
         self.durable: dict[str, Inode] = {}
@@ -119,6 +127,33 @@ class SimulatedDisk:
         self._handles: dict[int, tuple[Inode, str]] = {}
         self._locks: dict[int, str] = {}
         self._next_handle = 3
+
+    def paths(self, suffix: str) -> list[str]:
+        return sorted(path for path in self.current if path.endswith(suffix))
+
+    def copy(self, draw: Random) -> SimulatedDisk:
+        """Return a disk with the same synced and unsynced content, and without a process or arranged faults."""
+        twin = SimulatedDisk(draw, self.sector)
+        created = [change.inode for change in self.pending if change.inode is not None]
+        originals = dict.fromkeys((*self.current.values(), *self.durable.values(), *created))
+        inodes = {inode: inode.copy() for inode in originals}
+        twin.current = {path: inodes[inode] for path, inode in self.current.items()}
+        twin.durable = {path: inodes[inode] for path, inode in self.durable.items()}
+        twin.directories = dict(self.directories)
+        for change in self.pending:
+            inode = None if change.inode is None else inodes[change.inode]
+            twin.pending.append(_Change(change.source, change.target, change.directory, inode))
+        return twin
+
+    def flush(self, suffix: str) -> None:
+        """Write the content of these files back, as the kernel does by itself after a while."""
+        for path in self.paths(suffix):
+            self.current[path].sync(False)
+
+    @property
+    def has_latent_harm(self) -> bool:
+        """Whether a start may yet find damage that an earlier one had no need to read."""
+        return bool(self._misreads) or any(self.current[path].is_harmed for path in self.paths(".ckpt"))
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
@@ -178,12 +213,30 @@ class SimulatedDisk:
     def flip(self, path: str, offset: int, bit: int) -> None:
         """Flip a bit permanently, both in the page cache and on the disk."""
         inode = self.current[path]
+        inode.is_harmed = True
         for data in (inode.current, inode.durable):
             if offset < len(data):
                 data[offset] ^= 1 << bit
 
+    def cut(self, path: str, size: int) -> None:
+        """Lose the end of a file, both from the page cache and from the disk."""
+        inode = self.current[path]
+        inode.is_harmed = True
+        del inode.current[size:], inode.durable[size:]
+        inode.dirty = {number: None for number in inode.dirty if number * UNIT < size}
+
+    def put_back(self, copy: SimulatedDisk, directory: Path) -> None:
+        """Replace a directory by the one in `copy`, and sync the whole disk."""
+        prefix, self.was_put_back = f"{directory}/", True
+        self.current = {path: inode for path, inode in self.current.items() if not path.startswith(prefix)}
+        self.current |= {path: inode.copy() for path, inode in copy.current.items() if path.startswith(prefix)}
+        self.durable, self.pending = dict(self.current), []
+        for inode in self.current.values():
+            inode.durable, inode.dirty = inode.current.copy(), {}
+
     def lose(self, path: str) -> None:
         """Remove a file, both from the page cache and from the disk."""
+        self._persist_names(path.rsplit("/", 1)[0])
         del self.current[path]
         self.durable.pop(path, None)
 
@@ -316,6 +369,9 @@ class SimulatedDisk:
     def fsync_directory(self, directory: Path) -> None:
         name = str(directory)
         self._change("fsync_directory", name)
+        self._persist_names(name)
+
+    def _persist_names(self, name: str) -> None:
         for change in self.pending:
             if change.directory == name:
                 change.apply(self.durable)
@@ -343,6 +399,8 @@ class SimulatedDisk:
         self, operation: str, name: str, inode: Inode | None = None, data: bytes = b"", offset: int = 0
     ) -> None:
         """Apply the arranged crash or failure to a call that changes the disk."""
+        if self.on_change is not None:
+            self.on_change(operation, name)
         if self.crash_after is not None:
             self.crash_after -= 1
             if self.crash_after <= 0:

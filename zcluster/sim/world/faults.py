@@ -21,7 +21,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from zcluster.base.types import MS, Index, Nanoseconds
+from zcluster.base.types import MS, PAXOS, Index, Nanoseconds
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import InvalidInput
 from zcluster.sim.checkers.replicas import Checkers
@@ -30,7 +30,7 @@ from zcluster.sim.world.cluster import Cluster
 from zcluster.sim.world.disk import UNIT
 from zcluster.sim.world.network import PARTITIONS, Network, partition
 from zcluster.sim.world.operator import Operator
-from zcluster.sim.world.process import AMPLE_BYTES, Node, core_of
+from zcluster.sim.world.process import AMPLE_BYTES, Life, Node
 from zcluster.storage.record import cluster_digest, find_frames
 from zcluster.storage.wal import SEGMENT_HEADER_BYTES, parse_segment_name
 
@@ -288,23 +288,14 @@ class Faults:
         replica in repair mode has no vote. So damage waits until every replica holds an entry of a later term (in
         Paxos, all that the opening of that ballot has recovered).
         """
-        if self._loss_window is None or not self._power_was_cut:
+        if not self._power_was_cut:
             return True
-        cores = [core_of(life) for life in self._cluster.lives()]
-        return len(cores) == len(self._cluster.nodes) and all(
-            (core.log.term(core.unstable.durable_index) or 0) > core.suspect_after and not core.status().suspect
-            for core in cores
-        )
+        return all(node.life is not None and _has_synced_its_healing(node.life) for node in self._cluster.present())
 
     def _cut_is_fair(self) -> bool:
         """Return whether the power may be cut now: not while a damaged disk is unrepaired."""
         nodes = self._cluster.nodes.values()
-        if not any(self._checkers.replicas[node.id].damaged for node in nodes):
-            return True
-        pending = [batch for node in nodes for batch in self._checkers.replicas[node.id].pending]
-        return all(node.life is not None and not core_of(node.life).repair for node in nodes) and all(
-            batch.repair is None for batch in pending
-        )
+        return not any(self._checkers.replicas[node.id].is_impaired or node.disk.has_latent_harm for node in nodes)
 
     # -- network ------------------------------------------------------------------------------------------------------
 
@@ -406,13 +397,17 @@ class Faults:
         if self._loss_window is not None:
             if not self._cut_is_fair():
                 return
-            self._power_was_cut = True
             stable = self._checkers.stable_before(self._cluster.all_sync_until() - self._loss_window)
-            self._checkers.power_cut(stable)
-            self._promises.power_cut(stable)
+            self._lose_after(max(stable, self._operator.members.index))  # a change of the members is always synced
         self._cluster.power_cut(draw.choice(("nothing", "random", "random")))
         for node in self._cluster.nodes.values():
             self._later(draw.randrange(fault.span + 1), self._cluster.start, node.id)
+
+    def _lose_after(self, stable: Index) -> None:
+        """Tell the checkers that the entries after `stable` may be lost."""
+        self._power_was_cut = True
+        self._checkers.power_cut(stable)
+        self._promises.power_cut(stable)
 
     def _transfer(self, fault: Fault, draw: Random) -> None:
         self._cluster.hand_over(self._leader_or_any_node(draw).id, draw.choice([0, *self._reachable()]))
@@ -675,6 +670,14 @@ INJECTORS: Final[dict[str, Callable[[Faults, Fault, Random], None]]] = {
     **{f"partition {shape}": Faults._partition for shape in PARTITIONS},
 }
 """The method that injects each kind of fault, called by `Faults.do`. The kinds in RESTORES belong to `restores`."""
+
+
+def _has_synced_its_healing(life: Life) -> bool:
+    """Return whether a replica would not be suspect even after a restart."""
+    synced = life.node.log_model.synced
+    if synced.doubt is None:
+        return True
+    return life.store.identity.engine != PAXOS and max(synced.epochs.values(), default=0) > synced.doubt
 
 
 def synced_region(node: Node, cluster_id: str, draw: Random, room: int = 1) -> tuple[str, int] | None:

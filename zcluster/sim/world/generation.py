@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from zcluster.base.types import MS, PAXOS, Nanoseconds
+from zcluster.base.types import MS, NEVER, PAXOS, Nanoseconds
 from zcluster.config import FORMAT, ClusterSpec, NodeSpec, Settings, parse_durability
 from zcluster.consensus.api import CoreSettings
 from zcluster.machines.api import Machine
@@ -28,6 +28,7 @@ from zcluster.sim.world.faults import Faults, Promise
 from zcluster.sim.world.network import Network
 from zcluster.sim.world.operator import Operator
 from zcluster.sim.world.process import AMPLE_BYTES, Options
+from zcluster.sim.world.storm import Storm
 from zcluster.streams.service import Streams
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         memory_bytes_max, catch_up_bytes_max: see `CoreSettings`.
         unwritten_bytes_max: see `node.files.effects`.
         cached_reads: clients make cached reads.
+        is_storm: see `storm`.
     """
 
     election_timeout: Nanoseconds
@@ -57,6 +59,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     catch_up_bytes_max: int = 0
     unwritten_bytes_max: int = AMPLE_BYTES
     cached_reads: bool = False
+    is_storm: bool = False
 
     @property
     def weak(self) -> bool:
@@ -66,7 +69,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def loss_window(self) -> Nanoseconds | None:
         """How long before a power cut a committed write may still be unsynced; None if no write can be lost."""
         kind, interval_ms = parse_durability(self.durability)
-        return None if kind == "fsync" else (interval_ms + 2500) * MS if kind == "interval" else 1 << 62
+        slowest_sync_ms = {"interval": 2500, "buffered": 10_000, "none": NEVER // MS}.get(kind)
+        return None if slowest_sync_ms is None else (interval_ms + slowest_sync_ms) * MS
 
 
 class Generation:
@@ -99,7 +103,7 @@ class Generation:
             world,
             self.cluster,
             self.checkers,
-            voters_min=draw.choice(VOTERS_MIN),
+            voters_min=3 if plan.is_storm else draw.choice(VOTERS_MIN),
             election_timeout=plan.election_timeout,
         )
         self._world = world
@@ -123,7 +127,8 @@ class Generation:
     def expose(self, promises: Promise, clients: tuple[int, ...]) -> None:
         """Create the cluster's fault injector, `faults`. Partitions also affect the endpoints in `clients`."""
         plan = self._plan
-        self.faults = Faults(
+        injector = Storm if plan.is_storm else Faults
+        self.faults = injector(
             self._world,
             self.network,
             self.cluster,
@@ -153,7 +158,7 @@ def draw_options(plan: Plan, spec: ClusterSpec, core_class: EngineClass, draw: R
             lease_margin=timeout // 10,
             batch_bytes_max=draw.choice((400, 4000, 1 << 20)),
             inflight_max=draw.choice((1, 2, 8)),
-            retained_bytes_max=draw.choice((0, 500, 5000, 1 << 20)),
+            retained_bytes_max=draw.choice((0, 0, 0, 500) if plan.is_storm else (0, 500, 5000, 1 << 20)),
             catch_up_bytes_max=plan.catch_up_bytes_max,
             memory_bytes_max=plan.memory_bytes_max,
             thrifty_delay=draw.choice((0, MS, 5 * MS, 20 * MS)),

@@ -83,6 +83,10 @@ class Operator:
         return bool(self._wishes)
 
     @property
+    def has_acted(self) -> bool:
+        return self.busy or self._serial > 0
+
+    @property
     def members(self) -> Configuration:
         """Return the latest configuration that any replica has committed."""
         return self._checkers.configurations.committed
@@ -117,7 +121,7 @@ class Operator:
         candidates = [
             voter
             for voter in self.members.voters
-            if self._cluster.nodes[voter].created and not self._cluster.nodes[voter].out and self._survives(voter)
+            if self._cluster.nodes[voter].created and not self._cluster.nodes[voter].out and self.survives(voter)
         ]
         if not candidates:
             return
@@ -195,9 +199,9 @@ class Operator:
         """Return whether no other change is in flight, and a quorum survives whatever this one's outcome is."""
         self._forget_the_dead()
         others = any(asked != change for _, _, asked in self._asked.values())
-        return not others and (change.replica in self._gone or self._survives(0, change))
+        return not others and (change.replica in self._gone or self.survives(0, change))
 
-    def _survives(self, broken: ReplicaId, change: ConfigChange | None = None) -> bool:
+    def survives(self, broken: ReplicaId, change: ConfigChange | None = None) -> bool:
         """Whether every configuration keeps a quorum of intact voters, without `broken` and after `change`."""
         self._forget_the_dead()
         changes = [asked for _, _, asked in self._asked.values()] + ([change] if change is not None else [])

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -37,6 +37,7 @@ from zcluster.node.files.effects import UNWRITTEN_BYTES_MAX, FileRead
 from zcluster.node.files.fetch import FileReply, FileRequest
 from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.replica import Effects, Replica
+from zcluster.sim.checkers.recovery import LogModel
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
 from zcluster.sim.world.change_table import SimulatedTableWriter
@@ -55,6 +56,8 @@ AMPLE_BYTES: Final = 16 << 20
 STALLED_SHARE: Final = 0.1
 """Of the turns in a world with cached reads, those that stall after their first half."""
 STALL_MAX: Final[Nanoseconds] = 10 * MS
+OVERDUE_TURNS_MAX: Final = 2000
+"""A process spins if so many turns in a row leave its deadline in the past."""
 
 T = TypeVar("T")
 Received = tuple[ReplicaId, int, bytes]
@@ -132,10 +135,20 @@ class Life:
         self.capture: Capture | None = None
         self.table_writer: SimulatedTableWriter | None = None
         self.disk_due: Nanoseconds = NEVER
+        self.sync_due: Nanoseconds = NEVER
+        self.is_syncing = False  # in the background
+        self.overdue_turns = 0
         self.errors = node.disk.errors
         self.turn_pending = False
         self.free_at: Nanoseconds = 0
         self.wake_at: Nanoseconds = NEVER
+
+
+class Copy(NamedTuple):
+    """A copy of a node's disk, and the last incarnation that had started from it."""
+
+    disk: SimulatedDisk
+    incarnation: int
 
 
 class Node:
@@ -145,6 +158,7 @@ class Node:
         out: the reason why it never starts again.
         joined: it was added after the cluster's creation.
         idle_since: when its process stopped or was paused, and so ceased to sync.
+        boot: the machine's boot in which its last process started.
     """
 
     def __init__(self, replica: ReplicaId, name: str, disk: SimulatedDisk, *, joined: bool = False) -> None:
@@ -152,6 +166,9 @@ class Node:
         self.name = name
         self.disk = disk
         self.life: Life | None = None
+        self.log_model = LogModel(name)
+        self.copies: list[Copy] = []
+        self.boot = 0
         self.created = False
         self.joined = joined
         self.paused = False
@@ -221,7 +238,8 @@ class _Handler:
         """Delete all but the two newest checkpoints, and the log segments that neither they nor a follower need."""
         life = self._life
         life.files.checkpoint_added()
-        life.writer.trim(min(prune(life.node.disk, life.store.checkpoints, keep=2) + 1, life.replica.core.keeps_from))
+        keeps_from, newest = life.replica.core.keeps_from, life.replica.checkpoints.index
+        life.writer.trim(lambda: min(prune(life.node.disk, life.store.checkpoints, up_to=newest) + 1, keeps_from))
 
     def write_checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None:
         """Only note the checkpoint to write; `Loop._capture_step` writes it slice by slice."""
@@ -244,6 +262,7 @@ class Loop:
     Attributes:
         guard: runs code of a process, and handles a crash in it.
         on_reply: called with every answer to a client.
+        on_turn: called after every whole turn.
         exited: (replica, incarnation) of each process whose exit the kernel knows.
         old_code: the processes that run older code, each with the newest cluster version that it knows.
     """
@@ -259,6 +278,7 @@ class Loop:
         draw: Random,
     ) -> None:
         self.on_reply: Callable[[bytes, ReplicaId, bytes, bytes], None] = _nothing
+        self.on_turn: Callable[[Life], None] = _nothing
         self.exited: dict[tuple[ReplicaId, int], None] = {}
         self.old_code: dict[tuple[ReplicaId, int], int] = {}
         self.guard = guard
@@ -332,6 +352,7 @@ class Loop:
         self._carry_out(life, replica.turn(now, wall_ms), now)
         replica.applied.machine.maintain()
         self.checkers.stepped(node.id, core_of(life))
+        self.on_turn(life)
         life.free_at = self._world.now + self._options.service
         self._schedule_wake(life)
 
@@ -344,6 +365,7 @@ class Loop:
     def _feed(self, life: Life, replica: Replica, now: Nanoseconds) -> None:
         """Feed the inputs to the replica, in the order of `node.server`."""
         completion = life.writer.completed()
+        life.node.log_model.acknowledged(completion.seq, all_synced=not completion.unsynced_bytes)
         if completion.seq != life.persisted_seq:
             life.persisted_seq = completion.seq
             self.checkers.persisted(life.node.id, completion.seq)
@@ -389,6 +411,7 @@ class Loop:
     def _carry_out(self, life: Life, out: Effects, now: Nanoseconds) -> None:
         for batch in out.writes:
             self.checkers.submitted(life.node.id, batch)
+            life.node.log_model.submitted(batch)
         out.carry_out(_Handler(self, life, now))
         if out.writes or out.compacted is not None:
             self._schedule_disk(life)
@@ -399,6 +422,9 @@ class Loop:
         """Schedule the process's next wake-up. At most one is pending, and an early one schedules the next."""
         due = min(life.replica.next_deadline(), life.files.due)
         node = life.node
+        life.overdue_turns = life.overdue_turns + 1 if due <= self.local_time(node) else 0
+        if life.overdue_turns > OVERDUE_TURNS_MAX:
+            raise Violation("busy loop", f"the deadline of {node.name} stays in the past")
         if node.drift:
             due = due * 1_000_000_000 // (1_000_000_000 + node.drift) + 1
         if node.late:
@@ -468,7 +494,7 @@ class Loop:
         self.poke(life)
 
     def _disk_works(self, life: Life) -> None:
-        """Let a process's log writer write and sync, give the process a turn, and schedule a sync that is due later."""
+        """Let a process's log writer write and sync."""
         if life.node.life is not life:
             return
         life.disk_due = NEVER
@@ -477,14 +503,40 @@ class Loop:
             return
         self._world.trace.add(self._world.now, life.node.id, "disk")
         self.guard(life, life.writer.pump)
+        self._disk_worked(life)
+
+    def _disk_worked(self, life: Life) -> None:
+        """Give the process a turn, and schedule the writer's next work."""
         if life.node.life is not life:
             return
+        due = life.writer.next_deadline()
+        if due <= self._world.now and life.writer.completed().error is not None:
+            raise Violation("busy loop", f"the failed log writer of {life.node.name} still has a deadline")
+        if due < life.sync_due:
+            life.sync_due = due
+            self._world.at(due, self._sync_is_due, life)
+        if life.writer.has_background_work and not life.is_syncing:
+            life.is_syncing = True
+            self._world.after(self._disk_time(life.node), self._work_in_background, life)
         self.poke(life)
-        if life.node.life is life:
-            due = life.writer.next_deadline()
-            if due != NEVER and life.disk_due == NEVER:
-                life.disk_due = max(due, self._world.now + 1)
-                self._world.at(life.disk_due, self._disk_works, life)
+
+    def _sync_is_due(self, life: Life) -> None:
+        life.sync_due = NEVER
+        if life.node.life is life and life.disk_due == NEVER:
+            self._disk_works(life)
+
+    def _work_in_background(self, life: Life) -> None:
+        """Take one step of the log writer's helper thread."""
+        if life.node.life is not life:
+            return
+        if life.node.paused:
+            self._world.after(ASLEEP, self._work_in_background, life)
+            return
+        life.is_syncing = False
+        self._world.trace.add(self._world.now, life.node.id, "background sync")
+        if life.writer.has_background_work:
+            self.guard(life, life.writer.background_step)
+        self._disk_worked(life)
 
     def _capture_step(self, life: Life, capture: Capture) -> None:
         if life.node.life is not life or life.capture is not capture:
@@ -633,7 +685,7 @@ class CheckpointTransfer:
 
     def _begin_install(self, life: Life, installing: tuple[Any, ReplicaId, int, transfer.Piece]) -> None:
         life.installing = installing
-        self._world.after(self._random.randrange(MS, 5 * MS), self._finish_install, life)
+        self._world.after(self._random.randrange(MS, 5 * MS + life.node.slow_disk), self._finish_install, life)
 
     def _answer(self, life: Life, source: Any, piece: transfer.Piece, offset: int, verdict: int) -> None:
         sender, outgoing = source

@@ -22,7 +22,6 @@ know nothing of all this: they go on asking, and reach the new nodes.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -282,7 +281,12 @@ class Restores:
         generation = self._present()
         cluster, checkers = generation.cluster, generation.checkers
         left = [
-            n for n in cluster.present() if n.created and not checkers.replicas[n.id].damaged and not n.damaged_files
+            n
+            for n in cluster.present()
+            if n.created
+            and not cluster.is_harmed(n)
+            and not checkers.replicas[n.id].is_impaired
+            and not n.damaged_files
         ]
         if self._weak or not left:
             return
@@ -302,8 +306,7 @@ class Restores:
 
     def _examine(self, generation: Generation, node: Node) -> tuple[RecoveredStore, Rebuilt | None, _Recorder]:
         """Read a copy of what the node has left, as `admin.recover` does."""
-        disk = copy.deepcopy(node.disk)
-        disk.recover_from_faults()
+        disk = node.disk.copy(node.disk.random)
         settings = generation.spec.settings
         recorder = _Recorder(settings)
         store = generation.cluster.open_store(node, disk)

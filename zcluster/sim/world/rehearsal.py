@@ -1,0 +1,235 @@
+"""Starts that are rehearsed on a copy of a running replica's disk.
+
+A fault of recovery needs a rare state of the disk, a crash just then, and often damage too. A rehearsal supplies the
+last two at any moment, and the cluster need not survive them:
+
+    copy the disk -> a kill or a power cut -> damage -> perhaps a start that crashes -> a start, which is judged
+    -> a power cut, which must change nothing -> more writes -> a crash, perhaps with more damage -> a start, judged
+
+The judge is `checkers.recovery`. A rehearsal adds the rules that need to know the damage: a lost watermark, a lost
+checkpoint and a bad frame that the checkpoint covers cost no entry.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import msgspec
+
+from zcluster.base.types import KIND_FRAMES, PAXOS, Entry, StoredEntry, WriteBatch
+from zcluster.node import start
+from zcluster.sim.checkers.recovery import LogModel, Mishap, covered_index
+from zcluster.sim.checkers.replicas import Checkers
+from zcluster.sim.world import Violation, World
+from zcluster.sim.world.cluster import Cluster
+from zcluster.sim.world.disk import Crashed
+from zcluster.sim.world.harm import HARMS, harm_files, harm_newest_checkpoint, proven_frames
+from zcluster.sim.world.process import Node
+from zcluster.storage import record
+from zcluster.storage.checkpoint import list_checkpoints
+from zcluster.storage.recover import CHECKPOINTS, RecoveredStore, Store
+from zcluster.storage.writer import InlineWriter
+
+
+class Rehearsal:
+    """One rehearsal for a node whose process runs, and whose files are unharmed."""
+
+    def __init__(self, world: World, cluster: Cluster, checkers: Checkers, node: Node, draw: Random) -> None:
+        self._world = world
+        self._cluster = cluster
+        self._checkers = checkers
+        self._node = node
+        self._draw = draw
+        self._disk = node.disk.copy(draw)
+        self._boot = cluster.boot
+        self._digest = record.cluster_digest(cluster.spec.cluster_id)
+        self._is_paxos = cluster.spec.settings.engine == PAXOS
+        self._has_witness = draw.random() < 0.5  # the log must hold its own without one
+        self._mishap = Mishap()
+        self._keeps_entries = True
+        self._story: list[str] = []
+
+    def run(self) -> None:
+        """Rehearse.
+
+        Raises:
+            Violation: A start has broken a rule.
+        """
+        try:
+            self._crash()
+            harms = (self._harm_anything, self._lose_checkpoint, self._flip_covered, self._put_copy_back)
+            if self._draw.random() < 0.7:
+                self._draw.choice((*harms, *harms, self._harm_anything, self._lose_watermark, self._lose_vote))()
+            if self._draw.random() < 0.3:
+                self._crash_in_start()
+            store = self._open()
+            if self._is_refused(store):
+                return
+            self._judge(store)
+            if self._draw.random() < 0.5:
+                self._go_on(store)
+        except Violation as violation:
+            raise Violation(violation.name, f"{violation.detail} (rehearsed: {', '.join(self._story)})") from violation
+
+    # -- what happens to the copy -------------------------------------------------------------------------------------
+
+    def _crash(self) -> None:
+        keep = self._draw.choice((None, None, "nothing", "random"))
+        self._story.append("a kill" if keep is None else "a power cut")
+        self._disk.kill()
+        if keep is not None:
+            self._disk.lose_cache(keep)
+            self._boot += 1
+            is_weak = self._cluster.spec.settings.durability != "fsync"
+            self._mishap = msgspec.structs.replace(self._mishap, rebooted=True, drops_unsynced=is_weak)
+
+    def _crash_in_start(self) -> None:
+        self._disk.crash_after = self._draw.randint(1, 24 if self._mishap.harmed else 8)
+        self._story.append(f"a start up to its disk call {self._disk.crash_after}")
+        with suppress(Crashed):
+            self._open()
+        self._crash()
+
+    def _harmed(self, what: str, *, keeps_entries: bool = False) -> None:
+        self._story.append(what)
+        self._mishap = msgspec.structs.replace(self._mishap, harmed=True)
+        self._keeps_entries = keeps_entries
+        self._disk.flush(f"/{record.WATERMARK}")  # a later power cut must not take the evidence
+
+    def _harm_anything(self) -> None:
+        for harm in self._draw.choices(HARMS, k=self._draw.choice((1, 1, 2))):
+            if harm(self._disk, self._digest, self._draw):
+                self._harmed(harm.__name__.replace("_", " "))
+
+    def _lose_watermark(self) -> None:
+        """Harm the watermark, and perhaps a frame that a later one vouches for."""
+        frames = proven_frames(self._disk, self._digest)
+        harm_files(self._disk, self._disk.paths(f"/{record.WATERMARK}"), self._draw)
+        self._story.append("harm watermark")
+        vouched = [(path, frame) for path, frame in frames if frame.synced]
+        if vouched and self._draw.random() < 0.7:
+            path, frame = self._draw.choice(vouched[-3:])
+            self._disk.flip(path, frame.synced - 1, 0)
+            self._harmed("harm log")
+
+    def _lose_vote(self) -> None:
+        for path in (*self._disk.paths(".wal"), *self._disk.paths(f"/{record.WATERMARK}")):
+            self._disk.lose(path)
+        self._harmed("lose the whole log")
+
+    def _lose_checkpoint(self) -> None:
+        indices = self._checkpoint_indices()
+        if harm_newest_checkpoint(self._disk, self._digest, self._draw):
+            older = indices[1] if len(indices) > 1 else 0
+            self._harmed("harm newest checkpoint", keeps_entries=older >= self._node.log_model.fallback_from)
+
+    def _flip_covered(self) -> None:
+        """Flip a bit before the first frame that reaches the checkpoint, which the replica itself has written."""
+        covered = max(self._checkpoint_indices(), default=0)
+        frames = proven_frames(self._disk, self._digest)
+        for position, (path, frame) in enumerate(frames):
+            payload = bytes(self._disk.current[path].current[frame.start : frame.end]) if frame.valid else b""
+            records = record.decode_records(Path(path), payload, 0, len(payload))
+            if any(type_ == record.PUT and index >= covered for type_, _, index, _, _ in records):
+                if position and covered:
+                    path, frame = self._draw.choice(frames[:position][-8:])
+                    self._disk.flip(path, self._draw.randrange(frame.offset, frame.end), 0)
+                    assert self._node.life is not None
+                    is_own = self._node.log_model.fallback_from < covered == self._node.life.replica.checkpoints.index
+                    self._harmed("flip a covered bit", keeps_entries=is_own and self._is_synced(covered))
+                return
+
+    def _put_copy_back(self) -> None:
+        node = self._node
+        if node.copies and self._cluster.would_notice(node, copy := self._draw.choice(node.copies)):
+            if self._mishap.rebooted and copy.incarnation == node.log_model.incarnation:
+                return  # the power cut may have taken the evidence
+            self._disk.put_back(copy.disk, self._cluster.spec.data_directory(node.name))
+            self._has_witness = True
+            self._mishap = msgspec.structs.replace(self._mishap, put_back=True)
+            self._harmed("an older copy")
+
+    def _is_synced(self, index: int) -> bool:
+        epoch = self._node.log_model.synced.epochs.get(index)
+        return any(f"{index:020d}-{epoch or 0:020d}" in path for path in self._disk.durable)
+
+    def _checkpoint_indices(self) -> list[int]:
+        directory = self._cluster.spec.data_directory(self._node.name) / CHECKPOINTS
+        return [info.index for info in list_checkpoints(self._disk, directory)]
+
+    # -- what a start must find ---------------------------------------------------------------------------------------
+
+    def _open(self) -> Store:
+        memory_bytes_max = self._draw.choice((0, 1000, None))
+        return self._cluster.open_store(self._node, self._disk, memory_bytes_max, self._boot, self._has_witness)
+
+    def _is_refused(self, store: Store) -> bool:
+        """Return whether the node refuses to start for good. A single node that waits for a repair is still judged."""
+        try:
+            start.check_usable(store, self._cluster.spec, self._node.name)
+        except start.Refused as error:
+            if self._mishap.harmed and store.recovered.repair and not store.recovered.wiped:
+                return False
+            if self._disk.paths(".wal") and "harm watermark" not in self._story:
+                raise Violation("recovery", f"{self._node.name} is refused: {error}") from error
+            return True
+        return False
+
+    def _judge(self, store: Store) -> None:
+        node, found = self._node, store.recovered
+        node.log_model.check(found, self._mishap, is_paxos=self._is_paxos)
+        if self._mishap.harmed and self._keeps_entries:
+            node.log_model.check_log(found, self._mishap, is_paxos=self._is_paxos)
+        if max(self._checkpoint_indices(), default=0) > covered_index(found):
+            raise Violation("recovery", f"{node.name} keeps a checkpoint that it cannot use")
+        for entry in self._draw.sample(found.entries, min(3, len(found.entries))):
+            whole = store.log_reader.read(entry.index, entry.index + 1)[0] if isinstance(entry, StoredEntry) else entry
+            if whole != self._checkers.with_data(node.id, entry.index, entry.epoch):
+                raise Violation("storage", f"{node.name} reads another entry {entry.index} than it wrote")
+        self._judge_core(store)
+
+    def _judge_core(self, store: Store) -> None:
+        """Check the core that would run on this store."""
+        node, found, options = self._node, store.recovered, self._cluster.options
+        recovered = start.recovered_core(found, store.identity.configuration)
+        core = options.core_class(node.id, 1, options.core, recovered, self._draw, self._world.now)
+        self._checkers.check_started(node.id, found, core)
+        has_peers = len(core.membership.current.voters) > 1
+        is_free = self._mishap.rebooted or core.repair or found.clean_stop
+        if has_peers and not (is_free or core.stickiness.binds(self._world.now)):
+            raise Violation("lease", f"{node.name} would vote at once, against a promise that it may have made")
+
+    def _go_on(self, store: Store) -> None:
+        """Check that what was found is durable, and that the log can be continued."""
+        found = store.recovered
+        model = LogModel(self._node.name)
+        model.recovered(found)
+        self._mishap = Mishap()
+        self._story.append("a start")
+        if self._draw.random() < 0.6:
+            self._write_more(store, model)
+        self._crash()
+        if self._draw.random() < 0.3:
+            self._lose_checkpoint()
+        again = self._open()
+        if len(self._disk.paths(".damaged")) and again.recovered.damage and ".ckpt" in str(again.recovered.damage):
+            self._harmed("harm that the first start had no need to find")
+        model.check(again.recovered, self._mishap, is_paxos=self._is_paxos)
+        if model.incarnation:
+            self._judge_core(again)
+
+    def _write_more(self, store: Store, model: LogModel) -> None:
+        """Take an incarnation and append entries, as the replica would."""
+        found: RecoveredStore = store.recovered
+        writer = InlineWriter(store.wal, "fsync", lambda: None, lambda: self._world.now)
+        model.incarnation = start.take_incarnation(writer, lambda: None, found)
+        last = max(start.last_index(found), covered_index(found), found.chosen)
+        for seq in range(1, self._draw.randint(1, 3)):
+            entry = Entry(last + seq, start.hard_state(found).term, KIND_FRAMES, bytes(self._draw.choice((9, 3000))))
+            batch = WriteBatch(seq, entries=(entry,))
+            model.submitted(batch)
+            writer.submit(batch)
+            model.acknowledged(seq, all_synced=True)
+        self._story.append("more writes")
