@@ -21,6 +21,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -39,10 +40,12 @@ from zcluster.config import ClusterSpec, Settings, save_spec, with_fitting_quoru
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
-from zcluster.node.start import open_node_store
+from zcluster.node.start import open_node_store, witness_for
 from zcluster.platform.clock import monotonic
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
+from zcluster.storage.recover import RecoveredStore
+from zcluster.storage.witness import WITNESSES
 from zcluster.system import deployments, guests
 from zcluster.system.process import boot_id
 from zcluster.system.shared_data import read_addresses
@@ -55,15 +58,19 @@ MISSING: Final = "missing"
 UNREADABLE: Final = "unreadable"
 _NOT_COPIED: Final = shutil.ignore_patterns("lock", FILES, "*.damaged", "*.spare", "*.tmp")
 
+Accepted = dict[Index, tuple[Term, int | None]]
+"""By Paxos slot, a node's ballot and the hash of its value. A checkpoint tells only the ballot of its last slot."""
+
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The state of one node's data.
 
-    state: "sound"; "damaged" (some of it cannot be read); "suspect" (weak durability and a power cut: its end may be
-        missing); "missing"; "unreadable". `problem` says more.
+    state: "sound" (nothing is missing); "damaged" (its log was cut); "suspect" (its end may be missing, after a power
+        cut or in an older copy); "missing"; "unreadable". `problem` says more.
     index, epoch: of its last entry that can be applied. left_out: the number of entries after a gap.
     log_time_ms: when the last write in it was made, by the wall clock.
     lost_files: the number of stream segments in its state that no node has.
+    superseded: the number of entries up to `index`, from the first that lost to another node's value (Paxos).
     """
 
     node: str
@@ -74,6 +81,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     problem: str | None = None
     left_out: int = 0
     lost_files: int = 0
+    superseded: int = 0
 
     @property
     def usable(self) -> bool:
@@ -88,7 +96,38 @@ def survey(cluster: Cluster) -> dict[str, Finding]:
         StorageError: No room for the copies.
     """
     _refuse_running(cluster)
-    return {node.name: _examine(cluster.spec, node.name)[0] for node in cluster.spec.nodes}
+    examined = []
+    for node in cluster.spec.nodes:
+        finding, rebuilt, accepted = _examine(cluster.spec, node.name)
+        examined.append((finding, rebuilt.checkpoint_index if rebuilt else 0, accepted))
+        del rebuilt  # only one node's state is in memory at a time
+    logs = [accepted for _, _, accepted in examined]
+    findings = {}
+    for finding, covered, accepted in examined:
+        superseded = _count_superseded(accepted, range(covered + 1, finding.index + 1), logs) if accepted else 0
+        findings[finding.node] = msgspec.structs.replace(finding, superseded=superseded)
+    return findings
+
+
+def _count_superseded(own: Accepted, slots: range, logs: list[Accepted]) -> int:
+    """Count the slots from the first one in which a higher ballot has another value.
+
+    That value of `own` was never chosen, for every higher ballot would have proposed it again. A value that a
+    checkpoint hides is taken to differ, unless a third log shows it.
+    """
+    for slot in slots:
+        ballot, value = max((log[slot] for log in logs if slot in log), key=lambda held: (held[0], held[1] is not None))
+        if ballot > own[slot][0] and value != own[slot][1]:
+            return slots.stop - slot
+    return 0
+
+
+def _accepted(found: RecoveredStore) -> Accepted:
+    accepted: Accepted = {entry.index: (entry.epoch, hash((entry.kind, entry.data))) for entry in found.entries}
+    meta = found.checkpoint
+    if meta is not None and accepted.get(meta.index, (0, None))[0] < meta.epoch:
+        accepted[meta.index] = (meta.epoch, None)
+    return accepted
 
 
 def force_new(
@@ -111,7 +150,7 @@ def force_new(
     guests.require_owner(cluster.directory, "recover it")
     replica_id = cluster.spec.replica_id(node)
     _refuse_running(cluster)
-    finding, rebuilt = _examine(cluster.spec, node)
+    finding, rebuilt, _ = _examine(cluster.spec, node)
     if rebuilt is None or rebuilt.index == 0:
         raise StorageError(f"the data of {node} has nothing to recover: {finding.problem or 'it is empty'}")
     began = monotonic()
@@ -163,19 +202,22 @@ def _place_aside(directory: Path) -> Path:
     raise Conflict(f"{directory.with_name(base)} and its numbered variants already exist; try again in a second")
 
 
-def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None]:
+def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, Accepted]:
     """Open a copy of a node's data, because opening repairs it, and the original must stay unchanged."""
     if not (spec.data_directory(node) / "identity.json").exists():
-        return Finding(node=node, state=MISSING, problem="its data is missing"), None
+        return Finding(node=node, state=MISSING, problem="its data is missing"), None, {}
     disk = PosixDisk()
     with staging_directory(spec.path.parent) as place:
         copy = msgspec.structs.replace(spec, directory=str(place))
         try:
             shutil.copytree(spec.data_directory(node), copy.data_directory(node), ignore=_NOT_COPIED)
+            with suppress(OSError):  # the data can be recovered without them
+                shutil.copytree(spec.path / WITNESSES, copy.path / WITNESSES)
         except (OSError, shutil.Error) as error:
-            return Finding(node=node, state=UNREADABLE, problem=f"its files cannot be copied: {error}"), None
+            return Finding(node=node, state=UNREADABLE, problem=f"its files cannot be copied: {error}"), None, {}
         try:
-            store = open_node_store(disk, copy, node, create=False, boot_id=boot_id())
+            witness = witness_for(copy, node, lambda name: disk)
+            store = open_node_store(disk, copy, node, create=False, boot_id=boot_id(), witness=witness)
             try:
                 rebuilt = rebuild(disk, store, spec)
             finally:
@@ -183,13 +225,9 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None]:
                 store.close()
         except Error as error:
             problem = str(error).replace(str(place), str(spec.path))
-            return Finding(node=node, state=UNREADABLE, problem=problem), None
+            return Finding(node=node, state=UNREADABLE, problem=problem), None, {}
         found = store.recovered
-    state, problem = SOUND, ""
-    if found.repair or found.wiped or found.damage is not None:
-        state, problem = DAMAGED, (rebuilt.lost or "a repair is pending").replace(str(place), str(spec.path))
-    elif found.suspect_after is not None:
-        state, problem = SUSPECT, "a power failure may have truncated its log (weak durability)"
+    state, problem = _state_of(found, rebuilt)
     return (
         Finding(
             node=node,
@@ -197,12 +235,24 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None]:
             index=rebuilt.index,
             epoch=rebuilt.epoch,
             log_time_ms=rebuilt.log_time_ms,
-            problem=problem or None,
+            problem=problem.replace(str(place), str(spec.path)) or None,
             left_out=rebuilt.left_out,
             lost_files=_count_lost(rebuilt.seed(file_directories(disk, spec, node))),
         ),
         rebuilt,
+        _accepted(found) if spec.settings.engine == PAXOS else {},
     )
+
+
+def _state_of(found: RecoveredStore, rebuilt: Rebuilt) -> tuple[str, str]:
+    """Return the state and the problem of a node whose data could be read."""
+    if found.older_copy:
+        return SUSPECT, "its files are an older copy"
+    if rebuilt.lost:
+        return DAMAGED, rebuilt.lost
+    if found.suspect_after is not None:
+        return SUSPECT, "a power failure with weak durability, or a rollback, may have truncated its log"
+    return SOUND, "" if found.damage is None else f"nothing is missing, despite damage ({found.damage})"
 
 
 def _count_lost(state: SeedState) -> int:
@@ -229,31 +279,49 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
     if not chosen.usable:
         raise InvalidInput(f"nothing can be recovered from {node}: {chosen.problem}")
     lines = [
-        f"{node} becomes the only node of a new cluster, with all its data: everything up to entry {chosen.index:,}, "
+        f"{node} becomes the only node of a new cluster, with everything up to entry {chosen.index:,}, "
         f"last written {_when(chosen.log_time_ms)}."
     ]
     if chosen.problem:
         lines.append(f"Its data is {chosen.state}: {chosen.problem}.")
-    lines.append(
-        f"Writes that had not reached {node} are LOST, even acknowledged ones. Writes that had reached it are kept, "
-        "even if they were never acknowledged."
-    )
+    if is_lossless(findings, node):
+        lines.append("All acknowledged writes are kept, and perhaps some that were never acknowledged.")
+    elif chosen.state != SOUND:
+        lines.append(
+            f"Writes after entry {chosen.index:,} may be LOST, even acknowledged ones that had reached {node}. "
+            "Earlier ones in its log are kept, even if they were never acknowledged."
+        )
+    else:
+        lines.append(
+            f"Writes that had not reached {node} are LOST, even acknowledged ones. Writes that had reached it are "
+            "kept, even if they were never acknowledged."
+        )
+    if chosen.superseded:
+        first = chosen.index - chosen.superseded + 1
+        lines.append(f"Another node has a newer value for entry {first:,}, which is LOST.")
     if chosen.left_out:
         lines.append(
             f"{chosen.left_out:,} later entries in its log are LOST too: entry {chosen.index + 1:,}, which comes "
-            f"before them, never reached {node}."
+            f"before them, is missing on {node}."
         )
     if chosen.lost_files:
         lines.append(f"The records of {plural(chosen.lost_files, 'stream segment')} are LOST: no node has the files.")
     best = _furthest(findings, settings)
     if best is not None and _reach(best, settings.engine) > _reach(chosen, settings.engine):
-        lines.append(f"{best.node} has more data, up to entry {best.index:,}: recover from that node instead.")
+        more = "more" if best.index > chosen.index else "newer"
+        lines.append(f"{best.node} has {more} data, up to entry {best.index:,}: recover from that node instead.")
     if enough := _sound_and_enough(findings, settings):
         they = f"{enough[0]} is intact, and is" if len(enough) == 1 else f"{', '.join(enough)} are intact, and are"
         lines.append(f"{they} enough: `up` needs no recovery and loses nothing.")
     if settings.accept_quorum > 1:
         lines.append("The new cluster uses majority quorums, because one node cannot form a larger accept quorum.")
     return lines
+
+
+def is_lossless(findings: dict[str, Finding], node: str) -> bool:
+    """Return whether `node` certainly has every acknowledged write: it is the only node, and lacks nothing."""
+    found = findings[node]
+    return len(findings) == 1 and found.state == SOUND and not (found.left_out or found.lost_files)
 
 
 def advise(findings: dict[str, Finding], spec: ClusterSpec) -> str:
@@ -282,15 +350,16 @@ def _sound_and_enough(findings: dict[str, Finding], settings: Settings) -> list[
 def _furthest(findings: dict[str, Finding], settings: Settings) -> Finding | None:
     """Return the usable node whose log is the most advanced, or None if no node is usable."""
     usable = [f for f in findings.values() if f.usable]
-    return max(usable, key=lambda f: _reach(f, settings.engine), default=None)
+    return max(usable, key=lambda f: (_reach(f, settings.engine), -f.superseded), default=None)
 
 
 def _reach(finding: Finding, engine: str) -> tuple[int, int]:
     """Return the key by which the nodes' data is ranked.
 
-    In Raft, the log with the later epoch wins. In Paxos, no entry is ever removed and each slot has its own epoch.
+    In Raft, the log with the later epoch wins. In Paxos each slot has its own ballot, so the last one says nothing
+    about the others: the longest run of values that may have been chosen wins.
     """
-    return (finding.index, finding.epoch) if engine == PAXOS else (finding.epoch, finding.index)
+    return (0, finding.index - finding.superseded) if engine == PAXOS else (finding.epoch, finding.index)
 
 
 def _when(log_time_ms: int) -> str:

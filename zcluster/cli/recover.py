@@ -46,7 +46,7 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     writes may be lost and asks for confirmation. The cluster must be stopped; it is kept under another name.
 
     Use it also when a Paxos cluster with a custom accept quorum has lost too many nodes to elect a proposer, or when a
-    cluster with weak durability (interval, none) has lost a node whose vote it needs after a power failure.
+    cluster with weak durability (any but fsync) has lost a node whose vote it needs after a power failure.
     """
     from zcluster.admin import recover, redeploy
     from zcluster.cli.shared.startup import StepReporter, show_ending
@@ -69,7 +69,8 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     if not app.yes:
         if app.json or not sys.stdin.isatty():
             details = f": {' '.join(lines[1:])}" if app.json else "; nothing was changed."
-            raise InvalidInput(f"this may lose acknowledged writes{details} To confirm, add --yes")
+            effect = "replaces the cluster" if recover.is_lossless(findings, node) else "may lose acknowledged writes"
+            raise InvalidInput(f"this {effect}{details} To confirm, add --yes")
         click.confirm(f"Create a new cluster from {node} alone?", abort=True, err=True)
     began = time.monotonic()
     recovered, report, kept = recover.force_new(cluster, node, wait_s, StepReporter(app), partial(show_copying, app))

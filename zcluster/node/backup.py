@@ -137,7 +137,7 @@ def _summary(checkpoint: CheckpointReader) -> SnapshotSummary:
 
 # -- the state of a dead cluster ---------------------------------------------------------------------------------------
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
-    """`index`, `epoch`: of the last entry applied (0: nothing). `lost`: what could not be read, in words. `left_out`:
+    """`index`, `epoch`: of the last entry applied (0: nothing). `lost`: why the log was cut, if it was. `left_out`:
     entries that were read but cannot be applied, because one before them is missing (Paxos chooses out of order).
     `unwritten`: the content of the files that the entries behind the checkpoint have created."""
 
@@ -205,7 +205,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
         epoch=applied.epoch,
         log_time_ms=applied.meta.log_time_ms,
         checkpoint_index=last.index,
-        lost=str(recovered.damage) if recovered.damage is not None else None,
+        lost=str(recovered.damage or "an earlier start found its log incomplete") if recovered.repair else None,
         left_out=sum(entry.index > applied.index for entry in entries),
         unwritten=unwritten,
     )
