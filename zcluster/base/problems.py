@@ -106,10 +106,10 @@ PROBLEMS: Final = {
     "network_flaky": "{nodes} flaky",
     "states_differ": "the state of {nodes} differs from that of the others at entry {index:,}",
     "no_leader": "no {role}",
-    "no_election": "after a power failure with this durability the first election needs every voter; missing: {nodes}",
+    "no_election": "some nodes may lack acknowledged writes, so the first election needs every voter; missing: {nodes}",
     "no_successor": "writes continue while {nodes} is up; electing another proposer needs {needed} of {voters} voters",
     "no_proposer": "no node can become the proposer: that needs {needed} of {voters} voters",
-    "majority_repairing": "most nodes are damaged and have no intact peers to repair from: restore their data",
+    "majority_repairing": "too few nodes have complete data to elect a leader, and only a leader can repair the others",
     "quota_near": "the store holds {percent}% of its quota of {quota_bytes:,} bytes; beyond it, adding data fails",
     "quota_reached": "the store is full, at {percent}% of its quota of {quota_bytes:,} bytes: adding data fails",
     "streams_near_full": "the streams take {percent}% of their {streams_bytes_max:,} bytes; beyond that, appends fail",
@@ -160,6 +160,8 @@ PROBLEMS: Final = {
     "consumer_blocked": "the consumer {consumer} is blocked",
     "postgresql_not_durable": "PostgreSQL runs with fsync off, so a crash of its machine can lose or damage the data",
     "data_went_back": "the server went back to an older copy of the data, as a client noticed {age} ago",
+    "data_rolled_back": "{nodes} started from older copies of the files; later writes that no other node had are lost",
+    "node_stuck": "{nodes} cannot catch up, and has made no progress for {age}",
     "etcd_server_down": "the etcd server {server} does not serve",
     "nats_server_down": "the NATS server {server} does not serve",
     "tasks_without_workers": "there are no workers; waiting tasks: {queued:,}",
@@ -238,12 +240,22 @@ FIRST: Final = {
     "finish_upgrade": "once no node runs an older release, only the quota bounds keys with a ttl: ",
     "restore_accept_quorum": "set accept_quorum back in {directory}/cluster.json, then: ",
     "check_disk": "check the disk of {directory} (is it full?), then: ",
-    "restore_data": "put the data of {nodes} back in {directory}/data/{nodes}, then: ",
+    "restore_data": "put the data of {nodes} back in {directory}/data/{nodes} (an older copy lacks writes), then: ",
+    "copy_from_peers": "or, to discard the files of {nodes} and copy the data from its peers: ",
+    "accept_rollback": "repeat any lost writes; this warning ends after a day, or when those nodes restart",
+    "stop_to_recover": "to go on with the data that is left: {command} down, then: ",
     "see_log": "see {command} logs {nodes}, then: ",
     "stop_if_lost": "if the data of {nodes} is permanently lost: {command} down, then: ",
     "save_readable": "or, to save the data that is still readable: {command} down, then: ",
     "give_up_writes": "if {nodes} cannot come back, give up the writes that no other node has: ",
 }
+
+
+def older_copy_text(*, rolled_back: bool) -> str:
+    """Return what a node says when it finds that its files are an older copy."""
+    if rolled_back:
+        return "its files are an older copy, and it goes on from them; later writes that no other node has are LOST"
+    return "its files are an older copy; it does not vote until it has caught up"
 
 
 def details(items: Iterable[Problem | Fix | ChangeStep]) -> list[Facts]:

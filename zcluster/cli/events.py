@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster.base.problems import older_copy_text
 from zcluster.cli.logs import Follower
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import INTERRUPTED, App, pass_app
@@ -338,6 +339,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "file_failed": lambda e: f"cannot write a stream segment, and will try again: {e['reason']}",
     "disk_low": lambda e: f"the disk is nearly full, with {e['free_bytes']:,} bytes free: appends are refused",
     "slow_sync": lambda e: f"the disk took {e['ms']:.0f} ms to sync",
+    "older_copy": lambda e: older_copy_text(rolled_back=e["rolled_back"]),
     "repaired": lambda e: "repaired: its log is complete again",
     "draining": lambda e: "stopping: handing over leadership and writing a checkpoint",
     "stopped": lambda e: "stopped cleanly",

@@ -358,10 +358,7 @@ def footer(status: Status, command: str) -> list[str]:
     lines += _job_summary(status)
     lines += _service_table(status.services) + _consumer_table(status.consumers)
     lines += quorum_lines(status)
-    durability = status.durability
-    if durability != "fsync":
-        window = f"the last {durability.partition(':')[2]} of" if durability.startswith("interval") else "recent"
-        lines.append(f"Durability: {durability}: a power failure may lose {window} writes; a process crash loses none")
+    lines += _durability_lines(status)
     change = status.change
     if change:
         lines.append(f"Change: to {plural(change.nodes, 'node')} · {change.text}")
@@ -371,6 +368,23 @@ def footer(status: Status, command: str) -> list[str]:
     if verified is not None and verified.equal:
         lines.append(f"Verified: equal states of {' '.join(verified.nodes)} at entry {verified.index:,}")
     return lines + _advice(status, command)
+
+
+def _durability_lines(status: Status) -> list[str]:
+    """Say what a power failure may lose, and how much each node has not yet synced."""
+    durability = status.durability
+    if durability == "fsync":
+        return []
+    window = f"the last {durability.partition(':')[2]} of" if durability.startswith("interval") else "recent"
+    lines = [f"Durability: {durability}: a power failure may lose {window} writes; a process crash loses none"]
+    amounts = []
+    for name, reply in status.replies.items():
+        if reply.unsynced_bytes:
+            age = "" if reply.unsynced_ms is None else f" for {reply.unsynced_ms:,} ms"
+            amounts.append(f"{name} {size_text(reply.unsynced_bytes)}{age}")
+    if status.replies:
+        lines.append(f"Unsynced: {' · '.join(amounts) or 'nothing'}")
+    return lines
 
 
 def problem_lines(status: Status) -> list[str]:

@@ -56,6 +56,8 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_applied_index": Metric(GAUGE, "Index of the last applied log entry", ("node",)),
     "zcluster_checkpoint_index": Metric(GAUGE, "Index of the last log entry in the newest checkpoint", ("node",)),
     "zcluster_log_written_bytes": Metric(COUNTER, "Bytes written to the log", ("node",)),
+    "zcluster_log_unsynced_bytes": Metric(GAUGE, "Bytes of the log that are not yet synced", ("node",)),
+    "zcluster_log_unsynced_seconds": Metric(GAUGE, "Age of the oldest write that is not yet synced", ("node",)),
     "zcluster_log_sync_seconds": Metric(HISTOGRAM, "Duration of log syncs", ("node",)),
     "zcluster_disk_bytes": Metric(GAUGE, "Disk space used by the log, checkpoints and streams", ("node", "part")),
     # -- tasks

@@ -144,6 +144,8 @@ def _of_node(name: str, reply: NodeReply) -> Iterator[Sample]:
         "leases": reply.leases,
         "watches": reply.watches,
         "log_written_bytes": reply.bytes_written,
+        "log_unsynced_bytes": reply.unsynced_bytes,
+        "log_unsynced_seconds": None if reply.unsynced_ms is None else reply.unsynced_ms / 1000,
         "store_bytes": reply.store_bytes,
         "store_quota_bytes": reply.quota_bytes or None,
         "streams_bytes": reply.streams_bytes,

@@ -20,6 +20,7 @@
       peers             addresses and deaths of peers, network faults
       observe           log lines, events, status
       meter             counters for metrics
+      catch_up          notices followers that do not catch up, for the status
     files               writes, reads, repairs and deletes the files that services own
     start               from a data directory to a replica
     features            the registered services and their duties

@@ -394,6 +394,10 @@ class SnapshotReceiver:
         self._result: tuple[bytes, Envelope, Piece, Machine | None] | None = None
         self.dropped = 0
 
+    @property
+    def failure(self) -> str | None:
+        return self._incoming.failure
+
     def receive(self, limit: int, leader: ReplicaId, now: Nanoseconds) -> None:
         """Handle at most `limit` checkpoint pieces and file requests. `leader` is the replica that this one follows."""
         for parts in self.inbox.receive(limit):

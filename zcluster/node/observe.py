@@ -14,12 +14,15 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from zcluster.base.histogram import Histogram
+from zcluster.base.problems import older_copy_text
 from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId
 from zcluster.config import ClusterSpec, parse_durability
 from zcluster.consensus.core import Core
 from zcluster.consensus.slots import Slots
 from zcluster.events import EventLog
 from zcluster.node.replica import Replica
+from zcluster.storage.policy import LAG_MAX
+from zcluster.storage.recover import RecoveredStore
 from zcluster.storage.writer import Completion
 from zcluster.text.escaping import escape_lines
 from zcluster.transport.faults import ALL_PEERS, Rule
@@ -122,6 +125,11 @@ class EventRecorder:
         self._repairing = status.repair
         self.record("replica_started", incarnation=incarnation, last_index=status.last_index, damage=damage)
 
+    def found_older_copy(self) -> None:
+        """Record, after `started`, that this process has found files older than those that the last one left."""
+        log(self._node, older_copy_text(rolled_back=not self._repairing))
+        self.record("older_copy", rolled_back=not self._repairing)
+
     def exited(self, peer: ReplicaId, now: Nanoseconds) -> None:
         """Record that a peer's process has exited, and keep the time for the event of a takeover from it."""
         self._exited[peer] = now
@@ -222,6 +230,11 @@ class EventRecorder:
         return self._name_of(replica) or f"replica {replica}"
 
 
+def damage_of(recovered: RecoveredStore) -> str | None:
+    """Return the damage that was found at the start. An older copy is not damaged."""
+    return None if recovered.damage is None or recovered.older_copy else str(recovered.damage)
+
+
 def describe_node(
     spec: ClusterSpec,
     node: str,
@@ -232,7 +245,7 @@ def describe_node(
     started: Nanoseconds,
     now: Nanoseconds,
     counters: dict[str, int],
-    damage: str | None,
+    recovered: RecoveredStore,
     faults: list[dict[str, Any]],
 ) -> dict[str, Any]:
     """The answer to a STATUS request. `counters`: messages dropped and unsent, for those who look for trouble."""
@@ -262,13 +275,17 @@ def describe_node(
         "incarnation": incarnation,
         "repair": core.repair,
         "suspect": core.suspect,
-        "damage": damage,
+        "damage": damage_of(recovered),
+        "older_copy": recovered.older_copy,
+        "rolled_back": recovered.older_copy and not recovered.repair,
+        "checkpoint_lost": replica.checkpoints.is_lost,
         "engine": spec.settings.engine,
         "cluster_version": replica.applied.machine.version,
         "cluster_version_known": replica.applied.knows,
         "durability": spec.settings.durability,
-        "loss_window_ms": {"fsync": 0, "interval": interval_ms, "none": None}[mode],
+        "loss_window_ms": {"buffered": interval_ms + LAG_MAX // MS, "none": None}.get(mode, interval_ms),
         "unsynced_bytes": completion.unsynced_bytes,
+        "unsynced_ms": max(0, now - (completion.unsynced_since or now)) // MS,
         "syncs": completion.syncs,
         "last_sync_us": completion.last_sync_ns // 1000,
         "max_sync_us": completion.max_sync_ns // 1000,

@@ -149,6 +149,7 @@ class Incoming:
     """The follower's end: one transfer at a time, then `finish` verifies and restores.
 
     Between the end of `gather` and `finished`, pieces of other transfers are refused.
+    `failure` says why the last checkpoint could not be stored, until one is.
     """
 
     def __init__(
@@ -158,6 +159,7 @@ class Incoming:
         self._named: Sequence[OwnedFile] = ()
         self.offset = 0
         self.complete = False
+        self.failure: str | None = None
         self._disk = disk
         self._checkpoints = checkpoints
         self._cluster_id = cluster_id
@@ -195,7 +197,8 @@ class Incoming:
                 return REFUSED
             complete = self._file.write(piece.offset, data)
             self._named = self._file.files() if complete else ()
-        except StorageError:
+        except StorageError as error:
+            self.failure = str(error)
             self.abort()
             return REFUSED
         self.offset += len(data)
@@ -229,8 +232,10 @@ class Incoming:
             path = self._file.finish()
             machine = self._new_machine()
             machine.restore(read_checkpoint(self._disk, path))
-        except (StorageError, ValueError):
+        except (StorageError, ValueError) as error:
+            self.failure = str(error)
             return None
+        self.failure = None
         return machine
 
     def finished(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Fix, Problem, text
+from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Fix, Problem, older_copy_text, text
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
 from zcluster.status.app_problems import explain_apps
 from zcluster.status.archive import explain_archive
@@ -207,8 +207,10 @@ def _explain_processes(status: Status) -> Findings:
         election_problems, election_fixes = _explain_election(status)
         problems += election_problems
         fixes += election_fixes
-    if sum(node.repair for node in status.nodes) > len(status.nodes) // 2:
-        problems.append(Problem("majority_repairing"))
+        if any(node.repair for node in status.nodes) and _intact_voters(status) < status.quorums.leader:
+            problems.append(Problem("majority_repairing"))
+            if not any(fix.verb == "recover" for fix in fixes):
+                fixes.append(Fix("recover", (), "stop_to_recover"))
     paused = [node.name for node in status.nodes if node.paused]
     if any(router.paused for router in status.routers):
         paused.append("router")
@@ -249,8 +251,15 @@ def _node_problem(node: NodeStatus, status: Status) -> Problem | None:
     if node.phase == JOINING:
         return Problem("node_learner", about)
     if node.repair:
-        return Problem("node_repairing", about, {"reason": node.reply.damage or "damaged data"})
+        reason = older_copy_text(rolled_back=False) if node.reply.older_copy else node.reply.damage
+        return Problem("node_repairing", about, {"reason": reason or "an earlier start found its log incomplete"})
     return None
+
+
+def _intact_voters(status: Status) -> int:
+    """Count the voters that are not known to lack data. Under a leader, a repair will soon be over."""
+    lacking = [node for node in status.nodes if node.failure_code == DATA_LOST or (node.repair and not status.leader)]
+    return status.quorums.voters - sum(node.voter for node in lacking)
 
 
 def _start_fixes(status: Status) -> list[Fix]:
@@ -260,8 +269,7 @@ def _start_fixes(status: Status) -> list[Fix]:
     """
     down = [node for node in status.nodes if node.down is not None and _is_needed(node, status)]
     lost = [node.name for node in down if node.failure_code == DATA_LOST]
-    intact_voters = status.quorums.voters - sum(name in status.voters for name in lost)
-    can_wipe = intact_voters >= max(status.quorums.leader, status.quorums.write)
+    can_wipe = _intact_voters(status) >= max(status.quorums.leader, status.quorums.write)
     startable = tuple(node.name for node in down if not node.failure)
     fixes = []
     if startable:
@@ -271,6 +279,9 @@ def _start_fixes(status: Status) -> list[Fix]:
     if full:
         fixes.append(Fix("", (), "make_room", {"directory": status.directory, "nodes": full}))
     fixes += [_fix_failure(node, status.directory, can_wipe) for node in failed if not node.disk_full]
+    if can_wipe and status.leader:
+        refused = [fix.args[0] for fix in fixes if fix.first == "restore_data"]
+        fixes += [Fix("start", (name, "--wipe"), "copy_from_peers", {"nodes": [name]}) for name in refused]
     if lost and not can_wipe:
         fixes.append(Fix("recover", (), "stop_if_lost", {"nodes": lost}))
     elif status.quorums.voters == 1 and any(fix.first == "restore_data" for fix in fixes):
@@ -287,7 +298,7 @@ def _fix_failure(node: NodeStatus, directory: str, can_wipe: bool) -> Fix:
 
 
 def _explain_election(status: Status) -> Findings:
-    """Explain an election that waits for every voter, after a power failure with weak durability.
+    """Explain an election that waits for every voter, after a power failure with weak durability or a rollback.
 
     A majority is not enough then, because any voter may be the only one that still has an acknowledged write.
     """

@@ -32,6 +32,8 @@ Explained = Iterator[tuple[Problem, list[Fix]]]
 
 def explain_further(status: Status) -> Explained:
     """Yield each problem of a running cluster that `problem_details` lacks, with its fixes."""
+    yield from _of_rollback(status)
+    yield from _of_stuck_followers(status)
     yield from _of_servers(status.shared_data)
     if status.queued and not status.workers_expected:
         yield Problem("tasks_without_workers", facts={"queued": status.queued}), [Fix("scale", ("--workers", "1"))]
@@ -52,6 +54,37 @@ def is_storing_first_base(archive: ArchiveStatus | None) -> bool:
     if archive is None or archive.state != "running" or archive.error:
         return False
     return not archive.index and archive.lag_seconds <= FIRST_BASE_S
+
+
+def _of_rollback(status: Status) -> Explained:
+    replies = status.replies.items()
+    nodes = tuple(name for name, reply in replies if reply.rolled_back and reply.uptime_ms < 1000 * WENT_BACK_S)
+    if nodes:
+        yield Problem("data_rolled_back", nodes), [Fix("", first="accept_rollback")]
+
+
+def _of_stuck_followers(status: Status) -> Explained:
+    """Explain the followers that the leader reports. One that does not answer has another problem already."""
+    leader = status.replies.get(status.leader or "")
+    if leader is None:
+        return
+    by_replica = {stuck.replica_id: stuck for stuck in leader.stuck_followers}
+    for node in status.nodes:
+        stuck = by_replica.get(node.replica_id)
+        if stuck is None or node.reply is None:
+            continue
+        fix = Fix("restart", (node.name,), "check_disk", {"directory": status.directory})
+        if not stuck.failed_transfers:
+            reason = "it answers, but stores no entries"
+        elif leader.checkpoint_lost:
+            reason = f"{status.leader} cannot replace its damaged checkpoint"
+            fix = Fix("checkpoint", (), fix.first, fix.facts)
+        else:
+            reason = f"sending it a checkpoint has failed {plural(stuck.failed_transfers, 'time')}"
+            if node.reply.receive_failure:
+                reason += f" ({node.reply.receive_failure})"
+        facts = {"seconds": stuck.seconds, "age": age_text(stuck.seconds), "reason": reason}
+        yield Problem("node_stuck", (node.name,), facts), [fix]
 
 
 def _of_servers(shared: SharedData | None) -> Explained:

@@ -159,6 +159,14 @@ class LogTail(Struct, kw_only=True):
     runs: list[tuple[int, int, int]]
 
 
+class StuckFollower(Struct, kw_only=True):
+    """A follower that answers its leader, but has stored none of the entries that it lacks for `seconds`."""
+
+    replica_id: int
+    seconds: int
+    failed_transfers: int
+
+
 class NodeMetrics(Struct, kw_only=True):
     leader_changes: int
     unserved_ns: int
@@ -175,8 +183,11 @@ class NodeReply(Reply, kw_only=True):
     """A replica's status. `leader`, `voters`, `learners` and the keys of `match_index` are replica ids.
 
     Attributes:
-        repair: its log is damaged, and it does not vote until its peers have repaired it.
-        suspect: it may have lost acknowledged writes in a power failure.
+        repair: its log is incomplete, and it does not vote until its peers have repaired it.
+        suspect: it may have lost acknowledged writes, in a power failure or a rollback.
+        older_copy: its process found an older copy of its files. `rolled_back`: and went on from it without a repair.
+        checkpoint_lost: its newest checkpoint is damaged, and not yet replaced.
+        receive_failure: why it could not store the last checkpoint that it was sent.
         leases: the leases and the `ttl_keys` together. `lease_keys`: the keys of the lease that has most.
         limits: setting -> the value in force; empty if the node runs an older release.
         digests: log index -> the digest of its state at that index.
@@ -202,12 +213,19 @@ class NodeReply(Reply, kw_only=True):
     repair: bool = False
     suspect: bool = False
     damage: str | None = None
+    older_copy: bool = False
+    rolled_back: bool = False
+    checkpoint_lost: bool = False
+    receive_failure: str | None = None
+    stuck_followers: list[StuckFollower] = []
+    uptime_ms: int = 0
     cluster_version: int = 1
     cluster_version_known: int = 1
     syncs: int = 0
     last_sync_us: int = 0
     max_sync_us: int = 0
     unsynced_bytes: int = 0
+    unsynced_ms: int | None = None
     bytes_written: int = 0
     leases: int = 0
     ttl_keys: int = 0

@@ -69,6 +69,15 @@ def test_a_stalled_disk_of_a_follower_stops_neither_heartbeats_nor_the_cluster(c
 
 
 @pytest.mark.deep(keep=["paxos"])
+def test_status_names_a_follower_whose_disk_stays_stalled(cluster: zcluster.LocalCluster) -> None:
+    name = next(n for n in cluster.nodes if n != cluster.wait_leader().name)
+    with cluster.connect() as client, stalled(cluster, name):
+        client.kv.put("k", b"0")
+        until(lambda: any(f"{name} cannot catch up" in problem for problem in cluster.status()["open_problems"]))
+    until(lambda: not cluster.status()["open_problems"])
+
+
+@pytest.mark.deep(keep=["paxos"])
 def test_a_leader_whose_disk_is_stuck_hands_over_and_writes_go_on(cluster: zcluster.LocalCluster) -> None:
     """Within a bounded time, without an election timeout, and with nothing lost; it follows while it is stuck."""
     with cluster.connect() as client:

@@ -164,6 +164,32 @@ def test_majority_repairing_is_no_quorum(spec: ClusterSpec) -> None:
     status = describe(spec, supervisor(), answers("n2", "n3", leader=0))
     assert status["state"] == "no_quorum"
     assert "majority_repairing" in codes(status)
+    assert [fix["verb"] for fix in status["fix_details"]] == ["recover"]
+    assert "majority_repairing" not in codes(describe(spec, supervisor(), answers("n2", "n3")))
+
+
+def test_one_node_in_repair_and_one_without_data_need_a_recovery(spec: ClusterSpec) -> None:
+    said = answers("n2", leader=0)
+    del said["n3"]
+    status = describe(spec, supervisor(n3="DataLost: missing"), said)
+    assert "majority_repairing" in codes(status)
+    assert [(fix["verb"], fix["args"]) for fix in status["fix_details"]] == [("start", ["n3"]), ("recover", [])]
+
+
+@pytest.mark.parametrize(
+    ("failed", "is_lost", "reason", "verb"),
+    [(0, False, "stores no entries", "restart"), (5, False, "no room", "restart"), (5, True, "damaged", "checkpoint")],
+)
+def test_stuck_follower_is_a_warning(spec: ClusterSpec, failed: int, is_lost: bool, reason: str, verb: str) -> None:
+    said = answers()
+    stuck = {"replica_id": 3, "seconds": 12, "failed_transfers": failed}
+    said["n1"] |= {"stuck_followers": [stuck], "checkpoint_lost": is_lost}
+    said["n3"]["receive_failure"] = "no room"
+    status = describe(spec, supervisor(), said)
+    assert (status["state"], status["problems"]) == ("healthy", [])
+    problem, fix = status["open_problem_details"][0], status["open_fix_details"][0]
+    assert (problem["code"], problem["nodes"], fix["verb"]) == ("node_stuck", ["n3"], verb)
+    assert reason in status["open_problems"][0]
 
 
 def silent(*names: str, **changed: Any) -> dict[str, dict[str, Any]]:
@@ -228,7 +254,8 @@ def test_lost_voter_after_power_failure(spec: ClusterSpec) -> None:
 def test_majority_elects_without_suspects(spec: ClusterSpec, suspect: bool, leader: int) -> None:
     status = describe(spec, supervisor(n3="WrongCluster: missing"), silent("n3", suspect=suspect, leader=leader))
     assert "no_election" not in codes(status)
-    assert [fix["verb"] for fix in status["fix_details"]] == ["start"]
+    wipe = [("start", ["n3", "--wipe"])] if leader else []
+    assert [(fix["verb"], fix["args"]) for fix in status["fix_details"]] == [("start", ["n3"]), *wipe]
 
 
 def test_missing_workers(spec: ClusterSpec) -> None:

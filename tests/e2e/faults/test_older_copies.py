@@ -1,0 +1,94 @@
+"""Nodes that come back with older copies of their files, and clusters that were copied or moved as a whole."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cli.commands import z
+from tests.e2e.judging import both_engines, state
+from tests.polling import until
+from zcluster.admin import lifecycle, recover
+from zcluster.admin.cluster import Cluster
+
+pytestmark = [pytest.mark.slow, both_engines]
+
+
+@pytest.fixture(autouse=True)
+def purge(private_home: Path) -> Iterator[None]:
+    yield
+    for name in os.listdir(private_home):
+        lifecycle.down(name, purge=True)
+
+
+def new_cluster(nodes: int) -> Cluster:
+    cluster, _ = lifecycle.up("default", {"nodes": nodes, "workers": 0})
+    z("put", "k", "old")
+    return cluster
+
+
+def put_back(copy: Path, place: Path) -> None:
+    shutil.rmtree(place)
+    shutil.copytree(copy, place)
+
+
+def older_copies(cluster: Cluster) -> dict[str, bool]:
+    return {event["node"]: event["rolled_back"] for event in cluster.events() if event["event"] == "older_copy"}
+
+
+@pytest.mark.parametrize(("halt", "go_on"), [("stop", "start"), ("pause", "resume")])
+def test_older_node_is_repaired_before_it_votes(tmp_path: Path, halt: str, go_on: str) -> None:
+    cluster = new_cluster(3)
+    z(halt, "n2")
+    shutil.copytree(cluster.spec.data_directory("n2"), tmp_path / "copy")
+    z(go_on, "n2")
+    z("stop", "n1")
+    z("put", "k", "new")
+    z("kill", "n2", "n3")
+    put_back(tmp_path / "copy", cluster.spec.data_directory("n2"))
+    cluster.start("n1")
+    cluster.start("n2")
+    until(lambda: state(cluster, "n1")["responsive"] and state(cluster, "n2")["responsive"])
+    shown = z("status", code=5).stdout
+    assert "n2 is being repaired from its peers: its files are an older copy" in shown
+    assert "damaged" not in shown and "recover" not in shown
+    z("start", "n3")
+    z("status", "--strict", "--wait", "60s")
+    assert z("get", "k").stdout.strip() == "new"
+    assert older_copies(cluster) == {"n2": False}
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_cluster_of_older_nodes_starts_with_a_warning(tmp_path: Path, nodes: int) -> None:
+    cluster = new_cluster(nodes)
+    cluster.down()
+    shutil.copytree(cluster.directory / "data", tmp_path / "copy")
+    lifecycle.up("default", {})
+    z("put", "k", "new")
+    cluster.down()
+    put_back(tmp_path / "copy", cluster.directory / "data")
+    assert {found.problem for found in recover.survey(cluster).values()} == {"its files are an older copy"}
+    z("up")
+    assert z("get", "k").stdout.strip() == "old"
+    assert "started from older copies" in z("status").stdout
+    assert cluster.status()["problems"] == []
+    assert older_copies(cluster) == {node.name: True for node in cluster.spec.nodes}
+    assert not [event for event in cluster.events() if event.get("damage") or event["event"] == "repaired"]
+    assert "older copy" in z("logs", "n1").stdout
+
+
+def test_copied_and_moved_clusters_start_without_a_warning(private_home: Path) -> None:
+    cluster = new_cluster(3)
+    cluster.down()
+    shutil.copytree(cluster.directory, private_home / "copied")
+    cluster.directory.rename(private_home / "moved")
+    for name in ("moved", "copied"):
+        cluster, _ = lifecycle.up(name, {})
+        assert z("-c", name, "get", "k").stdout.strip() == "old"
+        z("-c", name, "put", "k", "new")
+        assert (older_copies(cluster), cluster.status()["open_problems"]) == ({}, [])
+        cluster.down()
