@@ -24,8 +24,9 @@ from zcluster.consensus.raft import Raft
 from zcluster.errors import FormatTooNew
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.store import REPLY_BYTES_MAX
+from zcluster.node.applier import APPLY_DELAY
 from zcluster.node.kv.duties import store_duties
-from zcluster.node.replica import APPLY_DELAY, Replica
+from zcluster.node.replica import Replica
 from zcluster.node.snapshots import CheckpointPolicy
 
 REGISTER = wire.encode(wire.Frame(77, 0, 0, [[wire.OP_REGISTER]]))

@@ -32,6 +32,7 @@ from zcluster.node.observe import log
 from zcluster.node.replica import NameOf, Replica
 from zcluster.node.server import Server
 from zcluster.platform import Wakeup
+from zcluster.platform.clock_identity import clock_id
 from zcluster.storage.disk import Disk, PosixDisk, is_full
 from zcluster.storage.writer import Writer
 from zcluster.system import log_streams
@@ -129,6 +130,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
         pid=pid,
         start_ticks=start_ticks(pid) or 0,
         version=wire.VERSION,
+        clock=clock_id(),
     )
     server = Server(
         spec,

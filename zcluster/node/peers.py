@@ -14,6 +14,7 @@ from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, Nanoseconds, ReplicaId
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.node.observe import describe_faults
+from zcluster.platform.clock_identity import clock_id
 from zcluster.transport.faults import FaultyNetwork, decode_order
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import ProcessWatch
@@ -79,6 +80,11 @@ class DeathWatch:
     def __init__(self) -> None:
         self._watched: dict[ReplicaId, tuple[int, ProcessWatch]] = {}
         self._reported: set[tuple[ReplicaId, int]] = set()
+        self._clock = clock_id()
+
+    def shares_clock(self, envelope: Envelope) -> bool:
+        """Return whether the sender is known to read the same clock as this process."""
+        return bool(self._clock) and envelope.clock == self._clock
 
     def watch(self, envelope: Envelope) -> bool:
         """Watch the sender's process if the message is the first of a newer incarnation, and return whether it is."""

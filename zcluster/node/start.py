@@ -33,10 +33,11 @@ from zcluster.consensus.log import recovered_size_bytes
 from zcluster.consensus.quorum import prepare_quorum_size
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
+from zcluster.node.effects import NameOf, unnamed
 from zcluster.node.features import duties_for, machine_for
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.kv.quota import QuotaOf, no_quota
-from zcluster.node.replica import QUICK_FOR, NameOf, Replica, unnamed
+from zcluster.node.replica import QUICK_FOR, Replica
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.storage.checkpoint import read_checkpoint
 from zcluster.storage.disk import Disk

@@ -9,6 +9,7 @@
 Imported by name:
 
     clock       the monotonic clock, which no test of the program can freeze
+    clock_identity  whether two processes read the same one
     peers       sockets between a program and its runners, and socket pairs that keep message boundaries
     cgroups     limits and counters of control groups; none where the system has no such files
     run_queue   how many threads wait for a processor; none where the system does not tell

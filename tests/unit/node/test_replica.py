@@ -30,7 +30,9 @@ from zcluster.consensus.api import (
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, TooLarge
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import StateLimits
-from zcluster.node.replica import APPLY_DELAY, AfterPersistQueue, Applied, Effects, Replica
+from zcluster.node.applier import APPLY_DELAY, Applied
+from zcluster.node.effects import AfterPersistQueue, Effects
+from zcluster.node.replica import Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
 from zcluster.node.snapshots import RETRY_AFTER, WAITERS_MAX, CheckpointPolicy
 

@@ -10,12 +10,12 @@ from zcluster.base import wire
 from zcluster.base.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry
 from zcluster.consensus.api import ADD_LEARNER
 from zcluster.errors import InvalidInput
+from zcluster.node.admin_requests import check_hello
 from zcluster.node.requests import (
     BOUND_MS_MAX,
     IN_FLIGHT_MAX,
     MembershipRequest,
     Proposals,
-    check_hello,
     decode_number,
     decode_read,
 )
