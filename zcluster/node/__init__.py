@@ -1,18 +1,23 @@
 """One node's replica process.
 
-    transport --> server --> replica --> consensus, machines     (inputs, pure from `replica` on)
-    transport <-- server <-- replica                             (effects)
-                     |
-                  storage (log writer, checkpoint thread)
+    transport --> server --> loop --> replica --> consensus, machines     (inputs, pure from `loop` on)
+    transport <-- server <-- loop <-- replica                             (effects)
+                              |
+                           storage (log writer, checkpoint thread)
 
-    replica             consensus, the machine and waiting requests; pure, so the simulator runs it too
+    loop                the order of a turn; the server and the simulator both drive it
+    replica             consensus and waiting requests
+      effects           what a replica asks of the world
+      applier           applies committed entries, and replaces the state
+      admin_requests    answers operators' requests
       requests          the requests of clients, and the queues in which they wait
       gathering         when a leader waits for more frames before it proposes an entry
       duty              `LeaderDuty`: a leader's work for a service; `kv` holds the store's duties
       snapshots         checkpoints and digests of a frozen state
       handover          when a leader gives its leadership away
-    server              the only event loop
-      watchdog          runs it while a sync of the disk takes long
+    server              the real world: sockets, threads and the clock
+      poller            sleeps between turns
+      watchdog          runs the loop while a sync of the disk takes long
       disk_thread       runs disk jobs beside it
       connections       all its sockets
       snapshot_transfer moves a checkpoint to a replica that is too far behind

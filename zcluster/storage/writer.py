@@ -65,6 +65,10 @@ class LogWriter(Protocol):
 
     def completed(self) -> Completion: ...
 
+    def next_deadline(self) -> Nanoseconds: ...
+
+    def trim(self, clear: Callable[[], Index]) -> None: ...
+
     def close(self, clean: bool) -> None:
         """Write the queued batches, and close the log. A disk failure is not raised: see `completed().error`.
 
@@ -438,6 +442,7 @@ class InlineWriter:
     ) -> None:
         self._executor = _Executor(wal, durability, notify, clock)
         self._immediate = immediate
+        self._has_new_trim = False
         self._closed = False
 
     def submit(self, batch: WriteBatch) -> None:
@@ -459,11 +464,13 @@ class InlineWriter:
         """Let the log forget whole segments below an index, or below what a function returns; see `Writer.trim`."""
         self._executor.check_open(self._closed)
         self._executor.queue_trim(clear if callable(clear) else lambda: clear)
+        self._has_new_trim = True
         if self._immediate:
             self.pump()
 
     def pump(self) -> None:
         """Do everything that is queued or due, except what is left to `background_step`."""
+        self._has_new_trim = False
         if self._executor.policy.is_buffered and not self._immediate:
             self._executor.run()
             self._executor.begin_job()
@@ -487,8 +494,8 @@ class InlineWriter:
             self._executor.perform(job)
 
     def next_deadline(self) -> Nanoseconds:
-        """Return when `pump` must be called for a sync even if nothing is submitted, or NEVER."""
-        return self._executor.next_deadline()
+        """Return when `pump` next has work, or 0 if it has work now."""
+        return 0 if self._executor.may_write() or self._has_new_trim else self._executor.next_deadline()
 
     def close(self, clean: bool) -> None:
         """Write out what is queued, close the log; see `LogWriter`."""

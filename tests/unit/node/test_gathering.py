@@ -15,7 +15,7 @@ from zcluster.base.types import MS, NEVER, Configuration, SnapshotMeta
 from zcluster.node.gathering import GATHERED_BYTES_MAX, SLOW_SYNC, Gathering, GatheringLimits
 from zcluster.node.replica import Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
-from zcluster.node.server import Poller
+from zcluster.node.poller import Poller
 from zcluster.platform import Wakeup
 from zcluster.platform.run_queue import RunQueue
 

@@ -131,21 +131,21 @@ def test_clock_is_read_after_last_message(server: Server, monkeypatch: pytest.Mo
     run_until(server, lambda: server.replica.core.commit_index >= 1)
     clock = [server_module.monotonic()]
     judged: list[int] = []
-    receive, feed = server._clients.receive, server._feed
+    receive, turn = server._clients.receive, server._loop.turn
 
     def receive_and_stop(limit: int) -> Any:
         requests = receive(limit)
         clock[0] += 3_600_000 * MS
         return requests
 
-    def watched(now: int, peer_messages: Any, requests: Any) -> None:
-        if requests:
-            judged.append(now)
-        feed(now, peer_messages, requests)
+    def watched(inputs: Any) -> bool:
+        if inputs.requests:
+            judged.append(inputs.now)
+        return turn(inputs)
 
     monkeypatch.setattr(server_module, "monotonic", lambda: clock[0])
     monkeypatch.setattr(server._clients, "receive", receive_and_stop)
-    monkeypatch.setattr(server, "_feed", watched)
+    monkeypatch.setattr(server._loop, "turn", watched)
     before = clock[0]
     client = make_socket(server._connections.context, zmq.DEALER, connect=server._spec.endpoint("n1", CLIENT))
     client.setsockopt(zmq.SNDTIMEO, 20_000)
@@ -184,10 +184,12 @@ def test_old_checkpoints_are_pruned_outside_the_loop(
         raise AssertionError("the loop would wait here")
 
     monkeypatch.setattr(server._disk, "fsync_directory", stalled)
-    monkeypatch.setattr(server, "_prune", lambda newest: 1)
+    pruned = []
+    monkeypatch.setattr("zcluster.node.loop.prune", lambda *_, **__: pruned.append(True) or 0)
     out = Effects()
     out.compacted = SnapshotMeta(1, 1, Configuration((1,)))
-    server._carry_out(out)
+    server._loop._carry_out(out)
+    assert not pruned
     assert [clear() for clear in writer.trims] == [1]
 
 
@@ -195,11 +197,11 @@ def test_new_member_is_connected_before_sending(server: Server) -> None:
     run_until(server, lambda: server.replica.core.commit_index >= 1)
     out = Effects()
     out.configuration = Configuration((1,), (2,))
-    server._carry_out(out)  # there is no description (yet): it goes on, and looks again
+    server._loop._carry_out(out)  # there is no description (yet): it goes on, and looks again
     assert set(server._peers._outbound) == set()
     assert server._addresses.refresh_at < NEVER
     save_spec(msgspec.structs.replace(server._spec, nodes=(NodeSpec("n1", 1), NodeSpec("n2", 2))))
-    server._carry_out(out)
+    server._loop._carry_out(out)
     assert set(server._peers._outbound) == {2}
     assert server._addresses.refresh_at == NEVER
 
@@ -215,7 +217,7 @@ def test_preferred_leader_follows_new_replica_id(server: Server, monkeypatch: py
     monkeypatch.setattr(server.replica, "prefer", preferred.append)
     out = Effects()
     out.configuration = Configuration((1,), (7,))
-    server._carry_out(out)
+    server._loop._carry_out(out)
     assert preferred == [7]
 
 
@@ -224,7 +226,7 @@ def test_description_of_successor_is_ignored(server: Server) -> None:
     save_spec(msgspec.structs.replace(server._spec, nodes=(NodeSpec("n1", 5), NodeSpec("n2", 2))))
     out = Effects()
     out.configuration = Configuration((1, 2))
-    server._carry_out(out)
+    server._loop._carry_out(out)
     assert server._spec.replica_id("n1") == 1
 
 

@@ -11,6 +11,7 @@ data. The simulated kernel tells survivors of a process's exit, late or never, a
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -32,7 +33,7 @@ from zcluster.sim.world import Violation, World
 from zcluster.sim.world.change_table import SimulatedTableWriter, TableFile
 from zcluster.sim.world.disk import Crashed, SimulatedDisk
 from zcluster.sim.world.network import CLIENTS, Network
-from zcluster.sim.world.process import Copy, Life, Loop, Node, Options, core_of
+from zcluster.sim.world.process import Copy, Driver, Life, Node, Options, core_of
 from zcluster.storage.recover import RecoveredStore, Store, open_store
 from zcluster.storage.witness import Witness
 from zcluster.storage.writer import InlineWriter
@@ -63,7 +64,7 @@ class Cluster:
         self._network = network
         self._checkers = checkers
         self._random = world.random("cluster")
-        self.loop = Loop(world, network, checkers, options, self.nodes, self._guard, self._random)
+        self.loop = Driver(world, network, checkers, options, self.nodes, self._guard, self._random)
         for spec in self.spec.nodes:
             disk = SimulatedDisk(world.random(f"disk {spec.name}"), options.sector)
             self.nodes[spec.replica_id] = node = Node(spec.replica_id, spec.name, disk)
@@ -156,8 +157,8 @@ class Cluster:
         found = store.recovered
         start.check_usable(store, self.spec, node.name)
         self._check_recovered(node, found)
-        clock = self._world
-        writer = InlineWriter(store.wal, self.spec.settings.durability, _nothing, lambda: clock.now, immediate=False)
+        clock = partial(self.loop.local_time, node)
+        writer = InlineWriter(store.wal, self.spec.settings.durability, _nothing, clock, immediate=False)
         incarnation = start.take_incarnation(writer, writer.background_step, found)
         node.log_model.incarnation, node.log_model.stopped_cleanly, node.boot = incarnation, False, self.boot
         fresh = 0 if found.checkpoint_path is None else None
@@ -226,7 +227,7 @@ class Cluster:
         draw = self._world.random(label)
         if draw.random() < CROWDED_SHARE:
             limits = GatheringLimits(callers_min=1, pause=2 * MS, due_for=500 * MS)
-            replica.gathering = Gathering(lambda: draw.randrange(4), limits)
+            replica.gather_by(Gathering(lambda: draw.randrange(4), limits))
 
     def _vary_limits(self, replica: Replica, label: str) -> None:
         """In a world with few leases, let each process want other limits, as if they were changed all the time."""
@@ -394,7 +395,7 @@ class Cluster:
         """Tell a surviving process that the incarnation of a peer that it watches has exited."""
         if life.node.life is life and life.watched.get(replica) == incarnation:
             self._world.trace.add(self._world.now, life.node.id, "exit notice")
-            life.lost.append((replica, incarnation))
+            life.events.append(partial(life.replica.peer_lost, replica, incarnation))
             self.loop.poke(life)
 
     def _guard(self, life: Life, action: Callable[..., None], *arguments: Any) -> None:

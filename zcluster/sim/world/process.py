@@ -2,14 +2,13 @@
 
     Node                  a data directory, and the process that serves from it: plain state
     Life                  one process, from its start to its end, and what has arrived for its next turn
-    Loop                  that of `node.server`, over the clock, the links and the disks of a world
+    Driver                drives the `node.loop` of each process, over the clock, the links and the disks of a world
     CheckpointTransfer    what `node.connections` does with sockets and threads, by `node.snapshot_transfer`'s rules
     SimulatedFileLoop     the same for the files that services own, with a `SimulatedDiskThread` for each thread
 
-A turn feeds all inputs to the replica in the production order, calls `turn`, and carries out the effects, messages
-first. A node that is busy takes what arrives meanwhile in its next turn. Disk writes, checkpoints and their transfers
-run concurrently with turns. Where clients make cached reads, a process sometimes stalls after the first half of a turn,
-so that its replies arrive before it does anything else. `cluster` starts and ends the processes.
+A node that is busy takes what arrives meanwhile in its next turn. A sync takes time: a fast one blocks the process, and
+during a slow one turns go on, as the server's watchdog runs them. Checkpoints and their transfers run beside the turns.
+`cluster` starts and ends the processes.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from zcluster.base import wire
-from zcluster.base.owned_files import FileChanges, OwnedFile
-from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term
 from zcluster.config import ClusterSpec
 from zcluster.consensus.api import AnyMessage, CoreSettings, InstallSnapshot, Load
 from zcluster.consensus.core import Core
@@ -33,35 +32,37 @@ from zcluster.errors import StorageError
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
-from zcluster.node.files.effects import UNWRITTEN_BYTES_MAX, FileRead
+from zcluster.node.effects import Effects
+from zcluster.node.files.effects import UNWRITTEN_BYTES_MAX
 from zcluster.node.files.fetch import FileReply, FileRequest
 from zcluster.node.files.keeper import NodeFiles
-from zcluster.node.replica import Effects, Replica
+from zcluster.node.loop import Inputs, Loop, Request
+from zcluster.node.replica import Replica
 from zcluster.sim.checkers.recovery import LogModel
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
 from zcluster.sim.world.change_table import SimulatedTableWriter
 from zcluster.sim.world.disk import SimulatedDisk
 from zcluster.sim.world.network import Network
-from zcluster.storage.checkpoint import CheckpointWriter, prune
+from zcluster.storage.checkpoint import CheckpointWriter
 from zcluster.storage.files import FileDirectory
+from zcluster.storage.policy import BUFFERED
 from zcluster.storage.recover import Store
-from zcluster.storage.writer import InlineWriter
+from zcluster.storage.writer import Completion, InlineWriter
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass
 
 AMPLE_BYTES: Final = 16 << 20
 """More than any simulated log has."""
-STALLED_SHARE: Final = 0.1
-"""Of the turns in a world with cached reads, those that stall after their first half."""
-STALL_MAX: Final[Nanoseconds] = 10 * MS
+SLOW_SYNC: Final[Nanoseconds] = 15 * MS
+SLOW_SHARE: Final = 0.3
+"""Of the syncs that take less than SLOW_SYNC, those during which turns go on all the same."""
 OVERDUE_TURNS_MAX: Final = 2000
 """A process spins if so many turns in a row leave its deadline in the past."""
 
 T = TypeVar("T")
 Received = tuple[ReplicaId, int, bytes]
-Request = tuple[bytes, int, int, bytes]
 
 
 class Options(msgspec.Struct, kw_only=True):
@@ -108,6 +109,7 @@ class Capture:
 class Life:
     """One process. Its lists hold the inputs of the next turn."""
 
+    loop: Loop
     files: NodeFiles
     file_loop: SimulatedFileLoop
 
@@ -120,23 +122,20 @@ class Life:
         self.received: list[Received] = []
         self.requests: list[Request] = []
         self.pieces: list[tuple[Any, ReplicaId, int, transfer.Piece, bytes]] = []
-        self.lost: list[tuple[ReplicaId, int]] = []
-        self.statuses: list[tuple[ReplicaId, bool]] = []
-        self.checkpoints: list[tuple[SnapshotMeta, Exception | None, int]] = []
+        self.events: list[Callable[[Nanoseconds], None]] = []
         self.file_inputs: list[Callable[[], None]] = []
-        self.loaded: list[tuple[Load, list[Entry] | StorageError]] = []
-        self.installed: transfer.Installed | None = None
         self.installing: tuple[Any, ReplicaId, int, transfer.Piece] | None = None
-        self.persisted_seq = 0
         self.watched: dict[ReplicaId, int] = {}
         self.clients: dict[bytes, None] = {}
         self.sending: dict[ReplicaId, transfer.Outgoing] = {}
         self.incoming: transfer.Incoming | None = None
         self.capture: Capture | None = None
         self.table_writer: SimulatedTableWriter | None = None
-        self.disk_due: Nanoseconds = NEVER
-        self.sync_due: Nanoseconds = NEVER
-        self.is_syncing = False  # in the background
+        self.is_syncing = False  # between `Loop.turn` and `Loop.after_sync`
+        self.is_blocked = False  # by that sync
+        self.is_helper_busy = False
+        self.has_input = False
+        self.due: Nanoseconds = 0  # by its own clock
         self.overdue_turns = 0
         self.errors = node.disk.errors
         self.turn_pending = False
@@ -198,66 +197,81 @@ def core_of(life: Life) -> Core:
     return core
 
 
-class _Handler:
-    """Carries out the effects of one turn: see `EffectHandler`."""
+class _Origin(NamedTuple):
+    sender: ReplicaId
+    incarnation: int
 
-    def __init__(self, loop: Loop, life: Life, now: Nanoseconds) -> None:
-        self._loop = loop
+
+class _Environment:
+    """The `node.loop.Environment` of one process."""
+
+    def __init__(self, world: World, driver: Driver, life: Life) -> None:
+        self._world = world
+        self._driver = driver
         self._life = life
-        self._now = now
+
+    def wall_ms(self) -> int:
+        return WALL_MS + self._world.now // MS + self._life.node.wall_offset_ms
+
+    def answer(self, request: Request, now: Nanoseconds) -> bool:
+        return False
+
+    def feed_events(self, now: Nanoseconds) -> None:
+        events, self._life.events = self._life.events, []
+        for event in events:
+            event(now)
+
+    def work_between_turns(self) -> Nanoseconds:
+        return NEVER
+
+    def prepare(self, out: Effects) -> None:
+        for batch in out.writes:
+            self._driver.checkers.submitted(self._life.node.id, batch)
+            self._life.node.log_model.submitted(batch)
+
+    def observe(self, now: Nanoseconds, completion: Completion, overslept: Nanoseconds) -> None:
+        self._driver.on_turn(self._life)
+
+    def report_handover(self, code: str, why: str) -> None:
+        self._world.trace.add(self._world.now, self._life.node.id, code)
+
+    def exports_from(self) -> Index:
+        return NEVER
 
     def send_messages(self, messages: list[tuple[ReplicaId, AnyMessage]]) -> None:
-        loop, life, me = self._loop, self._life, self._life.node.id
+        driver, life, me = self._driver, self._life, self._life.node.id
         encoded, body = None, b""
         for to, message in messages:
             if message is not encoded:
                 encoded, body = message, _encode(message)
-            loop.checkers.sent(me, to, message)
-            loop.network.send(me, to, loop.peer_arrived, to, (me, life.incarnation, body))
-
-    def write(self, batches: list[WriteBatch]) -> None:
-        for batch in batches:
-            self._life.writer.submit(batch)
+            driver.checkers.sent(me, to, message)
+            driver.network.send(me, to, driver.peer_arrived, to, (me, life.incarnation, body))
 
     def send_replies(self, replies: list[tuple[bytes, bytes, bytes]]) -> None:
         for client, head, body in replies:
-            self._loop.on_reply(client, self._life.node.id, head, body)
+            self._driver.on_reply(client, self._life.node.id, head, body)
 
     def announce(self, leader: ReplicaId, term: Term) -> None:
         head, body = wire.pack_head(wire.LEADER, 0), wire.encode([leader, term])
         for client in self._life.clients:
-            self._loop.on_reply(client, self._life.node.id, head, body)
+            self._driver.on_reply(client, self._life.node.id, head, body)
 
     def send_snapshot(self, to: ReplicaId, meta: SnapshotMeta) -> None:
-        self._loop.transfers.send(self._life, to, meta, self._now)
+        self._driver.transfers.send(self._life, to, meta, self._driver.local_time(self._life.node))
 
     def load_entries(self, load: Load) -> None:
-        self._loop.schedule_load(self._life, load)
-
-    def trim_log(self) -> None:
-        """Delete all but the two newest checkpoints, and the log segments that neither they nor a follower need."""
-        life = self._life
-        life.files.checkpoint_added()
-        keeps_from, newest = life.replica.core.keeps_from, life.replica.checkpoints.index
-        life.writer.trim(lambda: min(prune(life.node.disk, life.store.checkpoints, up_to=newest) + 1, keeps_from))
+        self._driver.schedule_load(self._life, load)
 
     def write_checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None:
-        """Only note the checkpoint to write; `Loop._capture_step` writes it slice by slice."""
-        self._life.capture = Capture(meta, snapshot.chunks(), snapshot.files)
+        self._driver.begin_capture(self._life, Capture(meta, snapshot.chunks(), snapshot.files))
 
     def work_out_digest(self, index: Index, snapshot: Snapshot) -> None:
         *_, digest = snapshot.digest()
         self._life.replica.digest_done(index, digest)
 
-    def change_files(self, changes: FileChanges) -> None:
-        self._life.files.change(changes)
 
-    def read_file(self, read: FileRead) -> None:
-        self._life.files.read(read)
-
-
-class Loop:
-    """The loop of all nodes.
+class Driver:
+    """Drives the loops of all nodes.
 
     Attributes:
         guard: runs code of a process, and handles a crash in it.
@@ -309,6 +323,8 @@ class Loop:
 
     def begin(self, life: Life) -> None:
         """Run the first turn of a process that has just started."""
+        environment, clock = _Environment(self._world, self, life), partial(self.local_time, life.node)
+        life.loop = Loop(life.replica, life.store, life.writer, life.files, environment, clock)
         life.files.start()
         self.guard(life, self._turn, life)
 
@@ -316,7 +332,8 @@ class Loop:
 
     def poke(self, life: Life) -> None:
         """Schedule a turn for a new input: now, or when the previous turn is over."""
-        if life.turn_pending or life.node.paused:
+        life.has_input = True
+        if life.turn_pending or life.node.paused or life.is_blocked:
             return
         if self._world.now >= life.free_at:
             self.guard(life, self._turn, life)
@@ -324,110 +341,58 @@ class Loop:
             life.turn_pending = True
             self._world.at(life.free_at, self._late_turn, life)
 
-    def poke_later(self, life: Life) -> None:
-        """Like `poke`, for a call during a turn."""
-        life.turn_pending = True
-        self._world.at(self._world.now + self._options.service, self._late_turn, life)
-
     def _late_turn(self, life: Life) -> None:
         life.turn_pending = False
-        if life.node.life is life and not life.node.paused:
-            self.guard(life, self._turn, life)
+        if life.node.life is life:
+            self.poke(life)
 
     def _turn(self, life: Life) -> None:
-        """Run one turn of a process: feed its inputs, carry out the effects, run the checkers, and set its timer."""
-        node, replica = life.node, life.replica
+        inputs = self._take_inputs(life)
+        life.free_at = self._world.now + self._options.service
+        if life.is_syncing:
+            life.loop.turn_during_sync(inputs)
+        elif life.loop.turn(inputs):
+            self._begin_sync(life)
+        self._end_turn(life)
+
+    def _take_inputs(self, life: Life) -> Inputs:
+        """Read what has arrived, as `node.server` does."""
+        is_plain = not (life.file_inputs or life.pieces or life.events)
         while life.file_inputs:
             life.file_inputs.pop(0)()
         if life.pieces:
             self.transfers.take_pieces(life)
-        now = self.local_time(node)
-        self._feed(life, replica, now)
-        wall_ms = WALL_MS + self._world.now // MS + node.wall_offset_ms
-        if self._options.cached_reads and self._stalls.random() < STALLED_SHARE:
-            self._carry_out(life, replica.begin_turn(now, wall_ms), now)
-            self.checkers.stepped(node.id, core_of(life))
-            self._stall(life)
-            return
-        self._carry_out(life, replica.turn(now, wall_ms), now)
-        replica.applied.machine.maintain()
+        messages: list[tuple[_Origin, AnyMessage]] = []
+        for sender, incarnation, body in life.received:
+            messages.append((_Origin(sender, incarnation), _decode(body)))
+            if incarnation > life.watched.get(sender, -1):
+                life.watched[sender], is_plain = incarnation, False
+                version = self.old_code.get((sender, incarnation), wire.VERSION)
+                life.replica.meet_peer(sender, version, shares_clock=not self._options.drift)
+                if (sender, incarnation) in self.exited:
+                    life.events.append(partial(life.replica.peer_lost, sender, incarnation))
+        inputs = Inputs(self.local_time(life.node), messages, life.requests, 0, is_plain)
+        life.received, life.requests, life.has_input = [], [], False
+        return inputs
+
+    def _end_turn(self, life: Life) -> None:
+        """Run the checkers, and let the process sleep until its next deadline."""
+        node = life.node
         self.checkers.stepped(node.id, core_of(life))
-        self.on_turn(life)
-        life.free_at = self._world.now + self._options.service
+        if life.is_blocked:
+            return
+        life.due = life.loop.next_deadline(is_syncing=life.is_syncing)
+        life.overdue_turns = life.overdue_turns + 1 if life.due <= self.local_time(node) else 0
+        if life.overdue_turns > OVERDUE_TURNS_MAX:
+            raise Violation("busy loop", f"the deadline of {node.name} stays in the past")
         self._schedule_wake(life)
-
-    def _stall(self, life: Life) -> None:
-        """Leave the second half of a turn to the next turn, as the server does while its log's sync is slow."""
-        life.free_at = self._world.now + self._options.service + self._stalls.randrange(STALL_MAX)
-        life.turn_pending = True
-        self._world.at(life.free_at, self._late_turn, life)
-
-    def _feed(self, life: Life, replica: Replica, now: Nanoseconds) -> None:
-        """Feed the inputs to the replica, in the order of `node.server`."""
-        completion = life.writer.completed()
-        life.node.log_model.acknowledged(completion.seq, all_synced=not completion.unsynced_bytes)
-        if completion.seq != life.persisted_seq:
-            life.persisted_seq = completion.seq
-            self.checkers.persisted(life.node.id, completion.seq)
-            replica.persisted(completion.seq, now)
-        if completion.error is not None:
-            raise completion.error
-        while life.loaded:
-            replica.loaded(*life.loaded.pop(0))
-        if life.received:
-            received, life.received = life.received, []
-            for sender, incarnation, body in received:
-                if incarnation > life.watched.get(sender, -1):
-                    life.watched[sender] = incarnation
-                    replica.versions[sender] = self.old_code.get((sender, incarnation), wire.VERSION)
-                    if (sender, incarnation) in self.exited:
-                        life.lost.append((sender, incarnation))
-                replica.peer_message(sender, incarnation, _decode(body), now)
-        if life.requests:
-            requests, life.requests = life.requests, []
-            for client, kind, request, body in requests:
-                replica.client_message(client, kind, request, body, now)
-        if life.lost:
-            lost, life.lost = life.lost, []
-            for dead, incarnation in lost:
-                replica.peer_lost(dead, incarnation, now)
-        if life.installed is not None:
-            installed, life.installed = life.installed, None
-            replica.install(installed.sender, installed.incarnation, installed.message, installed.machine, now)
-        if life.statuses:
-            statuses, life.statuses = life.statuses, []
-            for to, ok in statuses:
-                replica.snapshot_status(to, ok, now)
-        if life.checkpoints:
-            checkpoints, life.checkpoints = life.checkpoints, []
-            for meta, error, size in checkpoints:
-                replica.checkpoint_done(meta, error, now, size)
-        if now >= life.files.due:
-            life.files.turn(now)
-        if now >= replica.next_deadline():
-            self._world.trace.add(self._world.now, life.node.id, "deadline")
-            replica.deadline(now)
-
-    def _carry_out(self, life: Life, out: Effects, now: Nanoseconds) -> None:
-        for batch in out.writes:
-            self.checkers.submitted(life.node.id, batch)
-            life.node.log_model.submitted(batch)
-        out.carry_out(_Handler(self, life, now))
-        if out.writes or out.compacted is not None:
-            self._schedule_disk(life)
-        if out.capture is not None:
-            self._world.after(self._random.randrange(MS), self._capture_step, life, life.capture)
 
     def _schedule_wake(self, life: Life) -> None:
         """Schedule the process's next wake-up. At most one is pending, and an early one schedules the next."""
-        due = min(life.replica.next_deadline(), life.files.due)
-        node = life.node
-        life.overdue_turns = life.overdue_turns + 1 if due <= self.local_time(node) else 0
-        if life.overdue_turns > OVERDUE_TURNS_MAX:
-            raise Violation("busy loop", f"the deadline of {node.name} stays in the past")
+        node, due = life.node, life.due
         if node.drift:
             due = due * 1_000_000_000 // (1_000_000_000 + node.drift) + 1
-        if node.late:
+        if node.late and due > self._world.now:
             due += self._random.randrange(node.late)
         if due < life.wake_at:
             life.wake_at = due
@@ -437,9 +402,10 @@ class Loop:
         if life.node.life is not life or due != life.wake_at:
             return
         life.wake_at = NEVER
-        if life.node.paused:
+        if life.node.paused or life.is_blocked:
             return
-        if self.local_time(life.node) >= min(life.replica.next_deadline(), life.files.due):
+        if self.local_time(life.node) >= life.due:
+            self._world.trace.add(self._world.now, life.node.id, "deadline")
             self.poke(life)
         else:
             self._schedule_wake(life)
@@ -463,13 +429,6 @@ class Loop:
 
     # -- the disk -----------------------------------------------------------------------------------------------------
 
-    def _schedule_disk(self, life: Life) -> None:
-        """Let the writer work after the time that a write takes, unless it is at work already."""
-        if life.disk_due != NEVER:
-            return
-        life.disk_due = self._world.now + self._disk_time(life.node)
-        self._world.at(life.disk_due, self._disk_works, life)
-
     def _disk_time(self, node: Node) -> Nanoseconds:
         low, high = self._options.disk
         span = low + self._random.randrange(high - low + 1)
@@ -483,60 +442,67 @@ class Loop:
         if life.node.life is not life:
             return
         self._world.trace.add(self._world.now, life.node.id, "load")
+        result: list[Entry] | StorageError
         try:
-            life.loaded.append((load, life.store.log_reader.read(load.first, load.stop)))
+            result = life.store.log_reader.read(load.first, load.stop)
         except StorageError as error:
-            life.loaded.append((load, error))
+            result = error
             harmed = life.node.disk.errors != life.errors or life.node.rotten
             covered = life.replica.checkpoints.index  # the files may be trimmed up to here
             if not harmed and covered < load.first and core_of(life).log.loads.awaits(load):
                 raise Violation("storage", f"{life.node.name} cannot read its own log: {error}") from error
+        life.events.append(lambda now: life.replica.loaded(load, result))
         self.poke(life)
 
-    def _disk_works(self, life: Life) -> None:
-        """Let a process's log writer write and sync."""
-        if life.node.life is not life:
-            return
-        life.disk_due = NEVER
-        if life.node.paused:  # the process sleeps in its system call
-            self._schedule_disk(life)
-            return
-        self._world.trace.add(self._world.now, life.node.id, "disk")
-        self.guard(life, life.writer.pump)
-        self._disk_worked(life)
+    def _begin_sync(self, life: Life) -> None:
+        """Let the log writer work, after the time that this takes. A buffered one leaves the disk to its helper."""
+        is_buffered = self._options.spec.settings.durability.startswith(BUFFERED)
+        span = self._options.service if is_buffered else self._disk_time(life.node)
+        life.is_syncing = True
+        life.is_blocked = span < SLOW_SYNC and self._stalls.random() >= SLOW_SHARE
+        self._world.after(span, self._when_awake, life, self._end_sync)
 
-    def _disk_worked(self, life: Life) -> None:
-        """Give the process a turn, and schedule the writer's next work."""
-        if life.node.life is not life:
-            return
-        due = life.writer.next_deadline()
-        if due <= self._world.now and life.writer.completed().error is not None:
-            raise Violation("busy loop", f"the failed log writer of {life.node.name} still has a deadline")
-        if due < life.sync_due:
-            life.sync_due = due
-            self._world.at(due, self._sync_is_due, life)
-        if life.writer.has_background_work and not life.is_syncing:
-            life.is_syncing = True
-            self._world.after(self._disk_time(life.node), self._work_in_background, life)
-        self.poke(life)
-
-    def _sync_is_due(self, life: Life) -> None:
-        life.sync_due = NEVER
-        if life.node.life is life and life.disk_due == NEVER:
-            self._disk_works(life)
-
-    def _work_in_background(self, life: Life) -> None:
-        """Take one step of the log writer's helper thread."""
+    def _when_awake(self, life: Life, action: Callable[[Life], None]) -> None:
         if life.node.life is not life:
             return
         if life.node.paused:
-            self._world.after(ASLEEP, self._work_in_background, life)
-            return
-        life.is_syncing = False
+            self._world.after(ASLEEP, self._when_awake, life, action)
+        else:
+            self.guard(life, action, life)
+
+    def _end_sync(self, life: Life) -> None:
+        self._world.trace.add(self._world.now, life.node.id, "disk")
+        life.writer.pump()
+        self._writer_worked(life)
+        if not life.is_blocked and self._stalls.random() < SLOW_SHARE:
+            self._turn(life)  # the watchdog's last turn sees the result first
+        life.is_syncing = life.is_blocked = False
+        life.loop.after_sync()
+        self._end_turn(life)
+        if life.has_input:
+            self.poke(life)
+
+    def _writer_worked(self, life: Life) -> None:
+        """Tell the checkers what the log writer reports, and schedule the next step of its helper thread."""
+        completion = life.writer.completed()
+        self.checkers.persisted(life.node.id, completion.seq)
+        life.node.log_model.acknowledged(completion.seq, all_synced=not completion.unsynced_bytes)
+        if life.writer.has_background_work and not life.is_helper_busy:
+            life.is_helper_busy = True
+            self._world.after(self._disk_time(life.node), self._when_awake, life, self._step_helper)
+
+    def _step_helper(self, life: Life) -> None:
         self._world.trace.add(self._world.now, life.node.id, "background sync")
-        if life.writer.has_background_work:
-            self.guard(life, life.writer.background_step)
-        self._disk_worked(life)
+        life.is_helper_busy, before = False, life.writer.completed()
+        life.writer.background_step()
+        self._writer_worked(life)
+        if life.writer.completed() is not before or not life.writer.has_background_work:
+            life.events.append(_nothing)  # the helper wakes the loop
+            self.poke(life)
+
+    def begin_capture(self, life: Life, capture: Capture) -> None:
+        life.capture = capture
+        self._world.after(self._random.randrange(MS), self._capture_step, life, capture)
 
     def _capture_step(self, life: Life, capture: Capture) -> None:
         if life.node.life is not life or life.capture is not capture:
@@ -573,7 +539,7 @@ class Loop:
             close()
         life.capture = None
         self._world.trace.add(self._world.now, life.node.id, "checkpoint")
-        life.checkpoints.append((capture.meta, error, capture.size_bytes))
+        life.events.append(partial(life.replica.checkpoint_done, capture.meta, error, size_bytes=capture.size_bytes))
         self.poke(life)
 
 
@@ -608,14 +574,14 @@ class CheckpointTransfer:
         network: Network,
         nodes: Mapping[ReplicaId, Node],
         options: Options,
-        loop: Loop,
+        driver: Driver,
         draw: Random,
     ) -> None:
         self._world = world
         self._network = network
         self._nodes = nodes
         self._options = options
-        self._loop = loop
+        self._driver = driver
         self._random = draw
 
     def send(self, life: Life, to: ReplicaId, meta: SnapshotMeta, now: Nanoseconds) -> None:
@@ -627,8 +593,7 @@ class CheckpointTransfer:
             life.node.disk, life.store.checkpoints, meta, life.replica.core.term, now, self._options.chunk_bytes
         )
         if outgoing is None:
-            life.statuses.append((to, False))
-            self._loop.poke_later(life)
+            life.replica.snapshot_status(to, False, now)
             return
         life.sending[to] = outgoing
         self._push(life, to, outgoing)
@@ -648,15 +613,15 @@ class CheckpointTransfer:
         if life.sending.get(to) is outgoing:
             del life.sending[to]
             outgoing.close()
-            life.statuses.append((to, ok))
+            life.events.append(partial(life.replica.snapshot_status, to, ok))
 
     def _check_silence(self, life: Life, to: ReplicaId, outgoing: transfer.Outgoing) -> None:
         """End a transfer as failed if its receiver has been silent for too long, or else look again later."""
         if life.node.life is not life or life.sending.get(to) is not outgoing:
             return
-        if outgoing.is_silent(self._loop.local_time(life.node)):
+        if outgoing.is_silent(self._driver.local_time(life.node)):
             self._end_sending(life, to, outgoing, False)
-            self._loop.poke(life)
+            self._driver.poke(life)
         else:
             self._world.after(transfer.SILENCE_MAX // 4, self._check_silence, life, to, outgoing)
 
@@ -667,14 +632,14 @@ class CheckpointTransfer:
         if life is not None:
             self._world.trace.add(self._world.now, to, "piece", data)
             life.pieces.append(((sender, outgoing), sender.node.id, sender.incarnation, piece, data))
-            self._loop.poke(life)
+            self._driver.poke(life)
 
     def take_pieces(self, life: Life) -> None:
         """Hand the pieces that have arrived to the receiving side, and answer them or begin the installation."""
         pieces, life.pieces = life.pieces, []
         incoming = life.incoming
         assert incoming is not None
-        leader, now = life.replica.core.leader, self._loop.local_time(life.node)
+        leader, now = life.replica.core.leader, self._driver.local_time(life.node)
         for source, sender, incarnation, piece, data in pieces:
             verdict = incoming.take(source, sender, incarnation, piece, data, leader=leader, now=now)
             if verdict is not None:
@@ -701,13 +666,13 @@ class CheckpointTransfer:
             self._world.after(ASLEEP, self._answer_arrived, life, to, outgoing, answer)
             return
         self._world.trace.add(self._world.now, life.node.id, "answer")
-        verdict = outgoing.answered(answer, self._loop.local_time(life.node))
+        verdict = outgoing.answered(answer, self._driver.local_time(life.node))
         if verdict is None:
-            self._loop.guard(life, self._push, life, to, outgoing)
+            self._driver.guard(life, self._push, life, to, outgoing)
         else:
             self._end_sending(life, to, outgoing, verdict)
-        if life.node.life is life and life.statuses:
-            self._loop.poke(life)
+        if life.node.life is life and life.events:
+            self._driver.poke(life)
 
     def _finish_install(self, life: Life) -> None:
         if life.node.life is not life:
@@ -715,7 +680,7 @@ class CheckpointTransfer:
         if life.node.paused:
             self._world.after(ASLEEP, self._finish_install, life)
         else:
-            self._loop.guard(life, self._install, life)
+            self._driver.guard(life, self._install, life)
 
     def _install(self, life: Life) -> None:
         """Complete a received checkpoint and answer its sender. If it is valid, the replica installs it in its next
@@ -731,8 +696,8 @@ class CheckpointTransfer:
         self._world.trace.add(self._world.now, life.node.id, "installed" if machine is not None else "not a checkpoint")
         if machine is not None:
             message = InstallSnapshot(piece.term, piece.meta)
-            life.installed = transfer.Installed(sender, incarnation, message, machine)
-            self._loop.poke(life)
+            life.events.append(partial(life.replica.install, sender, incarnation, message, machine))
+            self._driver.poke(life)
 
 
 # -- the files that services own --------------------------------------------------------------------------------------
@@ -741,9 +706,9 @@ class CheckpointTransfer:
 class SimulatedDiskThread:
     """A `node.files.local.DiskQueue`. A job runs as one event after `duration`; the disk may end the process in it."""
 
-    def __init__(self, world: World, loop: Loop, life: Life, duration: Callable[[], Nanoseconds]) -> None:
+    def __init__(self, world: World, driver: Driver, life: Life, duration: Callable[[], Nanoseconds]) -> None:
         self._world = world
-        self._loop = loop
+        self._driver = driver
         self._life = life
         self._duration = duration
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
@@ -761,9 +726,9 @@ class SimulatedDiskThread:
             self._world.after(ASLEEP, self._step)
             return
         self._world.trace.add(self._world.now, life.node.id, "file")
-        self._loop.guard(life, self._run)
+        self._driver.guard(life, self._run)
         if life.node.life is life:
-            self._loop.poke(life)
+            self._driver.poke(life)
 
     def _run(self) -> None:
         job, done = self._jobs.popleft()
@@ -778,41 +743,41 @@ class SimulatedDiskThread:
 class SimulatedFileLoop:
     """The `node.files.local.FileLoop` of one process. `events` holds its reports."""
 
-    def __init__(self, world: World, loop: Loop, life: Life) -> None:
+    def __init__(self, world: World, driver: Driver, life: Life) -> None:
         self.events: list[tuple[str, dict[str, Any]]] = []
         self._world = world
-        self._loop = loop
+        self._driver = driver
         self._life = life
 
     def now(self) -> Nanoseconds:
-        return self._loop.local_time(self._life.node)
+        return self._driver.local_time(self._life.node)
 
     def peers(self) -> Sequence[ReplicaId]:
-        return [node.id for node in self._loop.nodes.values() if node is not self._life.node and not node.out]
+        return [node.id for node in self._driver.nodes.values() if node is not self._life.node and not node.out]
 
     def request_file(self, peer: ReplicaId, request: FileRequest) -> None:
-        self._loop.network.stream(self._life.node.id, peer, self._request_arrived, peer, request)
+        self._driver.network.stream(self._life.node.id, peer, self._request_arrived, peer, request)
 
     def files_in_transfer(self) -> Iterable[OwnedFile]:
         return [file for outgoing in self._life.sending.values() for file in outgoing.files]
 
     def send_replies(self, replies: list[tuple[bytes, bytes, bytes]]) -> None:
         for client, head, body in replies:
-            self._loop.on_reply(client, self._life.node.id, head, body)
+            self._driver.on_reply(client, self._life.node.id, head, body)
 
     def report(self, event: str, **facts: Any) -> None:
         self._world.trace.add(self._world.now, self._life.node.id, event)
         self.events.append((event, facts))
 
     def _request_arrived(self, peer: ReplicaId, request: FileRequest) -> None:
-        server = self._loop.nodes[peer].life
+        server = self._driver.nodes[peer].life
         if server is not None:
-            send = partial(self._loop.network.stream, peer, self._life.node.id, self._reply_arrived, peer)
+            send = partial(self._driver.network.stream, peer, self._life.node.id, self._reply_arrived, peer)
             server.file_inputs.append(partial(server.files.serve, request, send))
-            self._loop.poke(server)
+            self._driver.poke(server)
 
     def _reply_arrived(self, peer: ReplicaId, reply: FileReply, data: bytes) -> None:
         life = self._life
         if life.node.life is life:
             life.file_inputs.append(partial(life.files.answered, peer, reply, data))
-            self._loop.poke(life)
+            self._driver.poke(life)

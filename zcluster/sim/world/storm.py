@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from zcluster.base import wire
-from zcluster.base.types import MS, Index, Nanoseconds
+from zcluster.base.types import MS, PAXOS, Index, Nanoseconds
 from zcluster.consensus.api import ADD_LEARNER, ConfigChange
 from zcluster.errors import Busy
 from zcluster.sim.world import START, Violation
@@ -120,10 +120,10 @@ class Storm(Faults):
         core = core_of(life)
         if core.leadership is None:
             return
-        settled_at = core.membership.current.index + (self._cluster.spec.settings.engine == "paxos")
+        settled_at = core.membership.current.index + (self._cluster.spec.settings.engine == PAXOS)
         if core.commit_index < max(core.leadership.term_start, settled_at):
             try:
-                core.propose_config(ConfigChange(ADD_LEARNER, max(self._cluster.nodes) + 1), core.now)
+                life.replica.core.propose_config(ConfigChange(ADD_LEARNER, max(self._cluster.nodes) + 1), core.now)
             except Busy:
                 return
             raise Violation("one change at a time", f"{core.id} takes a change before its last one is settled")

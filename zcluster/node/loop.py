@@ -1,0 +1,325 @@
+"""The order of a replica's turn: input, sync, acknowledgement, output. It has no socket, clock or thread.
+
+The server and the simulator drive it in the same way:
+
+    wait for input, at most until `next_deadline()`
+    if `turn(inputs)`:
+        let the log writer write and sync; if that is slow, call `turn_during_sync(inputs)` meanwhile
+        `after_sync()`
+
+**Why no write is acknowledged before its sync.** A replica holds back every vote and every acknowledgement of entries,
+and does not count its own copy towards a commit, until `Replica.persisted` names the batch. A client is answered only
+after the commit. The only call of `persisted` is in `_take_completion`, and its number comes from the log writer, which
+reports a batch once it is synced (or written, in the modes that promise no more: see `storage.policy`).
+
+**The other rules of order.**
+1. Waiting messages are fed before deadlines run, so a process that was suspended does not take its peers for silent.
+2. Messages leave before the sync, so the peers' disks work beside this one. Finished replies do not wait for it.
+3. What waited for the sync leaves right after it, before any upkeep.
+4. The loop never sleeps while a batch is unwritten, and a failed write or sync ends it.
+5. Old checkpoints and the log behind them go only after this turn's batches, which may name a newer checkpoint.
+
+A *whole* turn has two halves. Callers wait for the first: propose, replicate, apply, answer. The second is upkeep:
+duties, checkpoints, handovers. While only reads, writes and peers' messages arrive, turns are *quick*, and leave the
+upkeep to a whole turn that follows within `replica.QUICK_FOR`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from operator import itemgetter
+from typing import Final, Protocol
+
+import msgspec
+
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term
+from zcluster.consensus.api import AnyMessage, Load
+from zcluster.machines.api import Snapshot
+from zcluster.node.effects import Addressed, Effects
+from zcluster.node.files.keeper import NodeFiles
+from zcluster.node.replica import Replica
+from zcluster.node.snapshots import REST
+from zcluster.storage.checkpoint import prune
+from zcluster.storage.recover import Store
+from zcluster.storage.writer import Completion, LogWriter
+
+MAINTAIN_EVERY: Final[Nanoseconds] = 5 * MS
+"""The interval at which an idle machine is asked for background work."""
+_READS_AND_WRITES: Final = frozenset({wire.READ, wire.WRITE})
+_kind_of: Final = itemgetter(1)
+
+Request = tuple[bytes, int, int, bytes]
+"""A client, and the kind, number and body of its request."""
+
+
+class Origin(Protocol):
+    """The process that has sent a message."""
+
+    @property
+    def sender(self) -> ReplicaId: ...
+
+    @property
+    def incarnation(self) -> int: ...
+
+
+class Inputs(msgspec.Struct, gc=False):
+    """The messages of one wake-up.
+
+    Attributes:
+        now: Sampled after the last of them was read.
+        overslept: How long the process was suspended before, or 0.
+        is_plain: Nothing else has happened.
+    """
+
+    now: Nanoseconds
+    peer_messages: Sequence[tuple[Origin, AnyMessage]]
+    requests: Sequence[Request]
+    overslept: Nanoseconds
+    is_plain: bool
+
+
+class Environment(Protocol):
+    """The world around a loop, real or simulated. `Effects` describes what it is asked to send, load and write."""
+
+    def wall_ms(self) -> int: ...
+
+    def answer(self, request: Request, now: Nanoseconds) -> bool:
+        """Answer a request that is not for the replica, such as one for the status. Return False for any other."""
+
+    def feed_events(self, now: Nanoseconds) -> None:
+        """Tell the replica of loaded entries, deaths of peers and ended transfers."""
+
+    def work_between_turns(self) -> Nanoseconds:
+        """Do a slice of background work. Return when the next whole turn is needed."""
+
+    def prepare(self, out: Effects) -> None:
+        """Look at a turn's effects before any is carried out."""
+
+    def observe(self, now: Nanoseconds, completion: Completion, overslept: Nanoseconds) -> None: ...
+
+    def report_handover(self, code: str, why: str) -> None: ...
+
+    def exports_from(self) -> Index:
+        """Return the first index that an archive still needs. Any thread may ask."""
+
+    def send_messages(self, messages: list[Addressed]) -> None: ...
+
+    def send_replies(self, replies: list[tuple[bytes, bytes, bytes]]) -> None: ...
+
+    def announce(self, leader: ReplicaId, term: Term) -> None: ...
+
+    def send_snapshot(self, to: ReplicaId, meta: SnapshotMeta) -> None: ...
+
+    def load_entries(self, load: Load) -> None: ...
+
+    def write_checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None: ...
+
+    def work_out_digest(self, index: Index, snapshot: Snapshot) -> None: ...
+
+
+class Loop:
+    """The turns of one replica. One thread at a time may call it. A call raises StorageError if the log has failed."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        store: Store,
+        writer: LogWriter,
+        files: NodeFiles,
+        environment: Environment,
+        clock: Callable[[], Nanoseconds],
+    ) -> None:
+        self._replica = replica
+        self._store = store
+        self._writer = writer
+        self._files = files
+        self._environment = environment
+        self._clock = clock
+        self._persisted_seq = self._submitted_seq = 0
+        self._stuck_since: Nanoseconds = NEVER  # nothing submitted has become durable since
+        self._replica_due: Nanoseconds = 0
+        self._whole_turn_due: Nanoseconds = 0
+        self._was_quick = False  # the last turn
+        self._late: Nanoseconds | None = None  # while a second half waits for the sync: how long the first one took
+        self._maintain_at: Nanoseconds = 0  # not before
+        self._is_maintaining = False
+        self._is_stopping = False
+
+    def next_deadline(self, *, is_syncing: bool = False) -> Nanoseconds:
+        """Return until when the driver may wait for input. Call this before each turn."""
+        if not self._was_quick:
+            due = min(self._environment.work_between_turns(), self._files.due)
+            if not is_syncing:
+                due = min(due, self._writer.next_deadline())
+            self._whole_turn_due = min(due, self._maintain_at) if self._is_maintaining else due
+        self._replica_due = self._replica.next_deadline()
+        return min(self._replica_due, self._whole_turn_due)
+
+    def turn(self, inputs: Inputs) -> bool:
+        """Let the inputs take effect. Return whether the driver must now sync the log, and then call `after_sync`."""
+        replica, now, requests = self._replica, inputs.now, inputs.requests
+        if inputs.is_plain and now < replica.quick_until and now < self._whole_turn_due:
+            is_quick = _READS_AND_WRITES.issuperset(map(_kind_of, requests)) if requests else not replica.is_idle_leader
+            if is_quick:
+                return self._quick_turn(inputs)
+        applied = replica.applied.index
+        late = self._first_half(inputs)
+        has_news = replica.applied.index != applied or (replica.core.is_leader and replica.has_unapplied)
+        if not has_news and self._is_sync_due():  # no watcher waits for the second half, so the disk goes first
+            self._late = late
+            return True
+        self._second_half(late)
+        return self._is_sync_due()
+
+    def turn_during_sync(self, inputs: Inputs) -> None:
+        """Run a whole turn between `turn` and `after_sync`, so that a stalled disk stops no heartbeat and no read.
+
+        It may submit batches, but asks for no second sync. Its driver must not call `after_sync` before it returns.
+        """
+        self._second_half(self._first_half(inputs))
+
+    def after_sync(self) -> None:
+        """End the turn that has asked for a sync: send what has waited for it."""
+        replica, environment = self._replica, self._environment
+        now = self._clock()
+        completion = self._take_completion(now)
+        if acknowledgements := replica.take_messages():
+            environment.send_messages(acknowledgements)
+        has_more = replica.resume_turn(now)
+        if has_more and (replies := replica.take_replies()):
+            environment.send_replies(replies)
+        if self._was_quick:
+            if not replica.quick_until:
+                self._second_half(0)
+            if completion.unsynced_since or completion.seq != self._submitted_seq:
+                self._whole_turn_due = min(self._whole_turn_due, self._writer.next_deadline())
+        elif has_more or self._late is not None:
+            late, self._late = self._late or 0, None
+            self._second_half(late)
+
+    def begin_stop(self) -> None:
+        """Run only whole turns from here on, and begin no handover because of strain."""
+        self._is_stopping, self._was_quick = True, False
+        self._replica.end_quick_turns()
+
+    # -- the parts of a turn ------------------------------------------------------------------------------------------
+
+    def _quick_turn(self, inputs: Inputs) -> bool:
+        replica, now = self._replica, inputs.now
+        if not self._was_quick:
+            self._was_quick = True
+            self._whole_turn_due = min(self._whole_turn_due, replica.quick_until)
+        for origin, message in inputs.peer_messages:
+            replica.peer_message(origin.sender, origin.incarnation, message, now)
+        if not inputs.requests or replica.client_messages(inputs.requests, now) or inputs.peer_messages:
+            self._carry_out(replica.begin_turn(now, self._environment.wall_ms()))
+        else:
+            self._environment.send_replies(replica.take_replies())
+        if not replica.quick_until:  # watchers wait, and must not wait for the disk too
+            self._second_half(0)
+        return self._persisted_seq != self._submitted_seq
+
+    def _first_half(self, inputs: Inputs) -> Nanoseconds:
+        """Feed all inputs, and carry out what callers wait for. Return how long they have waited."""
+        replica, environment, now = self._replica, self._environment, inputs.now
+        self._was_quick = False
+        replica.end_quick_turns()
+        self._take_completion(now)
+        for origin, message in inputs.peer_messages:
+            replica.peer_message(origin.sender, origin.incarnation, message, now)
+        for request in inputs.requests:
+            if request[1] in _READS_AND_WRITES or not environment.answer(request, now):
+                replica.client_message(*request, now)
+        environment.feed_events(now)
+        if now >= self._files.due:
+            self._files.turn(now)
+        if now >= self._replica_due:
+            replica.deadline(now)
+        self._carry_out(replica.begin_turn(now, environment.wall_ms()))
+        if inputs.overslept:  # before a sync, during which further turns may run
+            environment.observe(now, self._writer.completed(), inputs.overslept)
+        return inputs.overslept + self._clock() - now
+
+    def _second_half(self, late: Nanoseconds) -> None:
+        """Do what no caller waits for. `late` is the time that the turn has taken so far, without its sync."""
+        replica, environment = self._replica, self._environment
+        now = self._clock()
+        self._carry_out(replica.finish_turn(now, environment.wall_ms()))
+        if now >= self._maintain_at or replica.awaits_machine:
+            self._maintain()
+        ended = self._clock()
+        if self._is_stopping:
+            replica.end_quick_turns()
+        elif why := replica.strained(self._stuck_since, late + ended - now, ended):
+            environment.report_handover(*why)
+            self._carry_out(replica.turn(ended, environment.wall_ms()))
+        environment.observe(now, self._writer.completed(), 0)
+
+    def _maintain(self) -> None:
+        """Do one slice of the machine's own work. Other work then gets twice as long, unless a read waits for it."""
+        began = self._clock()
+        self._is_maintaining = self._replica.applied.machine.maintain()
+        ended = self._clock()
+        self._maintain_at = ended + (REST * (ended - began) if self._is_maintaining else MAINTAIN_EVERY)
+
+    # -- the log ------------------------------------------------------------------------------------------------------
+
+    def _is_sync_due(self) -> bool:
+        return self._writer.next_deadline() <= self._clock()
+
+    def _take_completion(self, now: Nanoseconds) -> Completion:
+        """Tell the replica which batches the log writer has finished."""
+        completion = self._writer.completed()
+        if completion.seq != self._persisted_seq:
+            self._persisted_seq = completion.seq
+            self._stuck_since = now if completion.seq < self._submitted_seq else NEVER
+            self._replica.persisted(completion.seq, now, completion.last_sync_ns)
+        if completion.error is not None:
+            raise completion.error
+        return completion
+
+    def _trim(self) -> None:
+        """Have the writer delete old checkpoints, and the log that no checkpoint, follower or archive needs."""
+        store, keeps_from, newest = self._store, self._replica.core.keeps_from, self._replica.checkpoints.index
+
+        def clear() -> Index:
+            oldest = prune(store.wal.disk, store.checkpoints, keep=2, up_to=newest)
+            return min(oldest + 1, keeps_from, self._environment.exports_from())
+
+        self._files.checkpoint_added()
+        self._writer.trim(clear)
+
+    # -- output -------------------------------------------------------------------------------------------------------
+
+    def _carry_out(self, out: Effects) -> None:
+        environment = self._environment
+        environment.prepare(out)
+        if out.replies and not out.writes:  # no disk waits for the messages, but clients wait for their answers
+            environment.send_replies(out.replies)
+        if out.messages:
+            environment.send_messages(out.messages)
+        if out.writes:
+            self._submitted_seq = out.writes[-1].seq
+            if self._stuck_since == NEVER:
+                self._stuck_since = self._clock()
+            for batch in out.writes:
+                self._writer.submit(batch)
+            if out.replies:
+                environment.send_replies(out.replies)
+        if out.announce is not None:
+            environment.announce(*out.announce)
+        for to, meta in out.snapshot_sends:
+            environment.send_snapshot(to, meta)
+        for load in out.loads:
+            environment.load_entries(load)
+        if out.compacted is not None:
+            self._trim()
+        if out.capture is not None:
+            environment.write_checkpoint(*out.capture)
+        if out.digest is not None:
+            environment.work_out_digest(*out.digest)
+        for changes in out.file_changes:
+            self._files.change(changes)
+        for read in out.file_reads:
+            self._files.read(read)
