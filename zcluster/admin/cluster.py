@@ -19,7 +19,14 @@ from zcluster import config, events
 from zcluster.admin import selectors
 from zcluster.admin.access import Access, installed_version, is_older
 from zcluster.admin.archiving import prepare_restart
-from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
+from zcluster.admin.faults import (
+    DIRECTIONS,
+    NetworkFaults,
+    OneOrBoth,
+    links_of_isolation,
+    links_of_partition,
+    wait_out_confirmation,
+)
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
 from zcluster.admin.readiness import check_restartable, wait_ready, wait_workers_of
 from zcluster.base import wire
@@ -174,6 +181,8 @@ class Cluster(Access):
                 announce(name)
             try:
                 self.control.call(verb, targets=names, **arguments)
+                if verb in ("kill", "pause", "stop"):
+                    wait_out_confirmation()
                 return names
             except InvalidInput:
                 refusals += 1

@@ -12,6 +12,7 @@ Clients still reach every node. `transport.faults` applies the rules to messages
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, TypeVar
 
@@ -19,7 +20,7 @@ from zcluster import config, events
 from zcluster.admin.access import Seen
 from zcluster.base import wire
 from zcluster.base.problems import ClusterStatus, Fix, text
-from zcluster.base.types import MS, NEVER
+from zcluster.base.types import CONFIRMED_FOR, MS, NEVER, SECOND
 from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
 from zcluster.platform.clock import monotonic_ns
@@ -33,6 +34,13 @@ ErrorT = TypeVar("ErrorT", bound=Error)
 DIRECTIONS: Final = ("in", "out", "both")
 ANSWER_S: Final = 2.0
 SECONDS_MAX: Final = 86_400.0
+
+
+def wait_out_confirmation() -> None:
+    """Call this once a fault is in force. Afterwards no leader answers a default read on a round from before it."""
+    until = monotonic_ns() + CONFIRMED_FOR
+    while (left := until - monotonic_ns()) > 0:  # the caller's tests may have replaced `sleep`
+        time.sleep(left / SECOND)
 
 
 # -- which links are cut ----------------------------------------------------------------------------------------------
@@ -258,6 +266,7 @@ class NetworkFaults:
         for name, (kind, body) in answers.items():
             if kind != wire.RESULT:
                 raise InvalidInput(f"{name} refused: {wire.decode(body)}; is another zcluster version running?")
+        wait_out_confirmation()
         return [name for name in orders if name not in answers]
 
 

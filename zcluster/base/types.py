@@ -24,6 +24,11 @@ NEVER: Final[Nanoseconds] = 1 << 62
 """A deadline that does not come."""
 MS: Final[Nanoseconds] = 1_000_000
 SECOND: Final[Nanoseconds] = 1000 * MS
+CONFIRMED_FOR: Final[Nanoseconds] = 10 * MS
+"""A confirmed round of heartbeats serves linearizable reads for this long after it was sent.
+
+It is a tenth of the shortest election timeout that any node can have. Commands that inject faults wait it out.
+"""
 
 PAXOS: Final = "paxos"
 """The engine, by the name it has in settings and in `identity.json`."""

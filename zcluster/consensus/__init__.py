@@ -82,7 +82,8 @@ it saves a timeout. `Recovered.bootstrap` lets the lowest voter campaign at once
 **Reads.** A barrier is answered with an index once a round of heartbeats, sent after the barrier arrived, has been
 answered by a majority, and never before the leader has committed in its own term. A lease answers at once: it counts
 from the *send* time of such a round and ends with the first TimeoutNow of the term. `bounded_index` serves any
-replica: heartbeats carry (time, commit index) of the last confirmed round.
+replica: heartbeats carry (time, commit index) of the last confirmed round. `read_index` spares a read its barrier while
+the lease holds and that round is recent (see `reads`).
 
 **Membership.** A configuration is in force from the moment it is in the log, and reverts when it is truncated; one
 change at a time, learners first. A learner that has not caught up is not promoted, and nothing is changed that would

@@ -366,6 +366,16 @@ class Consensus(Protocol):
             NotLeader: This replica is not the leader.
         """
 
+    def read_index(self, now: Nanoseconds, *, lease: bool = False) -> Index | None:
+        """The index for a linearizable read that arrived before `now`, or None if it needs a barrier. Without `lease`,
+        a valid lease is not enough: a quorum on this clock must have answered a round sent within CONFIRMED_FOR."""
+
+    def maybe_renew(self, now: Nanoseconds) -> bool:
+        """After a successful `read_index`: send the next round early if that is due, and return whether it is."""
+
+    def peer_started(self, replica: ReplicaId, *, shares_clock: bool) -> None:
+        """A peer has a new incarnation, whose first message follows. Without this call, its clock counts as another."""
+
     def bounded_index(self, now: Nanoseconds, bound: Nanoseconds) -> Index | None:
         """Index to have applied before serving a read at most `bound` stale, or None if this replica cannot say."""
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Final
 
 from zcluster.base.types import (
+    CONFIRMED_FOR,
     NEVER,
     NO_REPLICA,
     Configuration,
@@ -242,10 +243,42 @@ class Core(ABC):
         """
         self._observe(now)
         leadership = self._check_leader()
-        if lease and self.commit_index >= leadership.term_start and leadership.lease_holds(self.now):
+        if lease and self.read_index(now, lease=True) is not None:
             self._outbox.reads.append((token, self.commit_index))
         else:
             leadership.rounds.waiting.append(token)
+
+    def read_index(self, now: Nanoseconds, *, lease: bool = False) -> Index | None:
+        """Return the index for a linearizable read that arrived before `now`, or None if it needs a barrier.
+
+        No other replica has led by `now`, so the index covers every write acknowledged before the read arrived. That
+        stays true however long this process is paused before it answers.
+        """
+        leadership = self.leadership
+        if leadership is None or self.commit_index < leadership.term_start:
+            return None
+        now = max(now, self.now)
+        is_recent = lease or now < leadership.rounds.serves_until or leadership.is_alone()
+        return self.commit_index if is_recent and leadership.lease_holds(now) else None
+
+    def maybe_renew(self, now: Nanoseconds) -> bool:
+        """Send a round if the last one has served half of its time, and none is out. Return whether one is sent."""
+        leadership = self._check_leader()
+        if now < leadership.rounds.serves_until - CONFIRMED_FOR // 2:
+            return False
+        if leadership.is_alone() or leadership.rounds.unconfirmed:
+            return False
+        self._observe(now)
+        self._open_round(leadership)
+        return True
+
+    def peer_started(self, replica: ReplicaId, *, shares_clock: bool) -> None:
+        """Note whether a peer's new incarnation reads this replica's clock."""
+        self.peers.same_clock.discard(replica)
+        if shares_clock:
+            self.peers.same_clock.add(replica)
+        if self.leadership is not None:
+            self.leadership.rounds.outdate()
 
     @property
     def quorum_time(self) -> Nanoseconds:
@@ -595,7 +628,7 @@ class Core(ABC):
 
     def _take_confirmed(self, leadership: Leadership) -> None:
         """Release the reads of the rounds that a majority has answered, and note the newest round for bounded reads."""
-        self._outbox.reads.extend(leadership.confirmed_reads())
+        self._outbox.reads.extend(leadership.confirmed_reads(self.peers.same_clock))
         self.confirmed.own(leadership.rounds.confirmed)
 
     def _retire(self, leadership: Leadership) -> None:

@@ -41,14 +41,16 @@ class Peers:
     Attributes:
         newest: replica -> the newest incarnation that was heard.
         lost: replica -> the newest incarnation that has provably exited.
+        same_clock: the replicas whose newest incarnation is known to read this replica's clock.
     """
 
-    __slots__ = ("_own", "lost", "newest")
+    __slots__ = ("_own", "lost", "newest", "same_clock")
 
     def __init__(self, own: ReplicaId) -> None:
         self._own = own
         self.newest: dict[ReplicaId, int] = {}
         self.lost: dict[ReplicaId, int] = {}
+        self.same_clock: set[ReplicaId] = set()
 
     def could_be(self, replica: ReplicaId, incarnation: int) -> bool:
         """Whether this can be an incarnation of another replica at all."""

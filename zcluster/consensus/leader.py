@@ -443,6 +443,7 @@ class Leadership:
             for replica in (*current.voters, *current.learners)
             if replica != self._id
         }
+        self.rounds.outdate()
         if not self.progress:
             self.heartbeat_at = self.check_at = NEVER
         elif not known:
@@ -613,18 +614,17 @@ class Leadership:
             progress.commit_sent = max(progress.commit_sent, capped)
         self.heartbeat_at = now + self._settings.heartbeat_interval if self.progress else NEVER
 
-    def confirmed_reads(self) -> list[tuple[int, Index]]:
+    def confirmed_reads(self, same_clock: Collection[ReplicaId]) -> list[tuple[int, Index]]:
         """Close the rounds that a majority has answered; the reads they carried, with their indices."""
-        rounds, progress, own = self.rounds, self.progress, self._id
-        if not rounds.unconfirmed:
-            return []
-        number = self._reached(
-            [
-                rounds.latest if voter == own else progress[voter].acked_round
-                for voter in self._membership.current.voters
-            ]
-        )
-        return rounds.confirm(number)
+        served = self.rounds.confirm(self._answered_by(self.progress)) if self.rounds.unconfirmed else []
+        self.rounds.confirm_on_one_clock(self._answered_by(same_clock))
+        return served
+
+    def _answered_by(self, peers: Collection[ReplicaId]) -> int:
+        """Return the last round that a quorum has answered, counting only this replica and `peers`."""
+        answered = {peer: progress.acked_round for peer, progress in self.progress.items() if peer in peers}
+        answered[self._id] = self.rounds.latest
+        return self._reached([answered.get(voter, 0) for voter in self._membership.current.voters])
 
     def handle_heartbeat_reply(
         self, box: Box, sender: ReplicaId, message: HeartbeatReply, commit_index: Index, now: Nanoseconds

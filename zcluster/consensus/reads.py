@@ -11,6 +11,9 @@ when the round was sent; so whatever was committed then covers every write ackno
 Reads that arrive while a round is out wait for the next one, together. Without a commit in the current term no read
 joins a round: the leader does not know yet what its predecessors acknowledged (thesis §6.4).
 
+A quorum that answers also promises to elect no other leader for an election timeout. If it reads the leader's clock,
+the round therefore serves the reads that arrive within CONFIRMED_FOR as well (`Rounds.serves_until`).
+
 Does not live here: which followers replied (`leader`), the messages, the clock.
 """
 
@@ -19,7 +22,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-from zcluster.base.types import Index, Nanoseconds
+from zcluster.base.types import CONFIRMED_FOR, Index, Nanoseconds
 
 OPEN_ROUNDS_MAX: Final = 64
 
@@ -39,12 +42,14 @@ class Round(NamedTuple):
 class Rounds:
     """The rounds of one leadership. `confirmed`: the last round that a majority answered."""
 
-    __slots__ = ("_open", "_reads_out", "confirmed", "latest", "lease_ended", "waiting")
+    __slots__ = ("_open", "_outdated", "_reads_out", "confirmed", "latest", "lease_ended", "serves_until", "waiting")
 
     def __init__(self) -> None:
         self.latest = 0
         self.confirmed: Round | None = None
         self.lease_ended = False
+        self.serves_until: Nanoseconds = 0  # before this, a read needs only the lease
+        self._outdated = 0  # number of the last round that was sent to other members or processes
         self.waiting: list[int] = []
         self._open: deque[Round] = deque()
         self._reads_out = 0  # number of the last round that carries reads
@@ -72,6 +77,16 @@ class Rounds:
             for token in done.tokens:
                 served.append((token, done.commit_index))
         return served
+
+    def confirm_on_one_clock(self, number: int) -> None:
+        """A quorum that shares the leader's clock has answered round `number` or a later one."""
+        if self.confirmed is not None and self._outdated < self.confirmed.number <= number:
+            self.serves_until = self.confirmed.sent_at + CONFIRMED_FOR
+
+    def outdate(self) -> None:
+        """Let the rounds sent so far serve only the reads that they carry."""
+        self._outdated = self.latest
+        self.serves_until = 0
 
     @property
     def unconfirmed(self) -> bool:

@@ -14,7 +14,7 @@ from zcluster.guest.unfaked import os
 def clock_id() -> str:
     """Name the clock behind `time.monotonic_ns` by its boot and its time namespace; empty if it may be faked."""
     try:
-        if not isinstance(time.monotonic_ns, BuiltinFunctionType) or _is_interposed():
+        if not isinstance(time.monotonic_ns, BuiltinFunctionType) or _is_interposed():  # noqa: TID251
             return ""
         has_namespace = sys.platform == "linux" and "time" in os.listdir("/proc/self/ns")
         return f"{platform.boot_id()}/{os.stat('/proc/self/ns/time').st_ino if has_namespace else 0}"

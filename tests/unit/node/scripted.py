@@ -100,6 +100,15 @@ class ScriptedCore:
     def read_barrier(self, token: int, now: int, *, lease: bool = False) -> None:
         self.told.append(("barrier", token, lease))
 
+    def read_index(self, now: int, *, lease: bool = False) -> int | None:
+        return None
+
+    def maybe_renew(self, now: int) -> bool:
+        return False
+
+    def peer_started(self, replica: int, *, shares_clock: bool) -> None:
+        pass
+
     def bounded_index(self, now: int, bound: int) -> int | None:
         return 1 if bound >= 50_000_000 else None
 

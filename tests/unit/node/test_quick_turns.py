@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.scripted import META0, A, B, EchoMachine, ScriptedCore, effects, result
 from zcluster.base import wire
-from zcluster.base.types import MS, NEVER, Configuration, SnapshotMeta
+from zcluster.base.types import MS, NEVER
 from zcluster.node.duty import LeaderDuty, Stage
 from zcluster.node.gathering import SMALL_FRAME_BYTES, Gathering, GatheringLimits
 from zcluster.node.replica import QUICK_FOR, Replica
@@ -103,10 +103,10 @@ def test_a_new_leader_is_announced_at_once():
     assert effects(replica, MS)["announce"] == (2, 4)
 
 
-@pytest.mark.parametrize(("voters", "index", "is_direct"), [((1,), 0, True), ((1,), 1, False), ((1, 2), 0, False)])
-def test_only_a_current_sole_voter_reads_without_a_barrier(voters, index, is_direct):
-    replica, core = leader(Duty(), SnapshotMeta(0, 0, Configuration(voters)))
-    core.bounded_index = lambda now, bound: index
+@pytest.mark.parametrize(("index", "is_direct"), [(0, True), (1, False), (None, False)])
+def test_only_a_read_whose_index_is_known_and_applied_needs_no_turn(index, is_direct):
+    replica, core = leader(Duty())
+    core.read_index = lambda now, lease: index
     assert replica.client_messages([(A, wire.READ, 1, READ)], MS) != is_direct
     assert bool(replica.take_replies()) == is_direct
 

@@ -44,7 +44,7 @@ class KV(metaclass=HidesInternals):
 
     * `"linearizable"`, the default, sees every write that was acknowledged before the read began.
     * `"cached"` promises the same. `get` then keeps a copy, and sends no message while the key is unchanged.
-    * `"lease"` promises the same, but trusts the leader's lease instead of asking a majority.
+    * `"lease"` promises the same, but trusts the leader's whole lease, not only its first 10 ms.
     * `bounded(ms=50)` lets any node answer with data that is at most that old.
     * `"eventual"` returns whatever the queried node has applied.
 

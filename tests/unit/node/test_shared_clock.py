@@ -1,0 +1,28 @@
+"""A peer shares this replica's clock only if both can name theirs, and the names are equal."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from zcluster.base import wire
+from zcluster.node.peers import DeathWatch
+from zcluster.platform.clock_identity import clock_id
+from zcluster.transport.links import Envelope
+
+
+def envelope(*newer_fields):
+    return msgspec.msgpack.decode(wire.encode([1, "c", 2, 1, 1, 1, 1, 8, *newer_fields]), type=Envelope)
+
+
+def test_peer_must_name_the_same_clock():
+    assert DeathWatch().shares_clock(envelope(0, clock_id()))
+    assert not DeathWatch().shares_clock(envelope(0, clock_id() + "1"))
+    assert not DeathWatch().shares_clock(envelope()), "an older release"
+
+
+@pytest.mark.parametrize("faked", ["time.monotonic_ns", "zcluster.platform.clock_identity._is_interposed"])
+def test_faked_clock_is_shared_with_nobody(faked, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(faked, lambda: 1)
+        assert not DeathWatch().shares_clock(envelope(0, clock_id()))
