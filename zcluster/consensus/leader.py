@@ -617,7 +617,8 @@ class Leadership:
     def confirmed_reads(self, same_clock: Collection[ReplicaId]) -> list[tuple[int, Index]]:
         """Close the rounds that a majority has answered; the reads they carried, with their indices."""
         served = self.rounds.confirm(self._answered_by(self.progress)) if self.rounds.unconfirmed else []
-        self.rounds.confirm_on_one_clock(self._answered_by(same_clock))
+        if self.rounds.may_serve_longer:
+            self.rounds.confirm_on_one_clock(self._answered_by(same_clock))
         return served
 
     def _answered_by(self, peers: Collection[ReplicaId]) -> int:

@@ -78,6 +78,11 @@ class Rounds:
                 served.append((token, done.commit_index))
         return served
 
+    @property
+    def may_serve_longer(self) -> bool:
+        """Whether the last confirmed round has yet to count for `serves_until`."""
+        return self.confirmed is not None and self.serves_until < self.confirmed.sent_at + CONFIRMED_FOR
+
     def confirm_on_one_clock(self, number: int) -> None:
         """A quorum that shares the leader's clock has answered round `number` or a later one."""
         if self.confirmed is not None and self._outdated < self.confirmed.number <= number:
