@@ -13,40 +13,40 @@ from zcluster.bench.processes import Call
 from zcluster.bench.workload import KvWork
 
 
-def random_calls(put: Callable[[str, bytes], object], get: Callable[[str], object], is_get: bool, number: int) -> Call:
+def random_calls(
+    put: Callable[[str, bytes], object], get: Callable[[str], object], read_ratio: float, number: int
+) -> Call:
     """Return the call of process `number`. Make it once, because some clients connect only then."""
-    work = KvWork(seed=number)
+    work = KvWork(read_ratio=read_ratio, seed=number)
     plan, value = work.plan(), work.value()
 
-    def put_next() -> None:
-        key, _ = next(plan)
-        put(key, value)
+    def call() -> None:
+        key, is_get = next(plan)
+        if is_get:
+            get(key)
+        else:
+            put(key, value)
 
-    def get_next() -> None:
-        key, _ = next(plan)
-        get(key)
-
-    call = get_next if is_get else put_next
     call()
     return call
 
 
 @contextmanager
-def own_calls(directory: Path, is_get: bool, number: int) -> Iterator[Call]:
+def own_calls(directory: Path, read_ratio: float, number: int) -> Iterator[Call]:
     with zcluster.connect(directory) as client:
-        yield random_calls(client.kv.put, client.kv.get, is_get, number)
+        yield random_calls(client.kv.put, client.kv.get, read_ratio, number)
 
 
 @contextmanager
-def redis_calls(socket: Path, is_get: bool, number: int) -> Iterator[Call]:
+def redis_calls(socket: Path, read_ratio: float, number: int) -> Iterator[Call]:
     with redis.connect(socket) as client:
-        yield random_calls(client.set, client.get, is_get, number)
+        yield random_calls(client.set, client.get, read_ratio, number)
 
 
 @contextmanager
-def etcd_calls(url: str, is_get: bool, number: int) -> Iterator[Call]:
+def etcd_calls(url: str, read_ratio: float, number: int) -> Iterator[Call]:
     import pyetcd
 
     address = urlsplit(url)
     with pyetcd.client(address.hostname, address.port) as client:
-        yield random_calls(client.put, client.get, is_get, number)
+        yield random_calls(client.put, client.get, read_ratio, number)

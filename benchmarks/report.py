@@ -94,6 +94,7 @@ TABLES = {
         [
             *store.PROCESS_PUTS.values(),
             store.PROCESS_GETS,
+            store.PROCESS_MIXED,
             *store.PROCESS_PUT_TIME.values(),
             *store.PROCESS_PUT_P99.values(),
         ],

@@ -47,6 +47,7 @@ PROCESS_PUTS = {count: f"puts per second, {text}" for count, text in _PROCESS_CO
 PROCESS_PUT_TIME = {count: f"time of a put, {text}, µs" for count, text in _PROCESS_COUNTS.items()}
 PROCESS_PUT_P99 = {count: f"p99 of puts, {text}, µs" for count, text in _PROCESS_COUNTS.items()}
 PROCESS_GETS = "uncached gets per second, 1 process"
+PROCESS_MIXED = "calls per second, 80 % uncached gets, 16 processes"
 MEDIUM_PUTS = "puts of 4 KiB per second, 64 callers"
 LARGE_PUTS = "puts of 64 KiB per second, 64 callers"
 LARGE_MEMORY = "peak memory of a replica under those puts, with up to 250 MB of state, MB"
@@ -113,28 +114,29 @@ def measure(system: str, all_callers: tuple[int, ...], seconds: float, is_get: b
 
 
 @contextmanager
-def python_caller(system: str) -> Iterator[Callable[[bool], Caller]]:
-    """Start a system, and provide the caller of its Python client: for gets if given True, or else for puts."""
+def python_caller(system: str) -> Iterator[Callable[[float], Caller]]:
+    """Start a system, and provide the caller of its Python client for a given share of gets."""
     if system == ETCD:
         with etcd.EtcdCluster() as members:
-            yield lambda is_get: Caller(partial(etcd_calls, members.leader().client_url, is_get), ["pyetcd"])
+            yield lambda ratio: Caller(partial(etcd_calls, members.leader().client_url, ratio), ["pyetcd"])
     elif system == REDIS:
         with redis.RedisServer() as server:
-            yield lambda is_get: Caller(partial(redis_calls, server.socket, is_get), ["redis"])
+            yield lambda ratio: Caller(partial(redis_calls, server.socket, ratio), ["redis"])
     else:
         with own_cluster(system) as (cluster, _):
-            yield lambda is_get: Caller(partial(own_calls, cluster.directory, is_get), CLIENT_MODULES)
+            yield lambda ratio: Caller(partial(own_calls, cluster.directory, ratio), CLIENT_MODULES)
 
 
 def processes(system: str, scale: float) -> Figures:
     figures: Figures = {}
     with python_caller(system) as caller:
         for count in PROCESSES:
-            result = loads.many_processes(caller(False), count, 2 * scale)
+            result = loads.many_processes(caller(0), count, 2 * scale)
             figures[PROCESS_PUTS[count]] = result.throughput_per_s
             figures[PROCESS_PUT_TIME[count]] = result.latency.p50
             figures[PROCESS_PUT_P99[count]] = result.latency.p99
-        figures[PROCESS_GETS] = loads.many_processes(caller(True), 1, scale).throughput_per_s
+        figures[PROCESS_GETS] = loads.many_processes(caller(1), 1, scale).throughput_per_s
+        figures[PROCESS_MIXED] = loads.many_processes(caller(0.8), 16, 2 * scale).throughput_per_s
     return figures
 
 
