@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 from zcluster.base import wire
 from zcluster.base.owned_files import FileChanges
@@ -23,32 +23,6 @@ NameOf = Callable[[ReplicaId], str | None]
 
 def unnamed(replica: ReplicaId) -> str | None:
     return None
-
-
-class EffectHandler(Protocol):
-    """The loop around a replica, in the server or the simulator. It carries out `Effects`."""
-
-    def send_messages(self, messages: list[Addressed]) -> None: ...
-
-    def write(self, batches: list[WriteBatch]) -> None: ...
-
-    def send_replies(self, replies: list[tuple[bytes, bytes, bytes]]) -> None: ...
-
-    def announce(self, leader: ReplicaId, term: Term) -> None: ...
-
-    def send_snapshot(self, to: ReplicaId, meta: SnapshotMeta) -> None: ...
-
-    def load_entries(self, load: Load) -> None: ...
-
-    def trim_log(self) -> None: ...
-
-    def write_checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None: ...
-
-    def work_out_digest(self, index: Index, snapshot: Snapshot) -> None: ...
-
-    def change_files(self, changes: FileChanges) -> None: ...
-
-    def read_file(self, read: FileRead) -> None: ...
 
 
 class Effects:
@@ -105,31 +79,6 @@ class Effects:
         self.file_reads: list[FileRead] = []
         self.compacted: SnapshotMeta | None = None
         self.loads: tuple[Load, ...] = ()
-
-    def carry_out(self, handler: EffectHandler) -> None:
-        """Pass the effects to `handler`. Messages go first, so that the peers' disks work in parallel with ours."""
-        if self.messages:
-            handler.send_messages(self.messages)
-        if self.writes:
-            handler.write(self.writes)
-        if self.replies:
-            handler.send_replies(self.replies)
-        if self.announce is not None:
-            handler.announce(*self.announce)
-        for to, meta in self.snapshot_sends:
-            handler.send_snapshot(to, meta)
-        for load in self.loads:
-            handler.load_entries(load)
-        if self.compacted is not None:
-            handler.trim_log()
-        if self.capture is not None:
-            handler.write_checkpoint(*self.capture)
-        if self.digest is not None:
-            handler.work_out_digest(*self.digest)
-        for changes in self.file_changes:
-            handler.change_files(changes)
-        for read in self.file_reads:
-            handler.read_file(read)
 
     # -- answers ------------------------------------------------------------------------------------------------------
     def reply(self, waiter: Waiter, kind: int, body: bytes) -> None:

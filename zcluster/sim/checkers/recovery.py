@@ -147,7 +147,8 @@ class LogModel:
         held = {entry.index: entry.epoch for entry in found.entries if entry.index > floor}
         epochs = {index: epoch for index, epoch in self.synced.epochs.items() if index > floor}
         stored = msgspec.structs.replace(self.synced, epochs=epochs)
-        complaint = f"has entries {_span(held)} behind {floor}, which it never had; it had synced {_span(epochs)}"
+        mismatch = f"has other entries behind {floor} than it wrote: {_span(held)}; it had synced {_span(epochs)}"
+        complaints: dict[str, None] = {}
         for following in (*self._later, None):
             if stored.epochs == held:
                 lacks_acknowledged = following is not None and following.seq <= self._acknowledged_seq
@@ -158,9 +159,10 @@ class LogModel:
                     complaint = _difference(stored, found, mishap) or _wrong_doubt(doubt, found, mishap, is_paxos)
                 if not complaint:
                     return
+                complaints[complaint] = None
             if following is not None:
                 stored.apply(following, floor)
-        raise Violation("durability", f"{self._name} {complaint}")
+        raise Violation("durability", f"{self._name} {', or '.join(complaints) or mismatch}")
 
 
 def _is_always_synced(batch: WriteBatch) -> bool:

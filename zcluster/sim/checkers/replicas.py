@@ -11,6 +11,7 @@ answers.
     leader append-only       `invariants.check_step`
     log matching             (index, term) names one entry and one predecessor, for ever, on all replicas
     lease                    no leader is elected while another's lease holds
+    read without a round     only from the newest commit, on one clock, and within 10 ms of a quorum's answers
     repair                   a damaged replica neither votes nor acknowledges
     leader completeness      a new leader has every entry committed in an earlier term
     commit                   counts copies that are on the disks of a majority, and entries of the own term
@@ -41,6 +42,7 @@ from zcluster.base import wire
 from zcluster.base.types import (
     KIND_CONFIG,
     KIND_FRAMES,
+    MS,
     Configuration,
     Entry,
     HardState,
@@ -84,6 +86,7 @@ class Checkers:
         self.leases = True  # False: the clocks of this world drift, so no client relies on leases
         self.leaders: dict[Term, ReplicaId] = {}
         self.elections = 0
+        self.answered_at: dict[tuple[ReplicaId, ReplicaId], Nanoseconds] = {}  # a heartbeat, by follower and leader
         self._votes: dict[tuple[ReplicaId, Term], ReplicaId] = {}  # on disk
         self._written: dict[tuple[Index, Term], Written] = {}
         self._holders: dict[tuple[Index, Term], int] = {}  # bit set of replicas that have had it on disk
@@ -356,6 +359,19 @@ class Checkers:
             leadership = core.leadership
             if core.commit_index >= leadership.term_start and leadership.lease_holds(self._world.now):
                 raise Violation("lease", f"{elected} is elected in {term} while {replica} has a lease in {core.term}")
+
+    def check_read_index(self, replica: ReplicaId, core: Core, now: Nanoseconds) -> None:
+        """Check the answer that a default read would get at once, at the time `now` of the replica's clock."""
+        index = core.read_index(now)
+        if index is None:
+            return
+        if index < self.highest:
+            raise Violation("stale read", f"{replica} would answer at {index}, but {self.highest} is committed")
+        members, since = core.membership.current, self._world.now - 10 * MS
+        heard = [voter for voter in members.voters if self.leases and self.answered_at.get((voter, replica), 0) > since]
+        needed = min(members.accept_quorum or majority(members.voters), len(members.voters))
+        if len(heard) + (replica in members.voters) < needed:
+            raise Violation("read without a round", f"{replica} would answer, confirmed only by {heard}")
 
     def exited(self, replica: ReplicaId) -> None:
         self.replicas[replica].core = None

@@ -192,10 +192,11 @@ class SimulatedDisk:
         for inode in seen:
             if inode.dirty:
                 kept: dict[int, bool] = {}
+                share = draw.choice((0.0, 0.5, 0.5, 0.8, 1.0, 1.0))  # files are written back independently
                 for number in sorted(inode.dirty):
                     group = number // units
                     if group not in kept:
-                        kept[group] = keep == "all" or (keep == "random" and draw.random() < 0.5)
+                        kept[group] = keep == "all" or (keep == "random" and draw.random() < share)
                     if kept[group]:
                         inode.persist(number, False)
                 inode.dirty.clear()
@@ -226,13 +227,14 @@ class SimulatedDisk:
         inode.dirty = {number: None for number in inode.dirty if number * UNIT < size}
 
     def put_back(self, copy: SimulatedDisk, directory: Path) -> None:
-        """Replace a directory by the one in `copy`, and sync the whole disk."""
+        """Replace a directory by the one in `copy`. Everything is synced, but for the copy's unsynced log."""
         prefix, self.was_put_back = f"{directory}/", True
         self.current = {path: inode for path, inode in self.current.items() if not path.startswith(prefix)}
         self.current |= {path: inode.copy() for path, inode in copy.current.items() if path.startswith(prefix)}
         self.durable, self.pending = dict(self.current), []
-        for inode in self.current.values():
-            inode.durable, inode.dirty = inode.current.copy(), {}
+        for path, inode in self.current.items():
+            if not path.endswith(".wal"):
+                inode.durable, inode.dirty = inode.current.copy(), {}
 
     def lose(self, path: str) -> None:
         """Remove a file, both from the page cache and from the disk."""

@@ -243,7 +243,7 @@ class Faults:
         self._allow_table()
         for node in self._cluster.nodes.values():
             node.disk.recover_from_faults()
-            node.late = node.slow_disk = 0
+            node.late = node.slow_disk = node.slow_install = 0
             self._cluster.resume(node.id)
             self._cluster.start(node.id)
 

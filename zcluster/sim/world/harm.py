@@ -38,7 +38,7 @@ def harm_log(disk: SimulatedDisk, digest: bytes, draw: Random) -> bool:
     if not frames:
         return False
     path, frame = draw.choice(frames[-draw.choice((1, 4, len(frames), len(frames))) :])
-    kind = draw.choice(("frame", "frame", "frame", "header", "cut", "lose"))
+    kind = draw.choice(("frame", "frame", "frame", "header", "cut", "lose", "lose"))
     if kind == "frame":
         disk.flip(path, draw.randrange(frame.offset, frame.end), draw.randrange(8))
     elif kind == "header":

@@ -25,7 +25,7 @@ from zcluster.base import wire
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term
 from zcluster.config import ClusterSpec
-from zcluster.consensus.api import AnyMessage, CoreSettings, InstallSnapshot, Load
+from zcluster.consensus.api import AnyMessage, CoreSettings, HeartbeatReply, InstallSnapshot, Load
 from zcluster.consensus.core import Core
 from zcluster.consensus.raft import Raft
 from zcluster.errors import StorageError
@@ -179,6 +179,7 @@ class Node:
         self.wall_offset_ms = 0
         self.late: Nanoseconds = 0
         self.slow_disk: Nanoseconds = 0
+        self.slow_install: Nanoseconds = 0
         self.drift = 0
 
 
@@ -244,6 +245,8 @@ class _Environment:
         for to, message in messages:
             if message is not encoded:
                 encoded, body = message, _encode(message)
+            if type(message) is HeartbeatReply:
+                driver.checkers.answered_at[me, to] = self._world.now
             driver.checkers.sent(me, to, message)
             driver.network.send(me, to, driver.peer_arrived, to, (me, life.incarnation, body))
 
@@ -348,6 +351,7 @@ class Driver:
 
     def _turn(self, life: Life) -> None:
         inputs = self._take_inputs(life)
+        self.checkers.check_read_index(life.node.id, core_of(life), inputs.now)
         life.free_at = self._world.now + self._options.service
         if life.is_syncing:
             life.loop.turn_during_sync(inputs)
@@ -650,7 +654,7 @@ class CheckpointTransfer:
 
     def _begin_install(self, life: Life, installing: tuple[Any, ReplicaId, int, transfer.Piece]) -> None:
         life.installing = installing
-        self._world.after(self._random.randrange(MS, 5 * MS + life.node.slow_disk), self._finish_install, life)
+        self._world.after(self._random.randrange(MS, 5 * MS + life.node.slow_install), self._finish_install, life)
 
     def _answer(self, life: Life, source: Any, piece: transfer.Piece, offset: int, verdict: int) -> None:
         sender, outgoing = source

@@ -18,7 +18,7 @@ from random import Random
 
 import msgspec
 
-from zcluster.base.types import KIND_FRAMES, PAXOS, Entry, StoredEntry, WriteBatch
+from zcluster.base.types import KIND_FRAMES, PAXOS, Entry, HardState, StoredEntry, WriteBatch
 from zcluster.node import start
 from zcluster.sim.checkers.recovery import LogModel, Mishap, covered_index
 from zcluster.sim.checkers.replicas import Checkers
@@ -29,7 +29,7 @@ from zcluster.sim.world.harm import HARMS, harm_files, harm_newest_checkpoint, p
 from zcluster.sim.world.process import Node
 from zcluster.storage import record
 from zcluster.storage.checkpoint import list_checkpoints
-from zcluster.storage.recover import CHECKPOINTS, RecoveredStore, Store
+from zcluster.storage.recover import CHECKPOINTS, Store
 from zcluster.storage.writer import InlineWriter
 
 
@@ -211,25 +211,30 @@ class Rehearsal:
         if self._draw.random() < 0.6:
             self._write_more(store, model)
         self._crash()
-        if self._draw.random() < 0.3:
-            self._lose_checkpoint()
-        again = self._open()
-        if len(self._disk.paths(".damaged")) and again.recovered.damage and ".ckpt" in str(again.recovered.damage):
+        if self._disk.has_latent_harm:
             self._harmed("harm that the first start had no need to find")
+        elif self._draw.random() < 0.5 and model.incarnation:
+            self._draw.choice((self._lose_checkpoint, self._harm_anything))()
+        again = self._open()
         model.check(again.recovered, self._mishap, is_paxos=self._is_paxos)
         if model.incarnation:
             self._judge_core(again)
 
     def _write_more(self, store: Store, model: LogModel) -> None:
-        """Take an incarnation and append entries, as the replica would."""
-        found: RecoveredStore = store.recovered
+        """Take an incarnation, append entries, and perhaps learn of a term and then vote in it."""
+        found, draw = store.recovered, self._draw
         writer = InlineWriter(store.wal, "fsync", lambda: None, lambda: self._world.now)
         model.incarnation = start.take_incarnation(writer, lambda: None, found)
         last = max(start.last_index(found), covered_index(found), found.chosen)
-        for seq in range(1, self._draw.randint(1, 3)):
-            entry = Entry(last + seq, start.hard_state(found).term, KIND_FRAMES, bytes(self._draw.choice((9, 3000))))
-            batch = WriteBatch(seq, entries=(entry,))
+        term = start.hard_state(found).term
+        batches = [
+            WriteBatch(seq, entries=(Entry(last + seq, term, KIND_FRAMES, bytes(draw.choice((9, 3000)))),))
+            for seq in range(1, draw.randint(1, 3))
+        ]
+        if draw.random() < 0.5 and not self._is_paxos:
+            batches += [WriteBatch(3, HardState(term + 1)), WriteBatch(4, HardState(term + 1, self._node.id))]
+        for batch in batches:
             model.submitted(batch)
             writer.submit(batch)
-            model.acknowledged(seq, all_synced=True)
+            model.acknowledged(batch.seq, all_synced=True)
         self._story.append("more writes")

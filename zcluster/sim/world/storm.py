@@ -26,6 +26,7 @@ from zcluster.sim.world.faults import INJECTORS, Fault, Faults
 from zcluster.sim.world.harm import HARMS, harm_newest_checkpoint
 from zcluster.sim.world.process import Copy, Life, Node, core_of
 from zcluster.sim.world.rehearsal import Rehearsal
+from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.record import WATERMARK, cluster_digest
 
 MOVE_COUNT: Final = 80
@@ -34,7 +35,7 @@ ALWAYS: Final = {"write": 8, "checkpoints": 4, "calm": 3, "copy": 1}
 FAMILIES: Final = (
     ("depose",),
     ("depose", "leave_hole", "leave_behind"),
-    ("cut_one_way", "flaky", "leave_behind"),
+    ("cut_one_way", "flaky", "mute_follower", "outdate_checkpoint"),
     ("kill", "kill_leader", "stop", "transfer"),
     ("ambush",),
     ("stall",),
@@ -44,7 +45,7 @@ FAMILIES: Final = (
     ("power_cut",),
 )
 """A storm draws one weight for each family of moves."""
-CHANGES: Final = ("change", "change", "change_behind")
+CHANGES: Final = ("change", "change_behind")
 WRITER: Final = b"storm"
 CUT: Final = 0
 """The key of the storm's own partition."""
@@ -107,13 +108,25 @@ class Storm(Faults):
         """Before a call that changes a disk: perhaps rehearse a crash there, or spring an ambush."""
         changes_name = operation in ("create", "rename", "unlink", "fsync_directory")
         self._rehearse(node, 0.08 if changes_name else 0.005)
+        if operation == "fdatasync" and path.endswith(".wal") and node.disk.pending:  # a power cut has many outcomes
+            for _ in range(3):
+                self._rehearse(node, 0.5)
+        if operation == "unlink" and path.endswith(".ckpt"):
+            self._check_pruning(node, path)
         if operation == "rename" and ".received" in path:  # the log is about to disagree with the checkpoints
             for delay_ms in (0, 3, 12, 40):
-                self._world.after(delay_ms * MS, self._rehearse, node, 1.0)
+                self._world.after(delay_ms * MS, self._rehearse, node, 0.7)
         if changes_name and not self._healed and self._ambushes.get(node.id, "\0") in path:
             del self._ambushes[node.id]
             node.disk.crash_after = self._random.randint(2, 5)
             node.crash_keeps = self._random.choice((None, "nothing")) if self._loss_window is None else None
+
+    def _check_pruning(self, node: Node, path: str) -> None:
+        """Check that a running replica keeps two checkpoints that it has written or installed."""
+        if node.life is not None:
+            kept = list_checkpoints(node.disk, node.life.store.checkpoints)
+            if sum(info.index <= node.life.replica.checkpoints.index and str(info.path) != path for info in kept) < 2:
+                raise Violation("storage", f"{node.name} deletes {path}, one of its last two checkpoints")
 
     def _propose_too_early(self, life: Life) -> None:
         """Check that a leader refuses a change of the members while that would be unsafe."""
@@ -173,12 +186,39 @@ class Storm(Faults):
         self._write_several(fault, draw)
         self._replace_leader(leader)
         if draw.random() < 0.5:
+            if draw.random() < 0.3:
+                self._slow_down(leader, draw)
             self._return_to_checkpoint(fault, draw)
 
     def _leave_behind(self, fault: Fault, draw: Random) -> None:
         """Let a replica miss entries, or only their commit, and then need a checkpoint."""
         self._isolate(self._any_node(draw), hears=draw.random() < 0.5)
         self._return_to_checkpoint(fault, draw)
+
+    def _mute_follower(self, fault: Fault, draw: Random) -> None:
+        """Let a new leader send a checkpoint to a replica that has its entries, but could not say so."""
+        muted, leader = self._any_node(draw), self._leader_or_any_node(draw)
+        self._isolate(muted, hears=True)
+        successors = [other for other in self._reachable() if other not in (muted.id, leader.id)]
+        self._cluster.hand_over(leader.id, draw.choice(successors or [0]))
+        self._wait(30 * MS)
+        self._checkpoints(fault, draw)
+        self._wait(15 * MS)
+        self._network.heal(CUT)
+        self._wait(self._election_timeout // 2)
+
+    def _outdate_checkpoint(self, fault: Fault, draw: Random) -> None:
+        """Change the leader while a replica is still verifying its checkpoint, and have that one write its own."""
+        node = self._any_node(draw)
+        self._write_several(fault, draw)
+        self._isolate(node)
+        node.slow_install = 60 * MS
+        self._return_to_checkpoint(fault, draw)
+        self._wait(self._election_timeout, lambda: node.life is None or node.life.installing is not None)
+        draw.choice((self._transfer, self._kill_leader))(fault, draw)
+        self._wait(self._election_timeout, lambda: node.life is None or node.life.installing is None)
+        self._cluster.checkpoint(node.id)
+        node.slow_install = 0
 
     def _return_to_checkpoint(self, fault: Fault, draw: Random) -> None:
         self._write_several(fault, draw)
@@ -207,7 +247,9 @@ class Storm(Faults):
         self._ambushes[self._any_node(draw).id] = draw.choice((".ckpt", ".received", ".wal"))
 
     def _stall(self, fault: Fault, draw: Random) -> None:
-        node = self._any_node(draw)
+        self._slow_down(self._any_node(draw), draw)
+
+    def _slow_down(self, node: Node, draw: Random) -> None:
         node.slow_disk = draw.choice((20, 100, 700)) * MS
         self._later(3 * self._election_timeout, setattr, node, "slow_disk", 0)
 
@@ -251,14 +293,20 @@ class Storm(Faults):
     def _roll_back(self, fault: Fault, draw: Random) -> None:
         """Put back the last copies of all replicas, or of all but one. Later writes may be lost, as in a power cut."""
         cluster, nodes = self._cluster, list(self._cluster.nodes.values())
-        if self._copied_at is None or self._copied_at[0] != cluster.boot or self._operator.has_acted:
+        if self._operator.has_acted:
+            return
+        if self._copied_at is None or self._copied_at[0] != cluster.boot:
+            self._copy(fault, draw)
+        self._calm(fault, draw)
+        self._write_several(fault, draw)
+        if self._copied_at is None:
             return
         is_fair = self._cut_is_fair() and self._damage_is_fair()
         if not is_fair or not all(cluster.would_notice(node, node.copies[-1]) for node in nodes):
             return
         self._lose_after(self._copied_at[1])
         cluster.power_cut("all")
-        for node in draw.sample(nodes, len(nodes) - draw.randrange(2)):
+        for node in draw.sample(nodes, len(nodes) - draw.choice((0, 0, 1))):
             node.disk.put_back(node.copies[-1].disk, cluster.spec.data_directory(node.name))
             self._checkers.replicas[node.id].damaged = True
         for node in nodes:
@@ -278,8 +326,8 @@ class Storm(Faults):
         """Begin a change behind a deposed leader's back, and let that one return while the change is undecided."""
         leader = self._leader_or_any_node(draw)
         self._isolate(leader)
-        self._write_several(fault, draw)
-        self._write_several(fault, draw)
+        for _ in range(3):
+            self._write_several(fault, draw)
         self._replace_leader(leader)
         possible = self._checkers.configurations.possible
         before = possible()
@@ -287,8 +335,7 @@ class Storm(Faults):
         self._wait(self._election_timeout, lambda: possible() != before)
         self._isolate(self._leader_or_any_node(draw), is_heard=True)
         self._wait(MS)
-        self._kill_leader(fault, draw)
-        self._network.heal(CUT)
+        self._replace_leader(self._leader_or_any_node(draw))
 
 
 MOVES: Final[dict[str, Callable[[Storm, Fault, Random], None]]] = {
@@ -299,6 +346,8 @@ MOVES: Final[dict[str, Callable[[Storm, Fault, Random], None]]] = {
     "depose": Storm._depose,
     "leave_behind": Storm._leave_behind,
     "leave_hole": Storm._leave_hole,
+    "outdate_checkpoint": Storm._outdate_checkpoint,
+    "mute_follower": Storm._mute_follower,
     "stop": Storm._stop,
     "ambush": Storm._ambush,
     "stall": Storm._stall,
