@@ -60,6 +60,9 @@ class _NoCheckers:
     def __getitem__(self, key: object) -> _NoCheckers:
         return self
 
+    def __setitem__(self, key: object, value: object) -> None:
+        pass
+
     def __call__(self, *arguments: object, **keywords: object) -> None:
         pass
 
@@ -84,7 +87,7 @@ class StreamCluster:
         self.end = 0
         self._requests = self._session = 0
         for node in self.cluster.nodes.values():
-            node.damaged_files = checkers  # tests damage files by hand
+            node.damaged_files = node.log_model = checkers  # tests damage files by hand
         for replica, disk in disks.items():
             self.cluster.nodes[replica].disk = disk
 

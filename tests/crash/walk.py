@@ -147,8 +147,8 @@ def walk(
     if limit is not None:  # many of the disks are the same
         every = max(1, count_crash_states(disk.trace, disk.image, bounds) // (4 * limit))
     states = list(distinct(crash_states(disk.trace, disk.image, bounds, every), life))
-    if limit is not None:
-        states = states[:: -(-len(states) // limit)]
+    if limit is not None and len(states) > limit:
+        states = [states[number * len(states) // limit] for number in range(limit)]
     tally = Tally(f"crash, {name}, {durability}", len(states))
     for number, (operations, image, moment) in enumerate(states):
         try:

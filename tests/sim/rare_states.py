@@ -25,9 +25,9 @@ BOTH = {
     "the vote is lost": (_Recovery, "_wiped", "wiped=True"),
     "a checkpoint contradicts the log": (_Recovery, "_choose", "position += 1"),
     "covered damage is skipped": (salvage, "_begin_with", "filler = "),
-    "a salvaged log needs a repair": (recover, "salvage", "beyond = "),
     "an older copy is repaired": (_Recovery, "_compare_with_witness", "chain.lost = True"),
-    "older copies start together": (Witness, "decide_rollback", "note.publish()"),
+    "older copies start together": (Witness, "decide_rollback", "return True"),
+    "a copy from before a loss is refused": (_Recovery, "_compare_with_witness", "raise ForkedCopy"),
     "a running replica loses its checkpoint": (Checkpoints, "end_check", "self.is_lost = True"),
 }
 STATES = {

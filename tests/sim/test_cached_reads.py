@@ -58,7 +58,7 @@ def test_copies_answer_for_keys_that_change_and_the_history_has_their_answers() 
 
 
 def test_some_drawn_worlds_have_cached_reads() -> None:
-    assert {Run(Case(seed=seed)).plan.cached_reads for seed in range(12)} == {True, False}
+    assert {Run(Case(seed=seed, storm=False)).plan.cached_reads for seed in range(12)} == {True, False}
 
 
 # -- planted mistakes -------------------------------------------------------------------------------------------------

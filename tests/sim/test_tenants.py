@@ -71,10 +71,10 @@ def test_a_write_by_a_former_lock_holder_is_refused(calm: Run) -> None:
 
 
 def test_worlds_without_them_are_as_they_were() -> None:
-    drawn = [Run(Case(seed=seed)).uses_later for seed in range(12)]
+    drawn = [Run(Case(seed=seed, storm=False)).uses_later for seed in range(12)]
     assert True in drawn and False in drawn
     seed = drawn.index(False)
-    assert run_case(Case(seed=seed)).trace_hash == run_case(Case(seed=seed, later=False)).trace_hash
+    assert run_case(Case(seed=seed, storm=False)).trace_hash == run_case(Case(seed=seed, later=False)).trace_hash
 
 
 # -- planted mistakes -------------------------------------------------------------------------------------------------

@@ -56,6 +56,7 @@ DAMAGED: Final = "damaged"
 SUSPECT: Final = "suspect"
 MISSING: Final = "missing"
 UNREADABLE: Final = "unreadable"
+_NO_REFUSAL: Final = shutil.ignore_patterns("*.loss")  # a new cluster may begin from any copy
 _NOT_COPIED: Final = shutil.ignore_patterns("lock", FILES, "*.damaged", "*.spare", "*.tmp")
 
 Accepted = dict[Index, tuple[Term, int | None]]
@@ -212,7 +213,7 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, Acc
         try:
             shutil.copytree(spec.data_directory(node), copy.data_directory(node), ignore=_NOT_COPIED)
             with suppress(OSError):  # the data can be recovered without them
-                shutil.copytree(spec.path / WITNESSES, copy.path / WITNESSES)
+                shutil.copytree(spec.path / WITNESSES, copy.path / WITNESSES, ignore=_NO_REFUSAL)
         except (OSError, shutil.Error) as error:
             return Finding(node=node, state=UNREADABLE, problem=f"its files cannot be copied: {error}"), None, {}
         try:

@@ -43,7 +43,7 @@ from zcluster.storage.checkpoint import read_checkpoint
 from zcluster.storage.disk import Disk
 from zcluster.storage.record import cluster_digest
 from zcluster.storage.recover import WAL, RecoveredStore, Store, open_store
-from zcluster.storage.witness import WITNESSES, Witness
+from zcluster.storage.witness import WITNESSES, ForkedCopy, Witness
 from zcluster.storage.writer import Completion
 
 if TYPE_CHECKING:
@@ -106,18 +106,26 @@ def open_node_store(
     if not create and not exists:
         raise _data_lost(spec, node, "its data are missing")
     voters = () if joins else tuple(sorted(n.replica_id for n in spec.nodes))
-    return open_store(
-        disk,
-        directory,
-        identity=Identity(
-            FORMAT, spec.cluster_id, spec.replica_id(node), spec.settings.engine, voters, spec.settings.accept_quorum
-        ),
-        boot_id=boot_id,
-        create=not exists,
-        segment_bytes=spec.settings.segment_bytes,
-        memory_bytes_max=memory_bytes_max,
-        witness=witness,
-    )
+    try:
+        return open_store(
+            disk,
+            directory,
+            identity=Identity(
+                FORMAT,
+                spec.cluster_id,
+                spec.replica_id(node),
+                spec.settings.engine,
+                voters,
+                spec.settings.accept_quorum,
+            ),
+            boot_id=boot_id,
+            create=not exists,
+            segment_bytes=spec.settings.segment_bytes,
+            memory_bytes_max=memory_bytes_max,
+            witness=witness,
+        )
+    except ForkedCopy as error:
+        raise _data_lost(spec, node, f"{error.REASON}, so its own data are missing") from error
 
 
 def _data_lost(spec: ClusterSpec, node: str, what: str) -> Refused:

@@ -126,6 +126,17 @@ class TemporaryFile:
             self._disk.close(handle)
 
 
+def replace_file(disk: Disk, path: Path, content: list[Buffer]) -> None:
+    """Give a file this content, atomically and durably."""
+    file = TemporaryFile(disk, path)
+    try:
+        file.append(content)
+        file.publish()
+    except StorageError:
+        file.discard()
+        raise
+
+
 class CheckpointReader:
     """An open checkpoint file whose header was read and checked.
 

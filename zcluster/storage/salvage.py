@@ -19,14 +19,13 @@ Without this proof, or without the mark of the last start, the run is kept all t
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
 from zcluster.base.types import KIND_CONFIG, NEVER, PAXOS, Identity, Index, SnapshotMeta, Term
 from zcluster.storage import record
-from zcluster.storage.checkpoint import DAMAGED, TemporaryFile
+from zcluster.storage.checkpoint import DAMAGED, replace_file
 from zcluster.storage.disk import Buffer, Disk
 from zcluster.storage.record import FRAME_HEADER_BYTES, RECORD_HEADER_BYTES, WATERMARK, LogFrame, SyncWatermark
 from zcluster.storage.wal import SEGMENT_HEADER_BYTES, Segment, SegmentHeader, encode_segment_header, read_bytes
@@ -102,10 +101,13 @@ def salvage(
         header = run.segment.header
         if header is not None and run.first.offset == SEGMENT_HEADER_BYTES and header.floor <= checkpoint.index:
             return False  # the log can begin there as it is
+        # The proof may rest on unsynced frames, so from here on their loss is damage. Without a proof, recovery is to
+        # miss a segment, also after a crash, and so ask for a repair.
+        segment_id, end = max(run.end, (synced.segment_id, synced.end))
         if not verdict.is_complete:
-            # From here on, also after a crash, recovery misses a segment and asks for a repair.
-            beyond = SyncWatermark(synced.segment_id + 1, 0, synced.state)
-            _replace(disk, run.segment.path.with_name(WATERMARK), [record.encode_watermark(beyond, digest)])
+            segment_id = max(segment_id, segments[-1].id) + 1
+        mark = SyncWatermark(segment_id, end, synced.state)
+        replace_file(disk, run.segment.path.with_name(WATERMARK), [record.encode_watermark(mark, digest)])
         _begin_with(disk, run, verdict.floor, digest)
         return True
     return False
@@ -171,20 +173,10 @@ def _begin_with(disk: Disk, run: _Run, floor: Index, digest: bytes) -> None:
     """Replace the run's first segment with one that begins the log. Keep the original as `*.damaged`."""
     segment, first = run.segment, run.first
     data = disk.read(segment.path)
-    _replace(disk, segment.path.with_name(f"{segment.path.name}.{first.offset}{DAMAGED}"), [data])
+    replace_file(disk, segment.path.with_name(f"{segment.path.name}.{first.offset}{DAMAGED}"), [data])
     parts: list[Buffer] = [encode_segment_header(SegmentHeader(segment.id, 0, 0, floor), digest)]
     if first.offset > SEGMENT_HEADER_BYTES:
         zeros = bytes(_filler_room(first) - len(run.inherited))
         filler = run.inherited + record.mark_record(record.MARK_CHOSEN, body=zeros)  # "chosen up to 0" says nothing
         parts += [record.encode_frame_header(digest, segment.id, SEGMENT_HEADER_BYTES, 0, first.state, filler), filler]
-    _replace(disk, segment.path, [*parts, data[first.offset :]])
-
-
-def _replace(disk: Disk, path: Path, content: list[Buffer]) -> None:
-    file = TemporaryFile(disk, path)
-    try:
-        file.append(content)
-        file.publish()
-    except Exception:
-        file.discard()
-        raise
+    replace_file(disk, segment.path, [*parts, data[first.offset :]])

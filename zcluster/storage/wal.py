@@ -127,7 +127,7 @@ class Segment(msgspec.Struct, frozen=True):
         return self.scan.last
 
     def has_frame_end(self, end: int) -> bool:
-        """Whether the valid frames reach `end` exactly (more may follow). A repair may keep the header alone."""
+        """Whether the valid frames reach `end` exactly (more may follow). A link may name a header alone."""
         return end == SEGMENT_HEADER_BYTES or end in self.scan.ends
 
     def corrupt(self) -> Corrupt:

@@ -2,6 +2,7 @@
 
     <cluster>/witness/<replica id>            a copy of the replica's sync watermark, which its log keeps up to date
     <cluster>/witness/<replica id>.together   the witnesses of the peers that were put back together with it
+    <cluster>/witness/<replica id>.loss       its last incarnation before the cluster may have given up committed writes
 
 An older copy is consistent in itself, but lacks votes and entries that the replica has acknowledged. The witness gives
 the vote back. The entries must come from a leader, so the replica starts in repair mode.
@@ -9,6 +10,9 @@ the vote back. The entries must come from a leader, so the replica starts in rep
 If so many replicas were put back that the others cannot elect a leader, nothing would ever repair them. They then start
 as *suspect*, as after a power cut: the next election needs every voter, and so finds whatever any disk still holds.
 The first of them to start ceases to look older. So it leaves a note, by which the others reach the same decision.
+
+A copy from before such a loss may hold commits that the cluster has since replaced. No repair would remove them, so it
+is refused, unless all replicas are put back.
 
 A witness is never ahead of the log. One that is behind, missing or damaged proves less, and nothing false.
 """
@@ -22,12 +26,19 @@ from typing import Final
 import msgspec
 
 from zcluster.base.types import ReplicaId
-from zcluster.storage.checkpoint import TemporaryFile
+from zcluster.errors import StorageError
+from zcluster.storage.checkpoint import replace_file
 from zcluster.storage.disk import Disk
-from zcluster.storage.record import SyncWatermark, encode_watermark
+from zcluster.storage.record import SyncWatermark, WalState, encode_watermark
 from zcluster.storage.wal import read_watermark
 
 WITNESSES: Final = "witness"
+
+
+class ForkedCopy(StorageError):
+    """The files may belong to a history that the cluster has left."""
+
+    REASON: Final = "its files are a copy from before the cluster lost writes, in a power cut or by other older copies"
 
 
 def is_behind(found: SyncWatermark, witnessed: SyncWatermark) -> bool:
@@ -59,23 +70,33 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
     def read(self) -> SyncWatermark | None:
         return read_watermark(self.disk, self.directory, self.digest, self.path.name)
 
-    def decide_rollback(self, witnessed: SyncWatermark, voters: Collection[ReplicaId]) -> bool:
+    def note_loss(self, state: WalState) -> None:
+        """Record that the replica starts as suspect, from this hard state."""
+        self._write(self.path.with_suffix(".loss"), [SyncWatermark(0, 0, state)])
+
+    def predates_loss(self, state: WalState) -> bool:
+        loss = read_watermark(self.disk, self.directory, self.digest, f"{self.replica}.loss")
+        return loss is not None and state.incarnation <= loss.state.incarnation
+
+    def decide_rollback(self, witnessed: SyncWatermark, voters: Collection[ReplicaId], *, needs_all: bool) -> bool:
         """Return whether this replica, whose files are older, starts as suspect instead of waiting for a repair.
 
         Args:
             witnessed: its own witness.
             voters: those that its files know. An election among them must not leave out one of today's voters.
+            needs_all: all peers must be older too.
         """
         if not all(peer in voters for peer in self.peers):
             return False
         older = [mark for peer in self.peers if (mark := self._witness_if_older(peer)) is not None]
-        if len(self.peers) - len(older) >= self.election_quorum:
+        if len(self.peers) - len(older) >= (1 if needs_all else self.election_quorum):
             own = encode_watermark(witnessed, self.digest)
             return any(own in self._note_of(peer) for peer in self.peers)  # read last: a peer may have just started
-        note = TemporaryFile(self.disk, self._note_path(self.replica))
-        note.append([b"".join(encode_watermark(mark, self.digest) for mark in older)])
-        note.publish()
+        self._write(self._note_path(self.replica), older)
         return True
+
+    def _write(self, path: Path, marks: list[SyncWatermark]) -> None:
+        replace_file(self.disk, path, [b"".join(encode_watermark(mark, self.digest) for mark in marks)])
 
     def _witness_if_older(self, peer: ReplicaId) -> SyncWatermark | None:
         disk, wal = self.peers[peer]

@@ -72,7 +72,7 @@ def test_cluster_of_older_nodes_starts_with_a_warning(tmp_path: Path, nodes: int
     cluster.down()
     put_back(tmp_path / "copy", cluster.directory / "data")
     assert {found.problem for found in recover.survey(cluster).values()} == {"its files are an older copy"}
-    z("up")
+    assert "started from older copies" in z("up").stderr
     assert z("get", "k").stdout.strip() == "old"
     assert "started from older copies" in z("status").stdout
     assert cluster.status()["problems"] == []

@@ -76,7 +76,7 @@ def test_acceptor_replaces_a_checkpoint_that_it_could_not_send() -> None:
     sender, receiver = cluster.followers
     newest = write_checkpoint(cluster, sender)
     damage(cluster, sender, "block")
-    cluster.life(sender).statuses.append((receiver, False))
+    cluster.life(sender).replica.snapshot_status(receiver, False, cluster.world.now)
     cluster.until(lambda: cluster.events(sender) and kept(cluster, sender), seconds=10)
     assert intact(cluster, sender) == [newest]
 

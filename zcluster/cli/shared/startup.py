@@ -6,6 +6,7 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
+from zcluster.base.problems import Problem, text
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.archiving import warn_of_failing_archive
 from zcluster.cli.shared.environments import warn_of_temporary_environment
@@ -53,6 +54,8 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
     if report.get("archive"):
         warn_of_failing_archive(app, cluster)
     app.clear_transient()
+    if rolled_back := [node["name"] for node in report["nodes"] if node.get("rolled_back")]:
+        app.warn(text(Problem("data_rolled_back", tuple(rolled_back))))
     if app.quiet:
         return
     if not foreground:

@@ -77,6 +77,7 @@ class LogModel:
     Attributes:
         synced: what no power cut can take.
         fallback_from: the log reaches back to any kept checkpoint from this index on.
+        forked_up_to: copies up to this incarnation may hold commits that were given up since.
     """
 
     def __init__(self, name: str) -> None:
@@ -84,18 +85,21 @@ class LogModel:
         self.incarnation = 0
         self.stopped_cleanly = False
         self.fallback_from: Index = 0
+        self.forked_up_to = 0
         self._name = name
         self._later: list[WriteBatch] = []
         self._acknowledged_seq = 0
         self._started_from: Index = 0
 
-    def recovered(self, found: RecoveredStore) -> None:
+    def recovered(self, found: RecoveredStore, *, was_harmed: bool = False) -> None:
         """Continue from what a start has found, all of which must be durable."""
         epochs = {entry.index: entry.epoch for entry in found.entries}
         covered = self._started_from = covered_index(found)
         self.synced = Stored(epochs, found.hard_state, covered, found.chosen, found.repair, found.suspect_after)
         self._later, self._acknowledged_seq = [], 0
-        if covered not in epochs:
+        if found.suspect_after is not None:
+            self.forked_up_to = found.incarnation
+        if was_harmed or covered not in epochs:
             self.fallback_from = max(self.fallback_from, covered)
 
     def submitted(self, batch: WriteBatch) -> None:

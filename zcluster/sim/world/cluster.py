@@ -27,7 +27,7 @@ from zcluster.node.gathering import Gathering, GatheringLimits
 from zcluster.node.replica import Replica
 from zcluster.sim.checkers.applied import WatchedMachine
 from zcluster.sim.checkers.files import check_started
-from zcluster.sim.checkers.recovery import Mishap, covered_index
+from zcluster.sim.checkers.recovery import Mishap
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
 from zcluster.sim.world.change_table import SimulatedTableWriter, TableFile
@@ -212,9 +212,7 @@ class Cluster:
         node.disk.was_put_back = False
         self._checkers.recovered(node.id, found)
         model.check(found, mishap, is_paxos=settings.engine == PAXOS)
-        model.recovered(found)
-        if harmed:
-            model.fallback_from = max(model.fallback_from, covered_index(found))
+        model.recovered(found, was_harmed=harmed)
         node.rotten = node.disk.has_latent_harm
 
     def _free_column(self) -> int | None:

@@ -30,6 +30,7 @@ from zcluster.sim.world.process import Node
 from zcluster.storage import record
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.recover import CHECKPOINTS, Store
+from zcluster.storage.witness import ForkedCopy
 from zcluster.storage.writer import InlineWriter
 
 
@@ -49,6 +50,7 @@ class Rehearsal:
         self._has_witness = draw.random() < 0.5  # the log must hold its own without one
         self._mishap = Mishap()
         self._keeps_entries = True
+        self._is_forked = False
         self._story: list[str] = []
 
     def run(self) -> None:
@@ -62,6 +64,9 @@ class Rehearsal:
             harms = (self._harm_anything, self._lose_checkpoint, self._flip_covered, self._put_copy_back)
             if self._draw.random() < 0.7:
                 self._draw.choice((*harms, *harms, self._harm_anything, self._lose_watermark, self._lose_vote))()
+            if self._is_forked:
+                self._check_fork_is_not_repaired()
+                return
             if self._draw.random() < 0.3:
                 self._crash_in_start()
             store = self._open()
@@ -150,6 +155,13 @@ class Rehearsal:
             self._has_witness = True
             self._mishap = msgspec.structs.replace(self._mishap, put_back=True)
             self._harmed("an older copy")
+            self._is_forked = copy.incarnation <= node.log_model.forked_up_to
+
+    def _check_fork_is_not_repaired(self) -> None:
+        with suppress(start.DataLost, ForkedCopy):
+            found = self._open().recovered
+            if found.repair or found.suspect_after is None:
+                raise Violation("amnesia", f"{self._node.name} rejoins with commits that may have been given up")
 
     def _is_synced(self, index: int) -> bool:
         epoch = self._node.log_model.synced.epochs.get(index)

@@ -285,7 +285,10 @@ class Storm(Faults):
     def _put_back(self, fault: Fault, draw: Random) -> None:
         """Replace one replica's files by an older copy."""
         node = self._fragile_node(draw)
-        if node is not None and node.copies and self._cluster.would_notice(node, copy := draw.choice(node.copies)):
+        if node is None:
+            return
+        copies = [copy for copy in node.copies if copy.incarnation > node.log_model.forked_up_to]
+        if copies and self._cluster.would_notice(node, copy := draw.choice(copies)):
             self._cluster.crash(node.id)
             node.disk.put_back(copy.disk, self._cluster.spec.data_directory(node.name))
             self._restart_harmed(node, fault, draw)
@@ -306,7 +309,8 @@ class Storm(Faults):
             return
         self._lose_after(self._copied_at[1])
         cluster.power_cut("all")
-        for node in draw.sample(nodes, len(nodes) - draw.choice((0, 0, 1))):
+        needs_all = any(node.copies[-1].incarnation <= node.log_model.forked_up_to for node in nodes)
+        for node in draw.sample(nodes, len(nodes) if needs_all else len(nodes) - draw.choice((0, 0, 1))):
             node.disk.put_back(node.copies[-1].disk, cluster.spec.data_directory(node.name))
             self._checkers.replicas[node.id].damaged = True
         for node in nodes:
