@@ -191,6 +191,8 @@ def _wrong_doubt(doubt: Term | None, found: RecoveredStore, mishap: Mishap, is_p
     if doubt is None:
         is_groundless = found.suspect_after is not None and not mishap.drops_unsynced and not mishap.harmed
         return "is suspect without a power cut" if is_groundless else ""
+    if mishap.harmed and found.checkpoint is not None and len(found.checkpoint.configuration.voters) == 1:
+        return ""  # the only voter takes part in every election anyway
     epochs = [found.checkpoint.epoch if found.checkpoint else 0, *(entry.epoch for entry in found.entries)]
     is_healed = not is_paxos and max(epochs) > doubt
     is_admitted = found.repair or (found.suspect_after is not None and found.suspect_after >= doubt)
