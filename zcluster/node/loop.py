@@ -274,7 +274,7 @@ class Loop:
         if completion.seq != self._persisted_seq:
             self._persisted_seq = completion.seq
             self._stuck_since = now if completion.seq < self._submitted_seq else NEVER
-            self._replica.persisted(completion.seq, now, completion.last_sync_ns)
+            self._replica.persisted(completion.seq, now)
         if completion.error is not None:
             raise completion.error
         return completion

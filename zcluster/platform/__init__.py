@@ -12,7 +12,6 @@ Imported by name:
     clock_identity  whether two processes read the same one
     peers       sockets between a program and its runners, and socket pairs that keep message boundaries
     cgroups     limits and counters of control groups; none where the system has no such files
-    run_queue   how many threads wait for a processor; none where the system does not tell
     trials      one short use of each facility, for `zcluster doctor`
     pages       detection of writes to memory; none where the kernel cannot do it
 

@@ -39,8 +39,6 @@ from zcluster.storage.witness import Witness
 from zcluster.storage.writer import InlineWriter
 
 OPERATOR: Final = b""  # the client id of requests that bypass the network
-CROWDED_SHARE: Final = 0.25
-"""Of all processes, those that see threads waiting for a processor, and so gather frames while they lead."""
 
 
 class Cluster:
@@ -185,7 +183,7 @@ class Cluster:
             knows=options.old_version if old else wire.VERSION,
         )
         self._vary_limits(replica, f"limits of {node.id}.{incarnation}")
-        self._vary_gathering(replica, f"run queue of {node.id}.{incarnation}")
+        self._vary_gathering(replica, f"gathering of {node.id}.{incarnation}")
         life = Life(node, store, writer, incarnation, replica)
         life.watched = watched
         if options.cached_reads and replica.applied.knows >= SINCE_VERSION:
@@ -221,11 +219,11 @@ class Cluster:
         return next((number for number in range(COLUMNS) if number not in taken), None)
 
     def _vary_gathering(self, replica: Replica, label: str) -> None:
-        """Let some processes gather frames, with limits that a world's few and slow clients reach."""
-        draw = self._world.random(label)
-        if draw.random() < CROWDED_SHARE:
-            limits = GatheringLimits(callers_min=1, pause=2 * MS, due_for=500 * MS)
-            replica.gather_by(Gathering(lambda: draw.randrange(4), limits))
+        """Gather frames as the server does, or with limits that a world's few and slow clients reach, or not at all."""
+        patient = GatheringLimits(wait_per_writer=20 * MS, wait_max=20 * MS, pause_per_writer=MS // 2, crowd=2)
+        limits = self._world.random(label).choice((GatheringLimits(), patient, None, None))
+        if limits is not None:
+            replica.gather_by(Gathering(limits))
 
     def _vary_limits(self, replica: Replica, label: str) -> None:
         """In a world with few leases, let each process want other limits, as if they were changed all the time."""

@@ -386,6 +386,8 @@ class Driver:
         if life.is_blocked:
             return
         life.due = life.loop.next_deadline(is_syncing=life.is_syncing)
+        if life.replica.gathering.is_pausing:
+            life.free_at = max(life.free_at, self._world.now + life.due - self.local_time(node))
         life.overdue_turns = life.overdue_turns + 1 if life.due <= self.local_time(node) else 0
         if life.overdue_turns > OVERDUE_TURNS_MAX:
             raise Violation("busy loop", f"the deadline of {node.name} stays in the past")
