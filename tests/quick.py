@@ -23,7 +23,10 @@ NEED_NUMPY = {
 }
 """NumPy takes 56 MB, so only the `dev` extra has it."""
 CHOSEN = {
-    "cluster.md": ["e2e/faults/test_stalled_syncs.py::test_buffered_puts_go_on_then_wait_and_survive_kills[1]"],
+    "cluster.md": [
+        "e2e/faults/test_stalled_syncs.py::test_buffered_puts_go_on_then_wait_and_survive_kills[1]",
+        "e2e/faults/test_stalled_syncs.py::test_no_put_is_acknowledged_once_every_disk_stalls[3]",
+    ],
     "store.md": [
         "e2e/faults/test_survival.py::test_kill_cycles_lose_nothing",
         "e2e/store/test_cached_reads.py::test_every_kind_of_change_is_seen_at_once",

@@ -1,4 +1,4 @@
-"""Buffered writes on a disk whose syncs do not return."""
+"""Writes on a disk whose syncs do not return."""
 
 from __future__ import annotations
 
@@ -56,3 +56,23 @@ def test_buffered_puts_go_on_then_wait_and_survive_kills(
         for node in cluster.nodes.values():
             node.start()
         assert all(client.kv.get(key, timeout=30) == b"v" for key in ["first", *answered])
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_no_put_is_acknowledged_once_every_disk_stalls(
+    nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A burst keeps the turns quick. It is repeated, because the last put may happen to get a whole turn."""
+    (tmp_path / "sitecustomize.py").write_text(GATED_SYNCS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with zcluster.LocalCluster(nodes=nodes, workers=0) as cluster, cluster.connect() as client:
+        for _ in range(4):
+            for number in range(50):
+                client.kv.put("burst", b"%d" % number, timeout=30)
+            (tmp_path / "gate").touch()
+            try:
+                with pytest.raises((zcluster.Unknown, zcluster.Timeout)):
+                    client.kv.put("burst", b"unsynced", timeout=0.3)
+                assert client.kv.get("burst", consistency="eventual", timeout=30) != b"unsynced"
+            finally:
+                (tmp_path / "gate").unlink()

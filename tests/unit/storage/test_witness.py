@@ -1,0 +1,89 @@
+"""Which replicas are repaired, which go on together, and which are refused, when older copies are put back."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from random import Random
+
+import msgspec
+import pytest
+
+from tests.unit.storage.stores import entry
+from zcluster.base.types import HardState, WriteBatch
+from zcluster.config import NodeSpec, Settings
+from zcluster.node import start
+from zcluster.sim.world.disk import SimulatedDisk
+from zcluster.sim.world.generation import spec_of
+from zcluster.storage.writer import InlineWriter
+
+
+class Nodes:
+    """Nodes on one disk, which was copied between two of their lives."""
+
+    def __init__(self, count):
+        self.disk = SimulatedDisk(Random(0))
+        self.spec = spec_of("c", tuple(range(1, count + 1)), Settings(nodes=count, segment_bytes=4096))
+        for _ in range(2):
+            self.copy = self.disk.copy(Random(0))
+            for number in range(1, count + 1):
+                assert self.live(number) == "current"
+
+    def put_back(self, *numbers):
+        for number in numbers:
+            self.disk.put_back(self.copy, self.spec.data_directory(f"n{number}"))
+
+    def live(self, number):
+        """Start a node, let it vote and write, and return how it has started."""
+        self.disk.kill()
+        witness = start.witness_for(self.spec, f"n{number}", lambda name: self.disk)
+        store = start.open_node_store(self.disk, self.spec, f"n{number}", create=True, boot_id="b", witness=witness)
+        self.found = found = store.recovered
+        writer = InlineWriter(store.wal, "fsync", lambda: None)
+        term = start.take_incarnation(writer, lambda: None, found)
+        writer.submit(WriteBatch(1, HardState(term, 1), entries=(entry(start.last_index(found) + 1, term),)))
+        return "repair" if found.repair else "current" if found.suspect_after is None else "suspect"
+
+
+def test_older_node_gets_its_vote_back_and_stays_in_repair():
+    nodes = Nodes(3)
+    nodes.put_back(2)
+    assert nodes.live(2) == "repair"
+    assert (nodes.found.hard_state, nodes.found.incarnation, nodes.found.older_copy) == (HardState(2, 1), 2, True)
+    assert nodes.live(2) == "repair"
+
+
+@pytest.mark.parametrize(
+    ("count", "older", "outcome"),
+    [(1, 1, "suspect"), (2, 1, "suspect"), (3, 2, "suspect"), (3, 3, "suspect"), (5, 2, "repair"), (5, 3, "suspect")],
+)
+def test_older_nodes_decide_alike_in_any_order(count, older, outcome):
+    for order in permutations(range(1, older + 1)):
+        nodes = Nodes(count)
+        nodes.put_back(*order)
+        assert [nodes.live(number) for number in order] == [outcome] * older
+
+
+def test_copy_from_before_the_cluster_grew_does_not_elect_itself():
+    nodes = Nodes(1)
+    nodes.spec = msgspec.structs.replace(nodes.spec, nodes=(*nodes.spec.nodes, NodeSpec("n2", 2)))
+    nodes.put_back(1)
+    assert nodes.live(1) == "repair"
+
+
+def test_copy_from_before_a_rollback_is_refused_unless_all_go_back():
+    nodes = Nodes(3)
+    for _ in range(2):
+        nodes.put_back(1, 2, 3)
+        assert [nodes.live(number) for number in (1, 2, 3)] == ["suspect"] * 3
+    nodes.put_back(2)
+    with pytest.raises(start.DataLost, match="start n2 --wipe"):
+        nodes.live(2)
+
+
+@pytest.mark.parametrize("harm", [lambda disk, path: disk.lose(path), lambda disk, path: disk.flip(path, 20, 0)])
+def test_lost_witness_raises_no_alarm_and_is_written_again(harm):
+    nodes = Nodes(3)
+    harm(nodes.disk, "/simulated/witness/2")
+    assert nodes.live(2) == "current"
+    nodes.put_back(2)
+    assert nodes.live(2) == "repair"
