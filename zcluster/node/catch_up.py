@@ -37,13 +37,13 @@ class _Lag:
 
 
 class CatchUpWatch:
-    """See above. Call `look` about once a second. Any progress, and any silence, ends a follower's record."""
+    """See above. Call `sample` about once a second. Any progress, and any silence, ends a follower's record."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._lags: dict[ReplicaId, _Lag] = {}
 
-    def look(self, now: Nanoseconds) -> None:
+    def sample(self, now: Nanoseconds) -> None:
         core = self._replica.core
         before, self._lags = self._lags, {}
         if not isinstance(core, Core) or core.leadership is None:
@@ -67,7 +67,7 @@ class CatchUpWatch:
 
     def describe(self, now: Nanoseconds) -> list[dict[str, Any]]:
         """Return the followers that are stuck (see `status.replies.StuckFollower`)."""
-        self.look(now)
+        self.sample(now)
         return [
             {"replica_id": peer, "seconds": (now - lag.since) // SECOND, "failed_transfers": lag.failures}
             for peer, lag in self._lags.items()

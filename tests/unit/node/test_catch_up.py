@@ -32,7 +32,7 @@ class Watched:
             self.now += SECOND
             if answers:
                 self.progress.active_at = self.now
-            self.watch.look(self.now)
+            self.watch.sample(self.now)
             if fails:
                 self.watch.transfer_failed(self.follower, self.now)
         return [stuck["replica_id"] for stuck in self.watch.describe(self.now)] == [self.follower]

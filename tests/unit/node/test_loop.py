@@ -28,6 +28,7 @@ class Driven:
 
     def __init__(self, nodes=3, *, leads=True, **settings):
         self.cluster = cluster = StreamCluster(nodes=nodes, **settings).start()
+        cluster.cluster.loop.poke(cluster.life(cluster.leader))  # a single leader logs its limits in its next turn
         cluster.sleep(100)
         self.life = cluster.life(cluster.leader if leads else cluster.followers[0])
         self.leader = SimpleNamespace(sender=cluster.leader, incarnation=1)
@@ -36,8 +37,7 @@ class Driven:
         environment.send_messages = lambda messages: self.seen.extend({type(one).__name__ for _, one in messages})
         environment.send_replies = lambda replies: self.seen.extend("reply" for _ in replies)
         environment.observe = lambda *_: self.seen.append("upkeep")
-        while self.loop.turn(self.inputs()):  # a leader's own entries
-            self.sync()
+        assert not self.loop.turn(self.inputs())
         self.seen.clear()
 
     def inputs(self, *requests, message=None, quick=False):

@@ -53,35 +53,42 @@ class Rehearsal:
         self._is_forked = False
         self._story: list[str] = []
 
-    def run(self) -> None:
+    def run(self, *, only_power_cut: bool = False) -> None:
         """Rehearse.
 
         Raises:
             Violation: A start has broken a rule.
         """
         try:
-            self._crash()
-            harms = (self._harm_anything, self._lose_checkpoint, self._flip_covered, self._put_copy_back)
-            if self._draw.random() < 0.7:
-                self._draw.choice((*harms, *harms, self._harm_anything, self._lose_watermark, self._lose_vote))()
-            if self._is_forked:
-                self._check_fork_is_not_repaired()
-                return
-            if self._draw.random() < 0.3:
-                self._crash_in_start()
-            store = self._open()
-            if self._is_refused(store):
-                return
-            self._judge(store)
-            if self._draw.random() < 0.5:
-                self._go_on(store)
+            if only_power_cut:
+                self._crash("random")
+                self._judge(self._open())
+            else:
+                self._rehearse()
         except Violation as violation:
             raise Violation(violation.name, f"{violation.detail} (rehearsed: {', '.join(self._story)})") from violation
 
+    def _rehearse(self) -> None:
+        self._crash()
+        harms = (self._harm_anything, self._lose_checkpoint, self._flip_covered, self._put_copy_back)
+        if self._draw.random() < 0.7:
+            self._draw.choice((*harms, *harms, self._harm_anything, self._lose_watermark, self._lose_vote))()
+        if self._is_forked:
+            self._check_fork_is_not_repaired()
+            return
+        if self._draw.random() < 0.3:
+            self._crash_in_start()
+        store = self._open()
+        if self._is_refused(store):
+            return
+        self._judge(store)
+        if self._draw.random() < 0.5:
+            self._go_on(store)
+
     # -- what happens to the copy -------------------------------------------------------------------------------------
 
-    def _crash(self) -> None:
-        keep = self._draw.choice((None, None, "nothing", "random"))
+    def _crash(self, keep: str | None = None) -> None:
+        keep = keep or self._draw.choice((None, None, "nothing", "random"))
         self._story.append("a kill" if keep is None else "a power cut")
         self._disk.kill()
         if keep is not None:

@@ -100,17 +100,17 @@ class Storm(Faults):
 
     # -- between the moves --------------------------------------------------------------------------------------------
 
-    def _rehearse(self, node: Node, chance: float) -> None:
+    def _rehearse(self, node: Node, chance: float, *, only_power_cut: bool = False) -> None:
         if self._random.random() < chance and node.life is not None and not self._cluster.is_harmed(node):
-            Rehearsal(self._world, self._cluster, self._checkers, node, self._random).run()
+            Rehearsal(self._world, self._cluster, self._checkers, node, self._random).run(only_power_cut=only_power_cut)
 
     def _disk_changes(self, node: Node, operation: str, path: str) -> None:
         """Before a call that changes a disk: perhaps rehearse a crash there, or spring an ambush."""
         changes_name = operation in ("create", "rename", "unlink", "fsync_directory")
         self._rehearse(node, 0.08 if changes_name else 0.005)
-        if operation == "fdatasync" and path.endswith(".wal") and node.disk.pending:  # a power cut has many outcomes
-            for _ in range(3):
-                self._rehearse(node, 0.5)
+        if operation == "fdatasync" and sum(bool(node.disk.current[wal].dirty) for wal in node.disk.paths(".wal")) > 1:
+            for _ in range(6):  # a power cut has many outcomes now
+                self._rehearse(node, 1.0, only_power_cut=self._random.random() < 0.7)
         if operation == "unlink" and path.endswith(".ckpt"):
             self._check_pruning(node, path)
         if operation == "rename" and ".received" in path:  # the log is about to disagree with the checkpoints
