@@ -155,9 +155,9 @@ def _judge(run: _Run, checkpoint: SnapshotMeta, identity: Identity) -> _Verdict 
         bound = min(bound, min(epochs) - 1)
     if run.installed > covered or (bound > covered and covered + 1 not in epochs):
         return None
-    if run.installed != covered and not is_alone:
-        # A received checkpoint may contradict the log. In Raft, a next entry of the same term shows that it does not.
-        shown_by = covered if covered in epochs or identity.engine == PAXOS else covered + 1
+    if identity.engine != PAXOS and run.installed != covered and not is_alone:
+        # A received checkpoint may contradict the log. A next entry of the same term shows that it does not.
+        shown_by = covered if covered in epochs else covered + 1
         if epochs.get(shown_by, checkpoint.epoch) != checkpoint.epoch:
             return None
     has_all = all(index in epochs for index in range(covered + 1, bound + 1))

@@ -50,6 +50,16 @@ def harm_log(disk: SimulatedDisk, digest: bytes, draw: Random) -> bool:
     return True
 
 
+def flip_recent_frame(disk: SimulatedDisk, digest: bytes, draw: Random) -> bool:
+    """Flip a bit in one of the last frames. A process that has the file open can go on."""
+    frames = proven_frames(disk, digest)
+    if frames:
+        path, frame = draw.choice(frames[-3:])
+        disk.flip(path, frame.end - 1, 0)
+        disk.flush(f"/{WATERMARK}")
+    return bool(frames)
+
+
 def harm_newest_checkpoint(disk: SimulatedDisk, digest: bytes, draw: Random) -> bool:
     return harm_files(disk, disk.paths(".ckpt")[-1:], draw)
 

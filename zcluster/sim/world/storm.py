@@ -23,7 +23,7 @@ from zcluster.consensus.api import ADD_LEARNER, ConfigChange
 from zcluster.errors import Busy
 from zcluster.sim.world import START, Violation
 from zcluster.sim.world.faults import INJECTORS, Fault, Faults
-from zcluster.sim.world.harm import HARMS, harm_newest_checkpoint
+from zcluster.sim.world.harm import HARMS, flip_recent_frame, harm_newest_checkpoint
 from zcluster.sim.world.process import Copy, Life, Node, core_of
 from zcluster.sim.world.rehearsal import Rehearsal
 from zcluster.storage.checkpoint import list_checkpoints
@@ -268,10 +268,16 @@ class Storm(Faults):
             self._restart_harmed(node, fault, draw)
 
     def _rot(self, fault: Fault, draw: Random) -> None:
-        """Harm the running leader's checkpoint, which a follower is about to need."""
-        self._leave_behind(fault, draw)
+        """Harm the running leader's checkpoint or log, which a follower is about to need."""
+        harm = draw.choice((harm_newest_checkpoint, flip_recent_frame))
+        if harm is harm_newest_checkpoint:
+            self._leave_behind(fault, draw)
+        else:
+            self._isolate(self._any_node(draw))
+            self._write_several(fault, draw)
+            self._later(self._election_timeout // 2, self._network.heal, CUT)
         leader = self._leader_or_any_node(draw)
-        if self._may_harm(leader) and harm_newest_checkpoint(leader.disk, b"", draw):
+        if self._may_harm(leader) and harm(leader.disk, cluster_digest(self._cluster.spec.cluster_id), draw):
             self._checkers.replicas[leader.id].damaged = leader.rotten = True
 
     def _copy(self, fault: Fault, draw: Random) -> None:
