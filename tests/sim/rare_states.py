@@ -24,10 +24,11 @@ BOTH = {
     "a checkpoint replaces a conflicting log": (Replay, "install", "self.entries = {}"),
     "the vote is lost": (_Recovery, "_wiped", "wiped=True"),
     "a checkpoint contradicts the log": (_Recovery, "_choose", "position += 1"),
+    "a checkpoint is ahead of the term": (start, "hard_state", "return HardState("),
     "covered damage is skipped": (salvage, "_begin_with", "filler = "),
     "an older copy is repaired": (_Recovery, "_compare_with_witness", "chain.lost = True"),
     "older copies start together": (Witness, "decide_rollback", "return True"),
-    "a copy from before a loss is refused": (_Recovery, "_compare_with_witness", "raise ForkedCopy"),
+    "a copy from before a loss is refused": (start, "open_node_store", "error.REASON"),
     "a running replica loses its checkpoint": (Checkpoints, "end_check", "self.is_lost = True"),
 }
 STATES = {
@@ -41,7 +42,6 @@ STATES = {
     "paxos": {
         **BOTH,
         "a change before the first commit": (Paxos, "propose_config", "no_commit_yet"),
-        "a checkpoint is ahead of the term": (start, "hard_state", "return HardState("),
         "a change before the seal": (Paxos, "propose_config", "change_pending"),
         "values behind a recovered change": (Slots, "part_at", "self.scattered.update("),
         "a hole is filled with a no-op": (Phase1, "values", "KIND_NOOP"),

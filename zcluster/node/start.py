@@ -125,7 +125,7 @@ def open_node_store(
             witness=witness,
         )
     except ForkedCopy as error:
-        raise _data_lost(spec, node, f"{error.REASON}, so its own data are missing") from error
+        raise _data_lost(spec, node, f"{error.REASON}. Its latest data are missing") from error
 
 
 def _data_lost(spec: ClusterSpec, node: str, what: str) -> Refused:
@@ -133,7 +133,7 @@ def _data_lost(spec: ClusterSpec, node: str, what: str) -> Refused:
     zcluster = command(spec.path)
     text = f"{spec.data_directory(node)}: {what}; {node} must not serve without them: it might vote twice"
     if len(spec.nodes) > 1:
-        return DataLost(f"{text}. Let it copy the data from its peers: {zcluster} start {node} --wipe")
+        return DataLost(f"{text}. If the others have a leader, copy their data: {zcluster} start {node} --wipe")
     advice = "It is the only node: restore its files, which loses the writes made since they were copied"
     return Refused(f"{text}. {advice}. {_last_resorts(spec)}")
 

@@ -153,7 +153,7 @@ def _judge(run: _Run, checkpoint: SnapshotMeta, identity: Identity) -> _Verdict 
     bound = run.bound
     if epochs and (identity.engine != PAXOS or is_alone):
         bound = min(bound, min(epochs) - 1)
-    if run.installed > covered or (bound > covered and covered + 1 not in epochs):
+    if run.installed > covered or (bound > covered and epochs.keys().isdisjoint((covered, covered + 1))):
         return None
     if identity.engine != PAXOS and run.installed != covered and not is_alone:
         # A received checkpoint may contradict the log. A next entry of the same term shows that it does not.

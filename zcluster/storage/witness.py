@@ -12,7 +12,7 @@ as *suspect*, as after a power cut: the next election needs every voter, and so 
 The first of them to start ceases to look older. So it leaves a note, by which the others reach the same decision.
 
 A copy from before such a loss may hold commits that the cluster has since replaced. No repair would remove them, so it
-is refused, unless all replicas are put back.
+is refused, unless all replicas are put back from before it.
 
 A witness is never ahead of the log. One that is behind, missing or damaged proves less, and nothing false.
 """
@@ -38,7 +38,7 @@ WITNESSES: Final = "witness"
 class ForkedCopy(StorageError):
     """The files may belong to a history that the cluster has left."""
 
-    REASON: Final = "its files are a copy from before the cluster lost writes, in a power cut or by other older copies"
+    REASON: Final = "its files are a copy from before a rollback or a power cut, and may hold abandoned writes"
 
 
 def is_behind(found: SyncWatermark, witnessed: SyncWatermark) -> bool:
@@ -74,22 +74,24 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
         """Record that the replica starts as suspect, from this hard state."""
         self._write(self.path.with_suffix(".loss"), [SyncWatermark(0, 0, state)])
 
-    def predates_loss(self, state: WalState) -> bool:
-        loss = read_watermark(self.disk, self.directory, self.digest, f"{self.replica}.loss")
+    def predates_loss(self, state: WalState, peer: ReplicaId | None = None) -> bool:
+        """Return whether a hard state of this replica, or of `peer`, is from before its last start as suspect."""
+        disk = self.disk if peer is None else self.peers[peer][0]
+        loss = read_watermark(disk, self.directory, self.digest, f"{peer or self.replica}.loss")
         return loss is not None and state.incarnation <= loss.state.incarnation
 
-    def decide_rollback(self, witnessed: SyncWatermark, voters: Collection[ReplicaId], *, needs_all: bool) -> bool:
+    def decide_rollback(self, witnessed: SyncWatermark, voters: Collection[ReplicaId], *, is_forked: bool) -> bool:
         """Return whether this replica, whose files are older, starts as suspect instead of waiting for a repair.
 
         Args:
             witnessed: its own witness.
             voters: those that its files know. An election among them must not leave out one of today's voters.
-            needs_all: all peers must be older too.
+            is_forked: its files predate a loss. Then those of all peers must.
         """
         if not all(peer in voters for peer in self.peers):
             return False
-        older = [mark for peer in self.peers if (mark := self._witness_if_older(peer)) is not None]
-        if len(self.peers) - len(older) >= (1 if needs_all else self.election_quorum):
+        older = [mark for peer in self.peers if (mark := self._witness_if_older(peer, is_forked)) is not None]
+        if len(self.peers) - len(older) >= (1 if is_forked else self.election_quorum):
             own = encode_watermark(witnessed, self.digest)
             return any(own in self._note_of(peer) for peer in self.peers)  # read last: a peer may have just started
         self._write(self._note_path(self.replica), older)
@@ -98,13 +100,14 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
     def _write(self, path: Path, marks: list[SyncWatermark]) -> None:
         replace_file(self.disk, path, [b"".join(encode_watermark(mark, self.digest) for mark in marks)])
 
-    def _witness_if_older(self, peer: ReplicaId) -> SyncWatermark | None:
+    def _witness_if_older(self, peer: ReplicaId, is_forked: bool) -> SyncWatermark | None:
+        """Return a peer's witness if its files are an older copy from the same side of the last loss."""
         disk, wal = self.peers[peer]
         witnessed = read_watermark(disk, self.directory, self.digest, str(peer))  # first: a running peer writes it last
         found = read_watermark(disk, wal, self.digest)
-        if witnessed is not None and found is not None and is_behind(found, witnessed):
-            return witnessed
-        return None
+        if witnessed is None or found is None or not is_behind(found, witnessed):
+            return None
+        return witnessed if self.predates_loss(found.state, peer) == is_forked else None
 
     def _note_of(self, peer: ReplicaId) -> bytes:
         disk, _ = self.peers[peer]

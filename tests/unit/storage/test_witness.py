@@ -87,3 +87,51 @@ def test_lost_witness_raises_no_alarm_and_is_written_again(harm):
     assert nodes.live(2) == "current"
     nodes.put_back(2)
     assert nodes.live(2) == "repair"
+
+
+def rolled_back():
+    """Return nodes after a rollback. Their `copy` is of the history that they have given up."""
+    nodes = Nodes(3)
+    abandoned = nodes.disk.copy(Random(0))
+    nodes.put_back(1, 2, 3)
+    for number in (1, 2, 3):
+        nodes.live(number)
+    nodes.copy = abandoned
+    return nodes
+
+
+def copy_over(nodes, number):
+    for path, inode in nodes.copy.current.items():
+        if f"/n{number}/" in path:
+            nodes.disk.current[path] = inode.copy()
+
+
+def test_copy_over_all_nodes_undoes_a_rollback():
+    nodes = rolled_back()
+    for number in (1, 2, 3):
+        copy_over(nodes, number)
+    for number in (1, 2, 3):
+        assert nodes.live(number) == "suspect"
+        assert [found.epoch for found in nodes.found.entries] == [1, 2]
+
+
+def test_abandoned_history_is_refused_also_if_copied_over_or_damaged():
+    nodes = rolled_back()
+    copy_over(nodes, 1)
+    nodes.put_back(2)
+    nodes.disk.flip(next(path for path in nodes.disk.paths(".wal") if "/n2/" in path), 200, 0)
+    for number in (1, 2):
+        with pytest.raises(start.DataLost):
+            nodes.live(number)
+
+
+def test_copies_from_both_sides_of_a_rollback_do_not_mix():
+    nodes = rolled_back()
+    later = nodes.disk.copy(Random(0))
+    for number in (2, 3):
+        nodes.live(number)
+    nodes.put_back(1)
+    nodes.copy = later
+    nodes.put_back(2, 3)
+    with pytest.raises(start.DataLost):
+        nodes.live(1)

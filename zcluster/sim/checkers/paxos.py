@@ -126,6 +126,9 @@ class PaxosCheckers(Checkers):
         for index, epoch in held.items():
             self._ballots.setdefault(index, set()).add(epoch)
 
+    def _committed_by(self, term: Term) -> Index:
+        return max((index for index, ballot in self.committed.items() if ballot <= term), default=0)
+
     def _is_committed(self, entry: Entry) -> bool:
         """Compare values, since a chosen value may be held under any ballot."""
         written = self._written.get((entry.index, entry.epoch))

@@ -12,7 +12,7 @@ answers.
     log matching             (index, term) names one entry and one predecessor, for ever, on all replicas
     lease                    no leader is elected while another's lease holds
     read without a round     only from the newest commit, on one clock, and within 10 ms of a quorum's answers
-    repair                   a damaged replica neither votes nor acknowledges
+    repair                   a damaged replica neither votes nor acknowledges, until it has all that was committed
     leader completeness      a new leader has every entry committed in an earlier term
     commit                   counts copies that are on the disks of a majority, and entries of the own term
     state-machine safety     one entry, one answer, one state hash at an index; applied in order: see `applied`
@@ -256,6 +256,10 @@ class Checkers:
     def _is_committed(self, entry: Entry) -> bool:
         return self.committed.get(entry.index) == entry.epoch
 
+    def _committed_by(self, term: Term) -> Index:
+        """Return the highest index that was committed in this term or an earlier one."""
+        return max((index for earlier, index in self._highest_in.items() if earlier <= term), default=0)
+
     def _first_members(self, replica: ReplicaId) -> Configuration:
         return self.initial if replica in self.initial.voters else NO_MEMBERS
 
@@ -270,6 +274,7 @@ class Checkers:
         model.before = None
         model.acknowledged = (0, 0)
         model.repair = found.repair
+        model.owed = self._committed_by(found.hard_state.term) if found.repair else 0
         model.damaged = model.suspect_tail = False
         hard = found.hard_state
         model.said = {hard.term: hard.voted_for} if hard.voted_for else {}
@@ -314,6 +319,10 @@ class Checkers:
             raise Violation(
                 "log matching", f"{replica} cut its log to {after.last_index}, it had told {model.acknowledged}"
             )
+        if model.owed and not core.repair:
+            if core.log.last_index < min(model.owed, self.highest):
+                raise Violation("repair", f"{replica} is repaired with {core.log.last_index} of {model.owed} entries")
+            model.owed = 0
         if after.role == LEADER and (before is None or before.role != LEADER or before.term != after.term):
             self._elected(replica, core)
         if after.commit_index > model.committed:
@@ -340,7 +349,7 @@ class Checkers:
         if not has_majority(votes, core.membership.current.voters):
             raise Violation("election safety", f"{replica} leads in {term} by the votes of {votes}")
         # Votes may arrive late. A replica then leads in a term that is over, without the entries of later terms.
-        highest = max((index for earlier, index in self._highest_in.items() if earlier < term), default=0)
+        highest = self._committed_by(term - 1)
         if highest > core.log.last_index:
             raise Violation(
                 "leader completeness", f"{replica} leads in {term} with {core.log.last_index} of {highest} entries"
@@ -481,6 +490,7 @@ class ReplicaModel:
         "highest",
         "last_index",
         "members",
+        "owed",
         "pending",
         "repair",
         "said",
@@ -502,6 +512,7 @@ class ReplicaModel:
         self.acknowledged: tuple[Term, Index] = (0, 0)  # told to the leader of that term
         self.core: Core | None = None  # while the process runs
         self.repair = False
+        self.owed: Index = 0  # its repair must bring back the entries up to here
         self.pending: list[WriteBatch] = []
         self.before: invariants.CoreSummary | None = None
         self.committed: Index = 0

@@ -28,7 +28,7 @@ from zcluster.sim.world.disk import Crashed
 from zcluster.sim.world.harm import HARMS, harm_files, harm_newest_checkpoint, proven_frames
 from zcluster.sim.world.process import Node
 from zcluster.storage import record
-from zcluster.storage.checkpoint import list_checkpoints
+from zcluster.storage.checkpoint import list_checkpoints, replace_file
 from zcluster.storage.recover import CHECKPOINTS, Store
 from zcluster.storage.witness import ForkedCopy
 from zcluster.storage.writer import InlineWriter
@@ -69,6 +69,8 @@ class Rehearsal:
             raise Violation(violation.name, f"{violation.detail} (rehearsed: {', '.join(self._story)})") from violation
 
     def _rehearse(self) -> None:
+        if self._draw.random() < 0.25:
+            self._receive_checkpoint()
         self._crash()
         harms = (self._harm_anything, self._lose_checkpoint, self._flip_covered, self._put_copy_back)
         if self._draw.random() < 0.7:
@@ -86,6 +88,15 @@ class Rehearsal:
             self._go_on(store)
 
     # -- what happens to the copy -------------------------------------------------------------------------------------
+
+    def _receive_checkpoint(self) -> None:
+        """Add a peer's newer checkpoint, of which the log knows nothing yet."""
+        peer = self._draw.choice(self._cluster.lives())
+        for info in list_checkpoints(peer.node.disk, peer.store.checkpoints)[:1]:
+            if info.index > max(self._checkpoint_indices(), default=0) and not self._cluster.is_harmed(peer.node):
+                path = self._cluster.spec.data_directory(self._node.name) / CHECKPOINTS / info.path.name
+                replace_file(self._disk, path, [bytes(peer.node.disk.current[str(info.path)].current)])
+                self._story.append("a received checkpoint")
 
     def _crash(self, keep: str | None = None) -> None:
         keep = keep or self._draw.choice((None, None, "nothing", "random"))
@@ -163,9 +174,11 @@ class Rehearsal:
             self._mishap = msgspec.structs.replace(self._mishap, put_back=True)
             self._harmed("an older copy")
             self._is_forked = copy.incarnation <= node.log_model.forked_up_to
+            if self._draw.random() < 0.3:
+                self._harm_anything()
 
     def _check_fork_is_not_repaired(self) -> None:
-        with suppress(start.DataLost, ForkedCopy):
+        with suppress(start.Refused, ForkedCopy):
             found = self._open().recovered
             if found.repair or found.suspect_after is None:
                 raise Violation("amnesia", f"{self._node.name} rejoins with commits that may have been given up")

@@ -310,13 +310,13 @@ class Storm(Faults):
         self._write_several(fault, draw)
         if self._copied_at is None:
             return
-        is_fair = self._cut_is_fair() and self._damage_is_fair()
+        forked = {node.copies[-1].incarnation <= node.log_model.forked_up_to for node in nodes}
+        is_fair = self._cut_is_fair() and self._damage_is_fair() and len(forked) == 1
         if not is_fair or not all(cluster.would_notice(node, node.copies[-1]) for node in nodes):
             return
         self._lose_after(self._copied_at[1])
         cluster.power_cut("all")
-        needs_all = any(node.copies[-1].incarnation <= node.log_model.forked_up_to for node in nodes)
-        for node in draw.sample(nodes, len(nodes) if needs_all else len(nodes) - draw.choice((0, 0, 1))):
+        for node in draw.sample(nodes, len(nodes) if True in forked else len(nodes) - draw.choice((0, 0, 1))):
             node.disk.put_back(node.copies[-1].disk, cluster.spec.data_directory(node.name))
             self._checkers.replicas[node.id].damaged = True
         for node in nodes:
