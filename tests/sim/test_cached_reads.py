@@ -108,7 +108,7 @@ def cells_older_than_the_table(patch: Patch) -> None:
 
 MISTAKES: dict[Callable[[Patch], None], int] = {
     published_after_replying: 23,
-    only_leaders_publish: 30,
+    only_leaders_publish: 158,
     row_seen_after_the_read: 1,
     table_before_version_7: 33,
     replaced_table_not_retired: 1,

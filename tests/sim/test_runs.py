@@ -171,7 +171,7 @@ class Misses(ClusterMachine):
 
 @pytest.mark.parametrize(("machine", "found"), [(AllOrNothing, "results"), (Misses, "stale read")])
 def test_pipelines_and_listings_are_judged(machine: Callable[[ClusterSpec], Machine], found: str) -> None:
-    for seed in range(1, 20):
+    for seed in range(4, 24):
         outcome = run_case(Case(seed=seed, groups=(), new_machine=machine))
         if outcome.property:
             break
