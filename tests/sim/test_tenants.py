@@ -190,7 +190,7 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     unguarded_put: 1,
     short_ttl: 1,
     not_renewed: 1,
-    believes_too_long: 30,
+    believes_too_long: 43,
     told_twice: 1,
     missed: 1,
     silent_gap: 1,

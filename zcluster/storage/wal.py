@@ -444,6 +444,11 @@ class Wal:
         if self._link is None and self._synced != self._offset:
             self._sync_segment()
 
+    def renew_watermark(self) -> None:
+        """Write and sync the watermark, whatever its files seem to hold. The log must be synced."""
+        self._watermark = None
+        self._write_watermark(self.sync_point().watermark)
+
     def sync_point(self) -> SyncPoint:
         """Return the present end of the log, for `sync_to` and then `note_synced`. Its files stay open until then."""
         active = self._segments[-1]
