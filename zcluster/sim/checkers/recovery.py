@@ -189,7 +189,8 @@ def _difference(stored: Stored, found: RecoveredStore, mishap: Mishap) -> str:
 def _wrong_doubt(doubt: Term | None, found: RecoveredStore, mishap: Mishap, is_paxos: bool) -> str:
     """Say how a start misjudges power cuts, which may have taken entries up to the epoch `doubt`."""
     if doubt is None:
-        is_groundless = found.suspect_after is not None and not mishap.drops_unsynced and not mishap.harmed
+        # A log that was cut may end in an earlier boot, which looks like a power cut.
+        is_groundless = found.suspect_after is not None and not (mishap.drops_unsynced or mishap.harmed or found.repair)
         return "is suspect without a power cut" if is_groundless else ""
     if mishap.harmed and found.checkpoint is not None and len(found.checkpoint.configuration.voters) == 1:
         return ""  # the only voter takes part in every election anyway
