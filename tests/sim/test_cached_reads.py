@@ -28,7 +28,7 @@ def cached_case(seed: int, **options: Any) -> Case:
     return Case(seed=seed, nodes=3, cached=True, span=3_000 * MS, **options)
 
 
-@pytest.mark.parametrize("seed", [1, 12, 13, 14])
+@pytest.mark.parametrize("seed", [1, 14, 33, 158])
 def test_cached_reads_hold_under_faults(seed: int) -> None:
     """The seeds are those that show the mutants of `tests/mutants/cached_reads.toml`, and 14.
 
