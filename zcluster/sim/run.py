@@ -28,6 +28,7 @@ from zcluster.consensus import engine_class
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
+from zcluster.node.snapshots import RETRY_AFTER
 from zcluster.sim.checkers.applied import FrameModel, KeyValueModel
 from zcluster.sim.checkers.files import untidy_files
 from zcluster.sim.checkers.promises import Call, Promises, Record
@@ -520,6 +521,8 @@ class Run:
                 self.cluster.upgrade(replica)
         # First every waiting caller gets an answer or gives up. Then new operations must succeed.
         end = world.now + LIVENESS_TIMEOUTS * self.plan.election_timeout
+        if any(life.errors != life.node.disk.errors for life in self.cluster.lives()):
+            end += RETRY_AFTER  # a follower may need the checkpoint that has failed
         if not world.run_until(end, self._everything_agrees):
             raise Violation("liveness", self._what_is_missing("replicas do not agree"))
         probes: list[Call] = []

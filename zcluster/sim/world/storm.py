@@ -316,7 +316,10 @@ class Storm(Faults):
             return
         self._lose_after(self._copied_at[1])
         cluster.power_cut("all")
-        for node in draw.sample(nodes, len(nodes) if True in forked else len(nodes) - draw.choice((0, 0, 1))):
+        spared = 0 if True in forked else draw.choice((0, 0, 1))
+        if self._loss_window is not None and cluster.spec.settings.accept_quorum == len(nodes):
+            spared = 0  # the others would wait for its repair, and after this power cut it needs their votes
+        for node in draw.sample(nodes, len(nodes) - spared):
             node.disk.put_back(node.copies[-1].disk, cluster.spec.data_directory(node.name))
             self._checkers.replicas[node.id].damaged = True
         for node in nodes:
