@@ -143,7 +143,6 @@ class Paxos(Core):
         self.phase1: Phase1 | None = None
         self.heard_of = self.term
         self._offered: set[ReplicaId] = set()  # candidates that are being sent a checkpoint
-        self._told: tuple[Term, Index] = (0, 0)  # what that ballot's proposer calls chosen, whether it is here or not
         self._commit_through(min(recovered.chosen, slots.last_index))
         self._match()
         # A change that was chosen, though this replica does not know it, made others voters.
@@ -506,10 +505,7 @@ class Paxos(Core):
                 return
             self._accept(entries)
         self._match(self.matched_index)
-        # A message that was overtaken may bring values that a later one has called chosen. An acceptor that
-        # acknowledges a seal must know of the change before it, on disk.
-        self._told = max(self._told, (self.term, message.commit_index))
-        self._commit_through(min(self._told[1], self.matched_index))
+        self._commit_through(min(message.commit_index, self.matched_index))
         self._note_sound(message.term, message.opening, self.matched_index)
         self._acknowledge(sender, first, first + len(message.entries) - 1)
 
@@ -527,6 +523,7 @@ class Paxos(Core):
 
     def _acknowledge(self, proposer: ReplicaId, first: Index, last: Index) -> None:
         """Report what is accepted; it is on disk once the next Ready's `seq` is. Replies of one turn are merged."""
+        self._learn_from_seals()
         through, box = self.matched_index, self._outbox.after_persist
         missing = through < first - 1
         if last < first or last <= through:
@@ -538,6 +535,18 @@ class Paxos(Core):
         box.append((proposer, Accepted(self.term, through, first, last, missing, self.repair)))
 
     # -- the learner ---------------------------------------------------------------------------------------------------
+
+    def _learn_from_seals(self) -> None:
+        """Take a change for chosen if its proposer has proposed the slot behind it.
+
+        An acceptor that acknowledges a seal must know of the change, on disk. The message that said so may have come
+        while there was a gap, which an overtaken message or a checkpoint has closed since.
+        """
+        for slot in range(self.matched_index - 1, self.commit_index, -1):
+            entry = self.log.get(slot)
+            if entry is not None and entry.kind == KIND_CONFIG:
+                self._commit_through(slot)
+                return
 
     def _commit_through(self, index: Index) -> None:
         """Slots up to `index` are chosen, and their values are here: changes of the members among them take effect."""

@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.consensus.network import Network, propose_when_accepted
 from tests.unit.consensus.solo import SoloPaxos, refusal
-from zcluster.base.types import KIND_CONFIG, MS, PAXOS, Configuration, Entry
+from zcluster.base.types import KIND_CONFIG, MS, PAXOS, Configuration, Entry, SnapshotMeta
 from zcluster.consensus import membership as members
 from zcluster.consensus.api import (
     ADD_LEARNER,
@@ -22,6 +22,7 @@ from zcluster.consensus.api import (
     ConfigChange,
     CoreSettings,
     HeartbeatReply,
+    InstallSnapshot,
     Prepare,
     Promised,
     Rejected,
@@ -121,6 +122,28 @@ def test_seal_beyond_gap_seals_nothing() -> None:
     assert solo.committed[-1].index == index - 1
     solo.accepted(2, index + 1)
     assert solo.committed[-1].index == index + 1
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("has_seal", [False, True])
+@pytest.mark.parametrize(
+    "closes_gap",
+    [
+        Accept(ballot(1, 2), 1, 0, (value(1, 1, 2),), 1),
+        InstallSnapshot(ballot(1, 2), SnapshotMeta(1, ballot(1, 2), Configuration((1, 2, 3)))),
+    ],
+    ids=["overtaken message", "checkpoint"],
+)
+def test_acceptor_that_acknowledges_a_seal_knows_of_the_change(closes_gap, has_seal, is_restarted) -> None:
+    entries = [value(2, 1, 2, members.encode(Configuration((1, 2))), KIND_CONFIG)]
+    if has_seal:
+        entries.append(value(3, 1, 2))
+    solo = SoloPaxos(term=ballot(1, 2), log=entries if is_restarted else [])
+    if not is_restarted:
+        solo.step(2, Accept(ballot(1, 2), 2, entries[-1].index - 1, tuple(entries), 1))
+    solo.step(2, closes_gap)
+    assert solo.last(Accepted).through == entries[-1].index
+    assert solo.core.membership.current.voters == ((1, 2) if has_seal else (1, 2, 3))
 
 
 def test_new_proposer_seals_change_again() -> None:
