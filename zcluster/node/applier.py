@@ -55,13 +55,15 @@ class Applied:
         index, epoch: of the entry applied last; 0: nothing.
         configuration: the committed one, as of that entry; a new object whenever it changed.
         knows: the newest cluster version that can be applied here.
+        on_noop: called with the epoch of each no-op. A leader's own writes come after its first one.
     """
 
-    __slots__ = ("_log_time_ms", "configuration", "epoch", "index", "knows", "machine")
+    __slots__ = ("_log_time_ms", "configuration", "epoch", "index", "knows", "machine", "on_noop")
 
     def __init__(self, machine: Machine, meta: SnapshotMeta, knows: int = wire.VERSION) -> None:
         """`meta`: of the checkpoint that `machine` has been restored from; index 0: nothing."""
         self.knows = knows
+        self.on_noop: Callable[[Term], None] = lambda epoch: None
         self.replace(machine, meta)
 
     def replace(self, machine: Machine, meta: SnapshotMeta) -> None:
@@ -85,7 +87,9 @@ class Applied:
             results = self._apply_frames(entry)
         elif entry.kind == KIND_CONFIG:
             self.configuration = _decode_configuration(entry)
-        elif entry.kind != KIND_NOOP:
+        elif entry.kind == KIND_NOOP:
+            self.on_noop(entry.epoch)
+        else:
             raise _too_new(entry, f"has kind {entry.kind}")
         self.index = entry.index
         self.epoch = entry.epoch

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from zcluster.base.histogram import Histogram
 from zcluster.base.problems import older_copy_text
-from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId
+from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId, Term
 from zcluster.config import ClusterSpec, parse_durability
 from zcluster.consensus.core import Core
 from zcluster.consensus.slots import Slots
@@ -100,6 +100,7 @@ class EventRecorder:
         self._slow_at: Nanoseconds = 0
         self._repairing = False
         self._on_lead = on_lead
+        replica.applied.on_noop = self._noop_applied
         self._counts: Counter[str] = Counter()
         self._leader_changes = 0
         self._unserved: Nanoseconds = 0
@@ -172,6 +173,12 @@ class EventRecorder:
                 self._slow_at = now + SLOW_SYNC_PAUSE
                 self.record("slow_sync", ms=completion.last_sync_ns // MS)
 
+    def _noop_applied(self, epoch: Term) -> None:
+        """Report the lead at once, because the same turn may go on to apply this leader's first writes."""
+        core = self._replica.core
+        if core.is_leader and epoch == core.term:
+            self._on_lead(True)
+
     def _serves(self, now: Nanoseconds, since: Nanoseconds | None, **facts: Any) -> None:
         """Record that this leader serves, after an outage that began at `since`, if that is known."""
         times = {"without_service_ms": since, "since_exit_ms": self._exit_noticed}
@@ -181,7 +188,6 @@ class EventRecorder:
             self._unserved += now - since
         if self._taking_over is not None:
             self._leader_changes += 1
-            self._on_lead(True)
         self._taking_over = self._exit_noticed = None
         self._served_at(now)
 

@@ -43,6 +43,7 @@ class Told:
     core: Core = field(default_factory=Core)
     before: tuple[str, int | None] | None = None
     events: list[dict[str, Any]] = field(default_factory=list)
+    leads: list[bool] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.replica = SimpleNamespace(core=self.core, applied=SimpleNamespace(epoch=1, configuration=Configuration()))
@@ -56,6 +57,7 @@ class Told:
             lambda r: f"n{r}",
             interruption=300 * MS,
             before=self.before,
+            on_lead=self.leads.append,
         )
 
     def turn(
@@ -262,3 +264,12 @@ def recovered(terms: list[int]) -> Recovered:
     configuration = Configuration(voters=(ReplicaId(1), ReplicaId(2), ReplicaId(3)))
     entries = [Entry(index, term, KIND_NOOP, b"") for index, term in enumerate(terms, 1) if term]
     return Recovered(hard_state=HardState(max(terms)), entries=entries, configuration=configuration)
+
+
+def test_counting_begins_at_the_leaders_own_noop_and_not_after_the_turn(told: Told) -> None:
+    told.replica.applied.on_noop(1)
+    told.turn(200, term=2, leader=2)
+    told.replica.applied.on_noop(1)
+    assert told.leads == []
+    told.replica.applied.on_noop(2)
+    assert told.leads == [True]
