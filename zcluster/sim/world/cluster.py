@@ -168,7 +168,8 @@ class Cluster:
         def verify_death(replica: ReplicaId, incarnation: int) -> bool:
             return watched.get(replica) == incarnation and (replica, incarnation) in self.loop.exited
 
-        old = self._world.now < options.upgraded_at
+        # Old code would refuse the state of a newer version, with which a restored cluster may begin.
+        old = self._world.now < options.upgraded_at and machine.version <= options.old_version
         if old:
             self.loop.old_code[node.id, incarnation] = options.old_version
         replica = start.new_replica(

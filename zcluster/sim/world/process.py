@@ -59,7 +59,7 @@ SLOW_SYNC: Final[Nanoseconds] = 15 * MS
 SLOW_SHARE: Final = 0.3
 """Of the syncs that take less than SLOW_SYNC, those during which turns go on all the same."""
 OVERDUE_TURNS_MAX: Final = 2000
-"""A process spins if so many turns in a row leave its deadline in the past."""
+"""A process spins if so many turns in a row apply nothing and leave its deadline in the past."""
 
 T = TypeVar("T")
 Received = tuple[ReplicaId, int, bytes]
@@ -137,6 +137,7 @@ class Life:
         self.has_input = False
         self.due: Nanoseconds = 0  # by its own clock
         self.overdue_turns = 0
+        self.applied_before = 0  # the index before this turn
         self.errors = node.disk.errors
         self.turn_pending = False
         self.free_at: Nanoseconds = 0
@@ -388,7 +389,9 @@ class Driver:
         life.due = life.loop.next_deadline(is_syncing=life.is_syncing)
         if life.replica.gathering.is_pausing:
             life.free_at = max(life.free_at, self._world.now + life.due - self.local_time(node))
-        life.overdue_turns = life.overdue_turns + 1 if life.due <= self.local_time(node) else 0
+        is_spinning = life.due <= self.local_time(node) and life.replica.applied.index == life.applied_before
+        life.applied_before = life.replica.applied.index
+        life.overdue_turns = life.overdue_turns + 1 if is_spinning else 0
         if life.overdue_turns > OVERDUE_TURNS_MAX:
             raise Violation("busy loop", f"the deadline of {node.name} stays in the past")
         self._schedule_wake(life)
