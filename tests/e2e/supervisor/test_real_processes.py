@@ -86,9 +86,7 @@ def test_intentional_kill_charges_no_attempt(home: Path, tmp_path: Path) -> None
     assert_nothing_left(home)
 
 
-@pytest.mark.parametrize("engine", ["raft", "paxos"])
-@pytest.mark.deep(keep=["paxos"])
-def test_log_cut_below_checkpoint(home: Path, engine: str) -> None:
+def cluster_with_log_cut_below_checkpoint(engine: str):
     cluster, _ = up("default", {"workers": 0, "engine": engine})
     with cluster.connect() as client:
         cluster.transfer(next(name for name in cluster.nodes if name != cluster.wait_leader().name))
@@ -98,7 +96,27 @@ def test_log_cut_below_checkpoint(home: Path, engine: str) -> None:
     wal = cluster.directory / "data" / "n2" / "wal"
     for log in wal.glob("*.wal"):
         os.truncate(log, 200)
-    (wal / "proof").unlink()  # the second witness of the vote; with it the log alone would be repaired
+    (wal / "proof").unlink()  # it knows the vote too
+    return cluster
+
+
+@pytest.mark.parametrize("engine", ["raft", "paxos"])
+@pytest.mark.deep(keep=["raft"])
+def test_witness_gives_back_the_vote_of_a_cut_log(home: Path, engine: str) -> None:
+    cluster = cluster_with_log_cut_below_checkpoint(engine)
+    up("default", {})
+    until(lambda: '"repaired"' in (cluster.directory / "logs" / "events.jsonl").read_text())
+    cluster.transfer("n2")
+    with cluster.connect() as client:
+        assert client.kv.get("k") == b"v"
+    cluster.down(5, purge=True)
+
+
+@pytest.mark.parametrize("engine", ["raft", "paxos"])
+@pytest.mark.deep(keep=["paxos"])
+def test_log_cut_below_checkpoint(home: Path, engine: str) -> None:
+    cluster = cluster_with_log_cut_below_checkpoint(engine)
+    (cluster.directory / "witness" / "2").unlink()  # the last record of the vote
     with pytest.raises(Degraded) as failed:
         up("default", {})
     assert failed.value.status is not None
