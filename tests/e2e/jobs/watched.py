@@ -36,7 +36,7 @@ def fail(how: str, padding: bytes = b"") -> None:
     raise {"abort": Abort(), "listed": OSError(), "unlisted": ValueError()}[how]
 
 
-@zcluster.job(retries=2, retry_on=ConnectionError, timeout=0.2)
+@zcluster.job(retries=2, retry_on=ConnectionError, timeout=3)  # long enough for a new process to reach the function
 def hang() -> None:
     time.sleep(3600)
 
