@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from itertools import permutations
+from pathlib import Path
 from random import Random
 
 import msgspec
@@ -14,6 +16,7 @@ from zcluster.config import NodeSpec, Settings
 from zcluster.node import start
 from zcluster.sim.world.disk import SimulatedDisk
 from zcluster.sim.world.generation import spec_of
+from zcluster.storage.checkpoint import replace_file
 from zcluster.storage.writer import InlineWriter
 
 
@@ -61,6 +64,23 @@ def test_older_nodes_decide_alike_in_any_order(count, older, outcome):
         nodes = Nodes(count)
         nodes.put_back(*order)
         assert [nodes.live(number) for number in order] == [outcome] * older
+
+
+def test_stored_witnesses_of_format_1_complete_a_rollback():
+    """The sample was taken when all three nodes had been put back, and n1 had started."""
+    nodes = Nodes(3)
+    nodes.put_back(1, 2, 3)
+    nodes.live(1)
+    for path in nodes.disk.paths(""):
+        if "/witness/" in path:
+            nodes.disk.lose(path)
+    sample = json.loads((Path(__file__).parents[2] / "data" / "witness-format-1.json").read_text())
+    for name, content in sample.items():
+        replace_file(nodes.disk, nodes.spec.path / "witness" / name, [bytes.fromhex(content)])
+    assert [nodes.live(2), nodes.live(3)] == ["suspect"] * 2
+    nodes.put_back(1)
+    with pytest.raises(start.DataLost):
+        nodes.live(1)
 
 
 def test_copy_from_before_the_cluster_grew_does_not_elect_itself():
