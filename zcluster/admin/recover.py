@@ -286,7 +286,7 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
     if chosen.problem:
         lines.append(f"Its data is {chosen.state}: {chosen.problem}.")
     if is_lossless(findings, node):
-        lines.append("All acknowledged writes are kept, and perhaps some that were never acknowledged.")
+        lines.append("The recovery loses no acknowledged write, and may keep some that were never acknowledged.")
     elif chosen.state != SOUND:
         lines.append(
             f"Writes after entry {chosen.index:,} may be LOST, even acknowledged ones that had reached {node}. "
@@ -320,7 +320,7 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
 
 
 def is_lossless(findings: dict[str, Finding], node: str) -> bool:
-    """Return whether `node` certainly has every acknowledged write: it is the only node, and lacks nothing."""
+    """Return whether a recovery from `node` certainly loses no write: it is the only node, and lacks nothing."""
     found = findings[node]
     return len(findings) == 1 and found.state == SOUND and not (found.left_out or found.lost_files)
 
