@@ -8,6 +8,7 @@
     acceptances are on disk  what an acceptor acknowledges is on its disk, or known to be chosen
     chosen                   what a replica calls chosen has been on the disks of an accept quorum under one ballot
     one value chosen         every replica holds the same value in a slot that it calls chosen, and keeps it
+    suspicion                it ends only with every slot up to the opening of a later ballot
     completeness             a ballot that opens holds every value that was chosen under a lower one
 
 Membership: a change is in force when it is chosen, and then sealed; each slot is decided by the configuration that was
@@ -31,7 +32,7 @@ import msgspec
 
 from zcluster.base.types import KIND_CONFIG, Configuration, Entry, Index, ReplicaId, SnapshotMeta, Term, WriteBatch
 from zcluster.consensus import invariants
-from zcluster.consensus.api import Accepted, AnyMessage, Prepare, Promised
+from zcluster.consensus.api import Accept, Accepted, AnyMessage, Prepare, Promised
 from zcluster.consensus.core import Core
 from zcluster.consensus.proposer import Proposer
 from zcluster.consensus.quorum import accept_quorum_size, ballot_proposer, ballot_text, prepare_quorum_size
@@ -63,6 +64,8 @@ class PaxosCheckers(Checkers):
         self._values: dict[Index, Value] = {}  # chosen
         self._former_values: dict[Index, Value] = {}  # chosen before a power cut that may have taken them away
         self._through: dict[ReplicaId, tuple[Term, Index]] = {}  # acknowledged, and checked
+        self._suspect_after: dict[ReplicaId, Term | None] = {}
+        self._openings: dict[Term, Index] = {}
 
     # -- the disk -----------------------------------------------------------------------------------------------------
 
@@ -120,11 +123,17 @@ class PaxosCheckers(Checkers):
         super().recovered(replica, found)
         if found.chosen > self.highest:  # after a power cut: this replica had been told, and has not forgotten
             self._reinstate(SnapshotMeta(found.chosen, 0, Configuration()))
+        self.configurations.known(replica, max(found.chosen, covered))
         self._accepted[replica] = held
         self._last_accepted[replica] = max(held, default=0)
         self._through.pop(replica, None)
+        self._suspect_after[replica] = found.suspect_after
         for index, epoch in held.items():
             self._ballots.setdefault(index, set()).add(epoch)
+
+    def _epoch_in(self, core: Core, index: Index) -> Term | None:
+        assert isinstance(core.log, Slots)
+        return core.log.ballot(index)
 
     def _committed_by(self, term: Term) -> Index:
         return max((index for index, ballot in self.committed.items() if ballot <= term), default=0)
@@ -144,6 +153,9 @@ class PaxosCheckers(Checkers):
             self._check_vote(replica, replica, message.term)
         elif type(message) is Accepted:
             self._check_acknowledged(replica, message)
+            self.configurations.check_seal(replica, message.through)
+        elif type(message) is Accept and message.opening:
+            self._openings[message.term] = message.opening
 
     def _check_acknowledged(self, replica: ReplicaId, message: Accepted) -> None:
         """Check that every slot that an acceptor acknowledges is on its disk, or known to it as chosen."""
@@ -162,6 +174,14 @@ class PaxosCheckers(Checkers):
 
     # -- steps --------------------------------------------------------------------------------------------------------
 
+    def stepped(self, replica: ReplicaId, core: Core) -> None:
+        super().stepped(replica, core)
+        doubt = self._suspect_after.get(replica)
+        if doubt is not None and core.suspect_after < doubt:
+            self._suspect_after[replica] = None
+            if not any(ballot > doubt and slot <= core.log.last_index for ballot, slot in self._openings.items()):
+                raise Violation("suspicion", f"{replica} trusts its log again with {core.log.last_index} slots")
+
     def _elected(self, replica: ReplicaId, core: Core) -> None:
         """Record a new proposer, and check that the ballot is its own and that enough acceptors have promised it."""
         term, slots = core.term, core.log
@@ -176,6 +196,7 @@ class PaxosCheckers(Checkers):
         """Check the promises of the acceptors that decide this slot."""
         term, deciding = core.term, self.configurations.in_force(slot)
         promised = [voter for voter in deciding.voters if self._votes.get((voter, term)) == replica]
+        promised = self._without_suspects(promised, deciding, term, 0)
         if len(promised) < prepare_quorum_size(len(deciding.voters), deciding.accept_quorum):
             raise Violation(
                 "promises are kept", f"{replica} leads in {ballot_text(term)} by the promises of {promised}"
@@ -188,6 +209,7 @@ class PaxosCheckers(Checkers):
         if not isinstance(proposer, Proposer) or not proposer.opening or term in self._open:
             return
         self._open.add(term)
+        self._openings[term] = proposer.opening
         # a proposer that settles the slots of an older configuration serves no client yet
         self._check_leases(replica, term)
         self._check_promised(replica, core, proposer.opening)
@@ -333,6 +355,11 @@ class ChosenConfigurations(Configurations):
         """Return whether an accept quorum of a configuration's voters knows on disk that it is chosen."""
         knowing = sum(self._known.get(voter, 0) >= configuration.index for voter in configuration.voters)
         return knowing >= accept_quorum_size(len(configuration.voters), configuration.accept_quorum)
+
+    def check_seal(self, replica: ReplicaId, through: Index) -> None:
+        """Check that an acceptor which acknowledges a slot behind the last change knows of that change on disk."""
+        if self._known.get(replica, 0) < self.committed.index < through:
+            raise Violation("sealed when answered", f"{replica} acknowledges {through} without {self.committed}")
 
     def check_answered(self, configuration: Configuration) -> None:
         """Check a configuration that a client was told is in force.

@@ -13,6 +13,7 @@ answers.
     lease                    no leader is elected while another's lease holds
     read without a round     only from the newest commit, on one clock, and within 10 ms of a quorum's answers
     repair                   a damaged replica neither votes nor acknowledges, until it has all that was committed
+    suspicion                the vote of a replica that may lack entries counts only if every voter votes
     leader completeness      a new leader has every entry committed in an earlier term
     commit                   counts copies that are on the disks of a majority, and entries of the own term
     state-machine safety     one entry, one answer, one state hash at an index; applied in order: see `applied`
@@ -88,6 +89,7 @@ class Checkers:
         self.elections = 0
         self.answered_at: dict[tuple[ReplicaId, ReplicaId], Nanoseconds] = {}  # a heartbeat, by follower and leader
         self._votes: dict[tuple[ReplicaId, Term], ReplicaId] = {}  # on disk
+        self._doubts: dict[tuple[ReplicaId, Term], Term] = {}  # the voter's `suspect_after` when it voted
         self._written: dict[tuple[Index, Term], Written] = {}
         self._holders: dict[tuple[Index, Term], int] = {}  # bit set of replicas that have had it on disk
         self.committed: dict[Index, Term] = {}
@@ -245,6 +247,11 @@ class Checkers:
         for entry in found.entries:
             if core.handed_index < entry.index <= core.commit_index and not self._is_committed(entry):
                 raise Violation("state-machine safety", f"{replica} would apply a value that lost at {entry.index}")
+            if entry.index > core.handed_index and self._epoch_in(core, entry.index) != entry.epoch:
+                raise Violation("durability", f"the core of {replica} is not told of entry {entry.index}")
+
+    def _epoch_in(self, core: Core, index: Index) -> Term | None:
+        return core.log.term(index)
 
     def _check_final(self, replica: ReplicaId, found: RecoveredStore) -> None:
         """Check the entries from `final_from` to the checkpoint, which the replica would give to an archive."""
@@ -302,6 +309,9 @@ class Checkers:
         """Check that a vote that is being sent is on the voter's disk, and that the voter is not in repair mode."""
         if self.replicas[replica].repair:
             raise Violation("repair", f"{replica} is damaged and votes in {term}")
+        core = self.replicas[replica].core
+        doubt = -1 if core is None else core.suspect_after
+        self._doubts[replica, term] = min(self._doubts.get((replica, term), doubt), doubt)
         found = self._votes.get((replica, term))
         if found is None and self.replicas[replica].hard_state.term > term:
             # A later term reached the disk in the same write: no other vote in this one can follow.
@@ -328,6 +338,24 @@ class Checkers:
         if after.commit_index > model.committed:
             self._commit(replica, core, model, after)
         self._check_members(replica, core, model)
+        self._check_repair_targets(core)
+
+    def _check_repair_targets(self, core: Core) -> None:
+        """Check that a leader will not end a repair before the follower has all that was committed at its start."""
+        for peer, progress in core.leadership.progress.items() if core.leadership else ():
+            if progress.repair_target is not None:
+                model = self.replicas[peer]
+                is_current = model.core is not None and model.core.incarnation == progress.incarnation
+                if is_current and progress.repair_target < min(model.owed, self.highest):
+                    raise Violation("repair", f"{peer} is to get {progress.repair_target} of {model.owed} entries")
+
+    def _without_suspects(
+        self, votes: list[ReplicaId], members: Configuration, term: Term, last_term: Term
+    ) -> list[ReplicaId]:
+        """Return the votes that count for the leader of `term`, whose log had ended in `last_term`."""
+        if set(members.voters).issubset(votes):
+            return votes
+        return [voter for voter in votes if self._doubts.get((voter, term), -1) < last_term]
 
     def _check_members(self, replica: ReplicaId, core: Core, model: ReplicaModel) -> None:
         if core.is_leader:
@@ -346,6 +374,9 @@ class Checkers:
             raise Violation("election safety", f"{known} and {replica} both lead in term {term}")
         self._check_leases(replica, term)
         votes = [voter for voter in self.replicas if self._votes.get((voter, term)) == replica]
+        assert core.leadership is not None
+        last_term = core.log.term(core.leadership.term_start - 1) or term
+        votes = self._without_suspects(votes, core.membership.current, term, last_term)
         if not has_majority(votes, core.membership.current.voters):
             raise Violation("election safety", f"{replica} leads in {term} by the votes of {votes}")
         # Votes may arrive late. A replica then leads in a term that is over, without the entries of later terms.
