@@ -27,7 +27,7 @@ BOTH = {
     "a checkpoint is ahead of the term": (start, "hard_state", "return HardState("),
     "covered damage is skipped": (salvage, "_begin_with", "filler = "),
     "an older copy is repaired": (_Recovery, "_compare_with_witness", "chain.lost = True"),
-    "older copies start together": (Witness, "decide_rollback", "return True"),
+    "older copies start together": (Witness, "decide_rollback", "return max(1 + len(older)"),
     "a copy from before a loss is refused": (start, "open_node_store", "error.REASON"),
     "a running replica loses its checkpoint": (Checkpoints, "end_check", "self.is_lost = True"),
 }

@@ -21,11 +21,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
-from zcluster.base.types import ReplicaId
+from zcluster.base.types import ReplicaId, Term
 from zcluster.errors import StorageError
 from zcluster.storage.checkpoint import replace_file
 from zcluster.storage.disk import Disk
@@ -45,6 +45,23 @@ def is_behind(found: SyncWatermark, witnessed: SyncWatermark) -> bool:
     """Return whether a log that ends at `found` lacks something that its replica had synced."""
     position = (found.state.incarnation, found.segment_id, found.end)
     return position < (witnessed.state.incarnation, witnessed.segment_id, witnessed.end)
+
+
+class _Copy(NamedTuple):
+    """A replica's older files, which end in `term`. `loss_term` is that of a loss which they predate."""
+
+    witnessed: SyncWatermark
+    term: Term
+    loss_term: Term | None
+
+
+def _share_history(copies: list[_Copy]) -> bool:
+    """Return whether no copy is from after a loss that another one predates.
+
+    A replica that kept its files during a rollback has noted no loss. Its term tells: a new history needs an election.
+    """
+    term = max((copy.term for copy in copies if copy.loss_term is None), default=0)
+    return all(copy.loss_term is None or term <= copy.loss_term for copy in copies)
 
 
 class Witness(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,40 +91,49 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
         """Record that the replica starts as suspect, from this hard state."""
         self._write(self.path.with_suffix(".loss"), [SyncWatermark(0, 0, state)])
 
-    def predates_loss(self, state: WalState, peer: ReplicaId | None = None) -> bool:
-        """Return whether a hard state of this replica, or of `peer`, is from before its last start as suspect."""
-        disk = self.disk if peer is None else self.peers[peer][0]
-        loss = read_watermark(disk, self.directory, self.digest, f"{peer or self.replica}.loss")
-        return loss is not None and state.incarnation <= loss.state.incarnation
+    def predates_loss(self, state: WalState) -> bool:
+        """Return whether a hard state of this replica is from before its last start as suspect."""
+        return self._loss_after(self.replica, state) is not None
 
-    def decide_rollback(self, witnessed: SyncWatermark, voters: Collection[ReplicaId], *, is_forked: bool) -> bool:
-        """Return whether this replica, whose files are older, starts as suspect instead of waiting for a repair.
+    def decide_rollback(self, witnessed: SyncWatermark, state: WalState, voters: Collection[ReplicaId]) -> int:
+        """Return how many replicas go on from older copies, this one among them; or 0 if this one must not.
 
         Args:
             witnessed: its own witness.
+            state: the hard state in its files, which are older.
             voters: those that its files know. An election among them must not leave out one of today's voters.
-            is_forked: its files predate a loss. Then those of all peers must.
         """
         if not all(peer in voters for peer in self.peers):
-            return False
-        older = [mark for peer in self.peers if (mark := self._witness_if_older(peer, is_forked)) is not None]
-        if len(self.peers) - len(older) >= (1 if is_forked else self.election_quorum):
-            own = encode_watermark(witnessed, self.digest)
-            return any(own in self._note_of(peer) for peer in self.peers)  # read last: a peer may have just started
-        self._write(self._note_path(self.replica), older)
-        return True
+            return 0
+        own = _Copy(witnessed, state.term, self._loss_after(self.replica, state))
+        older = [copy for peer in self.peers if (copy := self._copy_if_older(peer)) is not None]
+        if len(older) < len(self.peers) or not _share_history([own, *older]):
+            older = [copy for copy in older if copy.loss_term is None]
+            if own.loss_term is not None or len(self.peers) - len(older) >= self.election_quorum:
+                return self._count_in_notes(witnessed)  # read last: a peer may have just started
+        self._write(self._note_path(self.replica), [copy.witnessed for copy in older])
+        return max(1 + len(older), self._count_in_notes(witnessed))
+
+    def _count_in_notes(self, witnessed: SyncWatermark) -> int:
+        own = encode_watermark(witnessed, self.digest)
+        return max((1 + len(note) // len(own) for note in map(self._note_of, self.peers) if own in note), default=0)
+
+    def _loss_after(self, replica: ReplicaId, state: WalState) -> Term | None:
+        """Return the term of a replica's last start as suspect, if its hard state `state` is from before that."""
+        disk = self.disk if replica == self.replica else self.peers[replica][0]
+        loss = read_watermark(disk, self.directory, self.digest, f"{replica}.loss")
+        return loss.state.term if loss is not None and state.incarnation <= loss.state.incarnation else None
 
     def _write(self, path: Path, marks: list[SyncWatermark]) -> None:
         replace_file(self.disk, path, [b"".join(encode_watermark(mark, self.digest) for mark in marks)])
 
-    def _witness_if_older(self, peer: ReplicaId, is_forked: bool) -> SyncWatermark | None:
-        """Return a peer's witness if its files are an older copy from the same side of the last loss."""
+    def _copy_if_older(self, peer: ReplicaId) -> _Copy | None:
         disk, wal = self.peers[peer]
         witnessed = read_watermark(disk, self.directory, self.digest, str(peer))  # first: a running peer writes it last
         found = read_watermark(disk, wal, self.digest)
         if witnessed is None or found is None or not is_behind(found, witnessed):
             return None
-        return witnessed if self.predates_loss(found.state, peer) == is_forked else None
+        return _Copy(witnessed, found.state.term, self._loss_after(peer, found.state))
 
     def _note_of(self, peer: ReplicaId) -> bytes:
         disk, _ = self.peers[peer]

@@ -35,11 +35,14 @@ class Nodes:
         for number in numbers:
             self.disk.put_back(self.copy, self.spec.data_directory(f"n{number}"))
 
-    def live(self, number):
-        """Start a node, let it vote and write, and return how it has started."""
+    def open(self, number):
         self.disk.kill()
         witness = start.witness_for(self.spec, f"n{number}", lambda name: self.disk)
-        store = start.open_node_store(self.disk, self.spec, f"n{number}", create=True, boot_id="b", witness=witness)
+        return start.open_node_store(self.disk, self.spec, f"n{number}", create=True, boot_id="b", witness=witness)
+
+    def live(self, number):
+        """Start a node, let it vote and write, and return how it has started."""
+        store = self.open(number)
         self.found = found = store.recovered
         writer = InlineWriter(store.wal, "fsync", lambda: None)
         term = start.take_incarnation(writer, lambda: None, found)
@@ -98,6 +101,48 @@ def test_copy_from_before_a_rollback_is_refused_unless_all_go_back():
     nodes.put_back(2)
     with pytest.raises(start.DataLost, match="start n2 --wipe"):
         nodes.live(2)
+
+
+@pytest.mark.parametrize("order", list(permutations((1, 2, 3))))
+def test_all_can_go_back_after_a_rollback_that_spared_one(order):
+    nodes = Nodes(3)
+    nodes.put_back(1, 2)
+    assert [nodes.live(number) for number in (1, 2, 3)] == ["suspect", "suspect", "current"]
+    nodes.put_back(1, 2, 3)
+    assert [nodes.live(number) for number in order] == ["suspect"] * 3
+
+
+def test_later_copy_of_the_spared_node_does_not_join_abandoned_ones():
+    nodes = Nodes(3)
+    nodes.put_back(1, 2)
+    for number in (1, 2, 3):
+        nodes.live(number)
+    nodes.put_back(1, 2)
+    nodes.copy = nodes.disk.copy(Random(0))
+    nodes.live(3)
+    nodes.put_back(3)
+    with pytest.raises(start.DataLost):
+        nodes.live(1)
+    assert nodes.live(3) == "repair"
+
+
+@pytest.mark.parametrize(("left", "older", "outcome"), [(3, 3, "current"), (3, 2, "suspect"), (4, 4, "suspect")])
+def test_bare_majority_of_former_members_does_not_wait_for_the_removed(left, older, outcome):
+    nodes = Nodes(5)
+    nodes.spec = msgspec.structs.replace(nodes.spec, nodes=nodes.spec.nodes[:left])
+    nodes.put_back(*range(1, older + 1))
+    for number in range(1, older + 1):
+        assert (nodes.live(number), nodes.found.older_copy) == (outcome, True)
+
+
+def test_intact_files_of_a_single_node_are_not_older_after_a_refused_start():
+    nodes = Nodes(1)
+    nodes.copy = nodes.disk.copy(Random(0))
+    nodes.disk.flip(nodes.disk.paths(".wal")[0], 200, 0)
+    for _ in range(2):
+        assert nodes.open(1).recovered.repair
+    nodes.put_back(1)
+    assert (nodes.live(1), nodes.found.older_copy) == ("current", False)
 
 
 @pytest.mark.parametrize("harm", [lambda disk, path: disk.lose(path), lambda disk, path: disk.flip(path, 20, 0)])
