@@ -44,8 +44,9 @@ from zcluster.node.start import open_node_store, witness_for
 from zcluster.platform.clock import monotonic
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
-from zcluster.storage.recover import RecoveredStore
-from zcluster.storage.witness import WITNESSES
+from zcluster.storage.recover import WAL, RecoveredStore
+from zcluster.storage.wal import read_watermark
+from zcluster.storage.witness import WITNESSES, ForkedCopy
 from zcluster.system import deployments, guests
 from zcluster.system.process import boot_id
 from zcluster.system.shared_data import read_addresses
@@ -72,6 +73,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     log_time_ms: when the last write in it was made, by the wall clock.
     lost_files: the number of stream segments in its state that no node has.
     superseded: the number of entries up to `index`, from the first that lost to another node's value (Paxos).
+    abandoned: it is a copy from before a rollback or a power cut, so the cluster may have replaced its entries.
     """
 
     node: str
@@ -83,6 +85,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     left_out: int = 0
     lost_files: int = 0
     superseded: int = 0
+    abandoned: bool = False
 
     @property
     def usable(self) -> bool:
@@ -229,6 +232,8 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, Acc
             return Finding(node=node, state=UNREADABLE, problem=problem), None, {}
         found = store.recovered
     state, problem = _state_of(found, rebuilt)
+    if is_abandoned := _is_abandoned(spec, node):
+        state, problem = SUSPECT, ForkedCopy.REASON
     return (
         Finding(
             node=node,
@@ -238,11 +243,24 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, Acc
             log_time_ms=rebuilt.log_time_ms,
             problem=problem.replace(str(place), str(spec.path)) or None,
             left_out=rebuilt.left_out,
+            abandoned=is_abandoned,
             lost_files=_count_lost(rebuilt.seed(file_directories(disk, spec, node))),
         ),
         rebuilt,
         _accepted(found) if spec.settings.engine == PAXOS else {},
     )
+
+
+def _is_abandoned(spec: ClusterSpec, node: str) -> bool:
+    """Return whether a node has run since a loss that its files predate."""
+    witness = witness_for(spec, node, lambda name: PosixDisk())
+    try:
+        found, witnessed = read_watermark(witness.disk, spec.data_directory(node) / WAL, witness.digest), witness.read()
+        if found is None or witnessed is None:
+            return False
+        return witness.predates_loss(found.state) and not witness.predates_loss(witnessed.state)
+    except OSError:  # the data can be recovered without its witness
+        return False
 
 
 def _state_of(found: RecoveredStore, rebuilt: Rebuilt) -> tuple[str, str]:
@@ -287,6 +305,8 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
         lines.append(f"Its data is {chosen.state}: {chosen.problem}.")
     if is_lossless(findings, node):
         lines.append("The recovery loses no acknowledged write, and may keep some that were never acknowledged.")
+    elif chosen.abandoned:
+        lines.append("All writes since the copy was made are LOST, even acknowledged ones.")
     elif chosen.state != SOUND:
         lines.append(
             f"Writes after entry {chosen.index:,} may be LOST, even acknowledged ones that had reached {node}. "
@@ -354,13 +374,16 @@ def _furthest(findings: dict[str, Finding], settings: Settings) -> Finding | Non
     return max(usable, key=lambda f: (_reach(f, settings.engine), -f.superseded), default=None)
 
 
-def _reach(finding: Finding, engine: str) -> tuple[int, int]:
-    """Return the key by which the nodes' data is ranked.
+def _reach(finding: Finding, engine: str) -> tuple[bool, int, int]:
+    """Return the key by which the nodes' data is ranked. An abandoned history is last, but for an empty log.
 
     In Raft, the log with the later epoch wins. In Paxos each slot has its own ballot, so the last one says nothing
     about the others: the longest run of values that may have been chosen wins.
     """
-    return (0, finding.index - finding.superseded) if engine == PAXOS else (finding.epoch, finding.index)
+    is_current = finding.index > 0 and not finding.abandoned
+    if engine == PAXOS:
+        return is_current, 0, finding.index - finding.superseded
+    return is_current, finding.epoch, finding.index
 
 
 def _when(log_time_ms: int) -> str:

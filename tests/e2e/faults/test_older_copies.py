@@ -81,6 +81,28 @@ def test_cluster_of_older_nodes_starts_with_a_warning(tmp_path: Path, nodes: int
     assert "older copy" in z("logs", "n1").stdout
 
 
+def test_recover_ranks_a_longer_copy_from_before_a_rollback_last(tmp_path: Path) -> None:
+    cluster = new_cluster(3)
+    cluster.down()
+    shutil.copytree(cluster.directory / "data", tmp_path / "short")
+    lifecycle.up("default", {})
+    with cluster.connect() as client:
+        for _ in range(50):
+            client.kv.put("k", b"abandoned")
+    cluster.down()
+    shutil.copytree(cluster.directory / "data", tmp_path / "long")
+    put_back(tmp_path / "short", cluster.directory / "data")
+    lifecycle.up("default", {})
+    z("put", "k", "new")
+    cluster.down()
+    for node in ("n1", "n2"):
+        put_back(tmp_path / "long" / node, cluster.spec.data_directory(node))
+    findings = recover.survey(cluster)
+    assert [found.abandoned for found in findings.values()] == [True, True, False]
+    assert recover.advise(findings, cluster.spec).endswith("--force-new n3")
+    assert "All writes since the copy" in " ".join(recover.explain(findings, "n1", cluster.spec.settings))
+
+
 def test_copied_and_moved_clusters_start_without_a_warning(private_home: Path) -> None:
     cluster = new_cluster(3)
     cluster.down()
