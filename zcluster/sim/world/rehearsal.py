@@ -13,12 +13,13 @@ checkpoint and a bad frame that the checkpoint covers cost no entry.
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from random import Random
 
 import msgspec
 
-from zcluster.base.types import KIND_FRAMES, PAXOS, Entry, HardState, StoredEntry, WriteBatch
+from zcluster.base.types import KIND_FRAMES, MS, PAXOS, Entry, HardState, StoredEntry, WriteBatch
 from zcluster.node import start
 from zcluster.sim.checkers.recovery import LogModel, Mishap, covered_index
 from zcluster.sim.checkers.replicas import Checkers
@@ -51,6 +52,7 @@ class Rehearsal:
         self._mishap = Mishap()
         self._keeps_entries = True
         self._is_forked = False
+        self._is_weak = cluster.spec.settings.durability != "fsync"
         self._story: list[str] = []
 
     def run(self, *, only_power_cut: bool = False) -> None:
@@ -105,8 +107,7 @@ class Rehearsal:
         if keep is not None:
             self._disk.lose_cache(keep)
             self._boot += 1
-            is_weak = self._cluster.spec.settings.durability != "fsync"
-            self._mishap = msgspec.structs.replace(self._mishap, rebooted=True, drops_unsynced=is_weak)
+            self._mishap = msgspec.structs.replace(self._mishap, rebooted=True, drops_unsynced=self._is_weak)
 
     def _crash_in_start(self) -> None:
         self._disk.crash_after = self._draw.randint(1, 24 if self._mishap.harmed else 8)
@@ -229,7 +230,7 @@ class Rehearsal:
         core = options.core_class(node.id, 1, options.core, recovered, self._draw, self._world.now)
         self._checkers.check_started(node.id, found, core)
         has_peers = len(core.membership.current.voters) > 1
-        is_free = self._mishap.rebooted or core.repair or found.clean_stop
+        is_free = self._mishap.rebooted or core.repair or (found.clean_stop and found.stopped_at < self._world.now)
         if has_peers and not (is_free or core.stickiness.binds(self._world.now)):
             raise Violation("lease", f"{node.name} would vote at once, against a promise that it may have made")
 
@@ -240,9 +241,12 @@ class Rehearsal:
         model.recovered(found)
         self._mishap = Mishap()
         self._story.append("a start")
-        if self._draw.random() < 0.6:
+        dice = self._draw.random()
+        if dice < 0.6:
             self._write_more(store, model)
-        self._crash()
+        elif dice > 0.85:
+            self._write_buffered(store, model)
+        self._crash("random" if dice > 0.85 else None)
         if self._disk.has_latent_harm:
             self._harmed("harm that the first start had no need to find")
         elif self._draw.random() < 0.5 and model.incarnation:
@@ -270,3 +274,26 @@ class Rehearsal:
             writer.submit(batch)
             model.acknowledged(batch.seq, all_synced=True)
         self._story.append("more writes")
+        if draw.random() < 0.15:
+            writer.close(True)
+            model.stopped_cleanly = True
+            self._story.append("a stop")
+
+    def _write_buffered(self, store: Store, model: LogModel) -> None:
+        """Write entries and terms at any stage of a background sync."""
+        found, draw, clock = store.recovered, self._draw, count(self._world.now, 2 * MS)
+        writer = InlineWriter(store.wal, "buffered:1ms", lambda: None, clock.__next__, immediate=False)
+        model.incarnation = start.take_incarnation(writer, writer.background_step, found)
+        last = max(start.last_index(found), covered_index(found), found.chosen)
+        term = start.hard_state(found).term
+        for seq in range(1, draw.randint(3, 6)):
+            hard_state = HardState(term + seq) if draw.random() < 0.2 else None
+            batch = WriteBatch(seq, hard_state, entries=(Entry(last + seq, term, KIND_FRAMES, bytes(700)),))
+            model.submitted(batch)
+            writer.submit(batch)
+            writer.pump()
+            if draw.random() < 0.7:
+                writer.background_step()
+            model.acknowledged(writer.completed().seq, all_synced=not writer.completed().unsynced_bytes)
+        self._is_weak = True
+        self._story.append("buffered writes")
