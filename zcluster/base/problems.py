@@ -247,7 +247,7 @@ FIRST: Final = {
     "see_log": "see {command} logs {nodes}, then: ",
     "stop_if_lost": "if the data of {nodes} is permanently lost: {command} down, then: ",
     "save_readable": "or, to save the data that is still readable: {command} down, then: ",
-    "give_up_writes": "if {nodes} cannot come back, give up the writes that no other node has: ",
+    "give_up_writes": "if {nodes} cannot come back, give up the writes that no other node has: {command} down, then: ",
 }
 
 

@@ -206,7 +206,8 @@ def _explain_processes(status: Status) -> Findings:
         problems.append(Problem("no_leader", facts={"role": words.leader_word(status.engine)}))
         election_problems, election_fixes = _explain_election(status)
         problems += election_problems
-        fixes += election_fixes
+        if not any(fix.verb == "recover" for fix in fixes):
+            fixes += election_fixes
         if any(node.repair for node in status.nodes) and _intact_voters(status) < status.quorums.leader:
             problems.append(Problem("majority_repairing"))
             if not any(fix.verb == "recover" for fix in fixes):
@@ -270,6 +271,8 @@ def _start_fixes(status: Status) -> list[Fix]:
     down = [node for node in status.nodes if node.down is not None and _is_needed(node, status)]
     lost = [node.name for node in down if node.failure_code == DATA_LOST]
     can_wipe = _intact_voters(status) >= max(status.quorums.leader, status.quorums.write)
+    if not status.leader and any(reply.suspect for reply in status.replies.values()):
+        can_wipe = False  # the election would need the lost node's vote
     startable = tuple(node.name for node in down if not node.failure)
     fixes = []
     if startable:

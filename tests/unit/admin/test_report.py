@@ -250,6 +250,11 @@ def test_lost_voter_after_power_failure(spec: ClusterSpec) -> None:
     assert (force["first"], force["verb"], force["args"]) == ("give_up_writes", "recover", ["--force-new", "n1"])
 
 
+def test_no_wipe_is_advised_while_the_election_needs_the_lost_voter(spec: ClusterSpec) -> None:
+    status = describe(spec, supervisor(n3="DataLost: missing"), silent("n3", suspect=True, leader=0))
+    assert [fix["first"] for fix in status["fix_details"]] == ["restore_data", "stop_if_lost"]
+
+
 @pytest.mark.parametrize(("suspect", "leader"), [(False, 0), (True, 1)])
 def test_majority_elects_without_suspects(spec: ClusterSpec, suspect: bool, leader: int) -> None:
     status = describe(spec, supervisor(n3="WrongCluster: missing"), silent("n3", suspect=suspect, leader=leader))
