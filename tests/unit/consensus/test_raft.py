@@ -326,6 +326,15 @@ def test_snapshot_replaces_log_that_does_not_hold_its_entry() -> None:
     assert solo.committed == list(entries(4, 3)), "what the snapshot holds is not handed out again"
 
 
+def test_snapshot_drops_a_change_in_the_conflicting_suffix() -> None:
+    solo = SoloRaft()
+    change = Entry(4, 1, KIND_CONFIG, msgspec.msgpack.encode(Configuration((1, 3))))
+    solo.append(3, 1, (0, 0), *entries(1, 1, 1, 1), change)
+    assert solo.core.membership.current.voters == (1, 3)
+    solo.step(2, InstallSnapshot(2, meta_of(2, 2)))
+    assert solo.core.membership.current.voters == (1, 2, 3)
+
+
 def test_delayed_snapshot_keeps_matched_suffix() -> None:
     solo = SoloRaft()
     solo.append(2, 1, (0, 0), *entries(1, 1, 1, 1, 1))
