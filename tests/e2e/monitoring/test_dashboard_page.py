@@ -245,6 +245,8 @@ def test_equal_failures_are_grouped_and_a_job_has_an_address(page: Page, cluster
         assert "\\n" not in page.text("#failures")
 
         page.click("Application")
+        page.see("#queues [data-state=failed]", "6")  # the page may have chosen its first search before any failure
+        page.ask("document.querySelector('#queues [data-state=failed]').click()")
         page.see("#job-failures", "failed in attempt 3: LookupError: no entry for tea")
         groups = "[...$('job-failures').children]"
         assert page.ask(f"{groups}.map(row => row.firstChild.textContent)") == ["2 jobs"] * 2 + ["1 job"] * 2
