@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import socket
 import ssl
+import struct
 import threading
 import time
 from collections.abc import Iterator
@@ -119,6 +120,26 @@ def test_nats_is_reached_with_renewed_files(pairs: list[Pair], tmp_path: Path) -
     ):
         servers.kill()
         install(pairs[1], tmp_path)
+        servers.start()
+        until(lambda: answers(link))
+
+
+@pytest.mark.parametrize("greeting", [b"", b'INFO {"tls_required":true}\r\n'], ids=["silent", "greeting"])
+@pytest.mark.parametrize("resets", [False, True])
+def test_reconnecting_goes_on_after_a_server_that_dies_before_the_handshake(
+    pairs: list[Pair], tmp_path: Path, greeting: bytes, resets: bool
+) -> None:
+    files = install(pairs[0], tmp_path)
+    with (
+        NatsServers(tmp_path, settings=nats_settings(files)) as servers,
+        connected(f"{servers.address}?{query(files)}") as link,
+    ):
+        servers.kill()
+        with socket.create_server(("127.0.0.1", servers.ports[0])) as listener, listener.accept()[0] as peer:
+            time.sleep(0.05)  # an earlier reset would only fail the client's `connect`
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+            with suppress(ConnectionError):
+                peer.sendall(greeting)
         servers.start()
         until(lambda: answers(link))
 

@@ -52,6 +52,8 @@ class NatsLoop(asyncio.SelectorEventLoop):
         return transport, protocol
 
     async def start_tls(self, transport: Any, protocol: Any, context: Any, **options: Any) -> Any:  # type: ignore[override]
+        if transport.is_closing():  # asyncio would begin a handshake that never ends
+            raise ConnectionResetError("the server has closed the connection before the TLS handshake")
         if self._files is not None:
             self._files.reload()
             context = self._files.context
