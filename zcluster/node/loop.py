@@ -46,6 +46,8 @@ from zcluster.storage.writer import Completion, LogWriter
 
 MAINTAIN_EVERY: Final[Nanoseconds] = 5 * MS
 """The interval at which an idle machine is asked for background work."""
+LONG_TURN: Final[Nanoseconds] = 10 * MS
+"""A quick turn that takes this long gets a second half, which tells the handover policy of it."""
 _READS_AND_WRITES: Final = frozenset({wire.READ, wire.WRITE})
 _kind_of: Final = itemgetter(1)
 
@@ -189,13 +191,15 @@ class Loop:
         has_more = replica.resume_turn(now)
         if has_more and (replies := replica.take_replies()):
             environment.send_replies(replies)
+        late = self._clock() - now
         if self._was_quick:
-            if not replica.quick_until:
-                self._second_half(0)
+            if not replica.quick_until or late >= LONG_TURN:
+                self._second_half(late)
             if completion.unsynced_since or completion.seq != self._submitted_seq:
                 self._whole_turn_due = min(self._whole_turn_due, self._writer.next_deadline())
         elif has_more or self._late is not None:
-            late, self._late = self._late or 0, None
+            late += self._late or 0
+            self._late = None
             self._second_half(late)
 
     def begin_stop(self) -> None:
@@ -216,8 +220,9 @@ class Loop:
             self._carry_out(replica.begin_turn(now, self._environment.wall_ms()))
         else:
             self._environment.send_replies(replica.take_replies())
-        if not replica.quick_until:  # watchers wait, and must not wait for the disk too
-            self._second_half(0)
+        late = self._clock() - now
+        if not replica.quick_until or late >= LONG_TURN:  # watchers that wait must not wait for the disk too
+            self._second_half(late)
         return self._persisted_seq != self._submitted_seq
 
     def _first_half(self, inputs: Inputs) -> Nanoseconds:

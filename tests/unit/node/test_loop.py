@@ -127,6 +127,24 @@ def test_quick_turns_end_in_time_for_the_upkeep():
     assert node.seen == ["reply", "reply", "upkeep"]
 
 
+@both_turns
+@pytest.mark.parametrize(("part", "late_ms"), [("begin_turn", 500), ("resume_turn", 500), ("pump", 0)])
+def test_hang_counts_in_each_part_of_a_turn_but_the_sync(quick, part, late_ms, monkeypatch):
+    node = Driven(1)
+    owner = type(node.life.writer if part == "pump" else node.life.replica)
+    method, reported = getattr(owner, part), []
+
+    def hang(*given):
+        node.cluster.world.now += 500 * MS
+        return method(*given)
+
+    monkeypatch.setattr(owner, part, hang)
+    monkeypatch.setattr(type(node.life.replica), "strained", lambda _, stuck_since, late, now: reported.append(late))
+    assert node.loop.turn(node.inputs(WRITE, quick=quick))
+    node.sync()
+    assert sum(reported) == late_ms * MS
+
+
 def test_log_is_trimmed_after_the_batches_of_its_turn():
     node = Driven(1)
     node.life.writer.submit = lambda batch: node.seen.append("batch")
