@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import pickle
 from pathlib import Path
 from typing import Any
@@ -30,3 +31,8 @@ def change(block: Block) -> tuple[bytes, Block]:
 def shared_directory(processes: Processes) -> Path:
     places = [Path(place) for place in shared_directories(processes.spec.directory, processes.spec.socket_directory)]
     return next(filter(Path.exists, places), places[0])
+
+
+def matching(directory: Path, pattern: str) -> list[Path]:
+    """Do `directory.glob(pattern)`, which on Python 3.11 fails if the router removes a subdirectory meanwhile."""
+    return [directory / name for name in glob.glob(pattern, root_dir=directory, include_hidden=True)]

@@ -27,7 +27,7 @@ from typing import Any
 import pytest
 
 from tests.depth import SEED, deep
-from tests.integration.tasks.large_values import Block, change, shared_directory
+from tests.integration.tasks.large_values import Block, change, matching, shared_directory
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.polling import until
@@ -78,7 +78,7 @@ def chain(pool: TaskPool, first: Any, length: int) -> list[Any]:
 
 
 def results_in_files(processes: Processes) -> list[Path]:
-    return list(shared_directory(processes).glob("*/[ri]*"))
+    return matching(shared_directory(processes), "*/[ri]*")
 
 
 # -- where futures may be ---------------------------------------------------------------------------------------------
@@ -314,7 +314,7 @@ def test_tasks_that_free_large_results_overtake_those_that_make_more(
 
     marker = str(tmp_path / "queued")
     made = [pool.submit(block), *(pool.submit(make_when, marker) for _ in range(10))]
-    count = pool.submit(lambda _: len(list(directory.glob("*/r*"))), made[0])
+    count = pool.submit(lambda _: len(matching(directory, "*/r*")), made[0])
     wait(made[:1])
     single.wait_status(lambda status: status["queued"] == 10)
     Path(marker).touch()
@@ -358,10 +358,10 @@ def test_a_graph_goes_on_while_a_map_reads_its_generator(pool: TaskPool) -> None
 
 def test_dependants_share_one_copy_of_a_large_result_of_another_future(pool: TaskPool, single: Processes) -> None:
     large, approval = Future(), Future()
-    before = set(shared_directory(single).glob("*/a*"))
+    before = set(matching(shared_directory(single), "*/a*"))
     dependants = [pool.submit(operator.getitem, large, approval) for _ in range(5)]
     large.set_result(b"x" * LARGE)
-    (copy,) = set(shared_directory(single).glob("*/a*")) - before
+    (copy,) = set(matching(shared_directory(single), "*/a*")) - before
     approval.set_result(0)
     assert [one.result(TIMEOUT_S) for one in dependants] == [ord("x")] * 5
     until(lambda: not copy.exists())
@@ -542,4 +542,4 @@ def test_whole_graphs_survive_random_kills(tmp_path: Path, short_directory: str)
                         os.kill(runner, signal.SIGKILL)
             assert [future.result(TIMEOUT_S) for future in futures] == expected
             futures.clear()
-            until(lambda: not list(shared_directory(processes).glob("*/*")))
+            until(lambda: not matching(shared_directory(processes), "*/*"))

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.tasks.large_values import Block, change, shared_directory
+from tests.integration.tasks.large_values import Block, change, matching, shared_directory
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.skips import linux_only
@@ -50,7 +50,7 @@ def client(directory: Path) -> Iterator[ClientFiles]:
 
 
 def files(directory: Path) -> list[str]:
-    return sorted(path.name for path in directory.glob("*/*"))
+    return sorted(path.name for path in matching(directory, "*/*"))
 
 
 def test_arguments_are_private_and_the_same_at_each_run(client: ClientFiles, directory: Path) -> None:
@@ -80,7 +80,7 @@ def test_a_result_is_removed_with_the_data(client: ClientFiles, directory: Path)
 
 
 def inodes(directory: Path) -> set[int]:
-    return {path.stat().st_ino for path in directory.glob("*/*")}
+    return {path.stat().st_ino for path in matching(directory, "*/*")}
 
 
 @linux_only("file leases")
@@ -169,7 +169,7 @@ def test_arguments_survive_the_removal_of_all_files(client: ClientFiles, directo
     """As when a cluster is stopped while a program has tasks there, and started again."""
     payload, buffers = client.lend(DATA)
     assert client.renew(payload, buffers) == (payload, buffers)
-    for path in directory.glob("*/*"):
+    for path in matching(directory, "*/*"):
         path.unlink()
     payload, buffers = client.renew(payload, buffers)
     assert list(map(bytes, RunnerFiles("", "").of(CLIENT, 1).take(payload))) == DATA
