@@ -43,6 +43,7 @@ from zcluster.errors import Conflict
 from zcluster.guest import modules
 from zcluster.guest.leaving import after_last_client
 from zcluster.platform.clock import monotonic
+from zcluster.platform.queues import timed_queue
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -289,7 +290,7 @@ class Doorbell:
     __slots__ = ("_rings",)
 
     def __init__(self) -> None:
-        self._rings: queue.SimpleQueue[None] = queue.SimpleQueue()  # looked up now: gevent may have replaced it
+        self._rings: queue.SimpleQueue[None] = timed_queue()
 
     def is_set(self) -> bool:
         return not self._rings.empty()

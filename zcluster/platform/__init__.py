@@ -10,6 +10,7 @@ Imported by name:
 
     clock       the monotonic clock, which no test of the program can freeze
     clock_identity  whether two processes read the same one
+    queues      a queue whose timeouts hold on every Python
     peers       sockets between a program and its runners, and socket pairs that keep message boundaries
     cgroups     limits and counters of control groups; none where the system has no such files
     trials      one short use of each facility, for `zcluster doctor`

@@ -35,6 +35,7 @@ from zcluster.client.requests import Ops
 from zcluster.client.shield import Doorbell
 from zcluster.errors import Error, LimitReached, Unknown
 from zcluster.platform.clock import monotonic
+from zcluster.platform.queues import timed_queue
 
 BATCH_OPS: Final = 2_000
 BATCH_BYTES: Final = 4 << 20
@@ -57,7 +58,7 @@ class Lane:
     def __init__(self, session: Session, name: str, on_write: Callable[[], object]) -> None:
         self.session = session
         self._on_write = on_write
-        self._arrivals: queue.SimpleQueue[Request | None] = queue.SimpleQueue()
+        self._arrivals: queue.SimpleQueue[Request | None] = timed_queue()
         self._waiting: deque[Request] = deque()
         self._is_stopped = False
         self._stopping = Doorbell()

@@ -57,6 +57,7 @@ from zcluster.jobs.runner.scheduler import Batch, Scheduler
 from zcluster.jobs.workflow import logs, stacks
 from zcluster.jobs.workflow.journal import LOGGER
 from zcluster.platform.clock import monotonic
+from zcluster.platform.queues import timed_queue
 from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.protocol import AFTER_EARLIER_TASKS, STOPPED_ON_PURPOSE
 
@@ -141,7 +142,7 @@ class QueueLoop:
         self._presence = presence
         self._count_workers = count_workers
         self._board = board
-        self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = queue.SimpleQueue()
+        self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = timed_queue()
         self._futures: dict[str, TaskFuture[bytes]] = {}
         self._polled: list[Entry] = []  # the jobs among those whose futures have no callback
         self._alone: set[str] = set()  # jobs whose next run gets a new process, to find out whether they are to blame

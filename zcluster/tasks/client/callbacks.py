@@ -10,6 +10,7 @@ from typing import Final
 
 from zcluster.client.channel import Channel
 from zcluster.client.shield import start_thread
+from zcluster.platform.queues import timed_queue
 
 IDLE_S: Final = 10.0
 """The thread exits after this time without a callback."""
@@ -26,7 +27,7 @@ class Callbacks:
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()  # gevent may replace it
+        self._queue: queue.SimpleQueue[Callable[[], object] | None] = timed_queue()
         self._unfinished = 0
         self._thread: threading.Thread | None = None
         self.here: list[Callable[[], object]] | None = None
