@@ -38,18 +38,3 @@ def recording(directory: Path, fault: Callable[[], None], number: int) -> Iterat
                 fault()
 
         yield call
-
-
-@contextmanager
-def stalling(stalled: int, seconds: float, fails: bool, number: int) -> Iterator[Callable[[], None]]:
-    """The first call takes `seconds` in the first `stalled` processes, and then fails if it is told to."""
-    is_due = number < stalled
-
-    def call() -> None:
-        nonlocal is_due
-        was_due, is_due = is_due, False
-        time.sleep(seconds if was_due else CALL_S)
-        if was_due and fails:
-            time_out()
-
-    yield call

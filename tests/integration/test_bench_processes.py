@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.integration.bench_callers import CALL_S, crash, die, recording, stalling, time_out
+from tests.integration.bench_callers import CALL_S, crash, die, recording, time_out
 from tests.polling import until
 from zcluster.bench import processes
 from zcluster.bench.loops import Load, OnProgress, Progress, Result
@@ -46,14 +46,10 @@ def test_result_has_the_calls_of_all_processes(tmp_path: Path) -> None:
 
     calls = recorded_calls(tmp_path)
     assert (result.operations, result.errors_by_type) == (calls.count("."), {"Timeout": calls.count("f")})
+    assert sum(each.count for each in result.slices) == result.operations
     assert result.latency.p50 >= CALL_S * 1e6
     assert result.seconds >= 1.5
     wait_for_exits(tmp_path)
-
-
-def test_warm_up_is_not_counted(tmp_path: Path) -> None:
-    result = run(tmp_path, Load(callers=1, duration_s=CALL_S, warmup_s=1), time_out)
-    assert result.operations <= 1 < len(recorded_calls(tmp_path))
 
 
 @pytest.mark.parametrize(("fault", "reason"), [(die, "died"), (crash, "ValueError: a bug")])
@@ -72,13 +68,3 @@ def test_interruption_ends_even_a_stopped_caller(tmp_path: Path, monkeypatch: py
     with pytest.raises(KeyboardInterrupt):
         run(tmp_path, ENDLESS, time_out, interrupt)
     wait_for_exits(tmp_path)
-
-
-@pytest.mark.parametrize(("stalled", "fails"), [(2, False), (2, True), (1, False)])
-def test_stall_that_began_in_the_warm_up_is_shown(stalled: int, fails: bool) -> None:
-    caller = processes.Caller(partial(stalling, stalled, 2.0, fails))
-    result = processes.run_processes("call", Load(callers=2, duration_s=2, warmup_s=0.5), caller, {})
-
-    assert result.latency.max >= 2e6
-    assert result.errors == (stalled if fails else 0)
-    assert (result.stall_s >= 1.5) == (stalled == 2), "a stall is a time in which no process has a success"

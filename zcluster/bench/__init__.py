@@ -12,11 +12,18 @@
     report        a result as text, as JSON, and judged against service-level objectives
     comparison    measurements side by side: ratios, and whether one is worse
     failover      the length of the outage after a fault under load
-    engines       both engines on private clusters, taking turns
-    sweep         a throughput-latency curve, step by step, and its knee
-    variants      sweeps of private clusters that differ in a setting, taking turns
-    plot          curves as SVG, or in characters
-    labels        the room that text takes in a plot
+    function      a user's own task, beside a plain loop
+    quota         whether a load fits the room that a cluster has left
+    variants      a temporary cluster with a load, of any kind of work
+    rounds        variants measured in turns
+    intervals     the ratio of two figures, with its confidence interval
+    verdicts      variants side by side; `engines` has the layout of `--engine both`
+    caveats       the conditions that bend a result
+    series        the requests of a run over time; `timeline` adds the cluster's events
+    sweep         a throughput-latency curve, step by step, and its saturation
+    plot          sweeps as SVG, or in characters
+    pictures      variants and timelines as SVG
+    svg, labels   the parts of a picture, and the room that its text takes
 
 Not here: the peers and the scenarios (benchmarks/).
 

@@ -14,12 +14,11 @@ from itertools import cycle
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster.bench.comparison import FIGURES, figure_text, run_of
-from zcluster.bench.engines import start_private
 from zcluster.bench.loops import Load, OnProgress, Result
 from zcluster.bench.placement import Placement, path_of, report_placement, shares
 from zcluster.bench.report import PERCENTILES, TITLES, to_json
 from zcluster.bench.workload import run_async_tasks, run_settings, run_tasks
-from zcluster.config import BALANCERS, Settings, make_settings
+from zcluster.config import BALANCERS, make_settings
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table
 
@@ -108,17 +107,9 @@ def policy_error(cluster: Cluster) -> str | None:
     return policy.get("error")
 
 
-def run_trial(settings: Settings, load: Load, on_progress: OnProgress | None = None) -> Trial:
-    """Measure the policy of these settings.
-
-    Raises:
-        Exception: What starting a cluster raises; failed tasks are counted.
-    """
+def run_round_trips(client: Client, load: Load) -> Result:
     one_at_a_time = Load(callers=1, duration_s=min(load.duration_s, ROUND_TRIP_S), warmup_s=ROUND_TRIP_WARMUP_S)
-    with start_private(settings) as cluster, cluster.connect() as client:
-        result = run_mix(client, load, on_progress)
-        round_trip = run_tasks(client, one_at_a_time)
-        return Trial(settings.balance, result, policy_error(cluster), round_trip)
+    return run_tasks(client, one_at_a_time)
 
 
 def trials_table(trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:

@@ -16,22 +16,25 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster.bench.intervals import CONFIDENCE, Ratio, interval_text, unpaired_ratio, verdict
 from zcluster.bench.loops import Result
 from zcluster.bench.placement import path_text
 from zcluster.bench.report import PERCENTILES, TITLES, ms_text, variant_label
-from zcluster.config import decode_text, program
+from zcluster.config import Settings, decode_text, program
 from zcluster.errors import InvalidInput
 from zcluster.system.inputs import check_nesting, read_limited
 from zcluster.text.formatting import plural
 
 VERSION: Final = 1
-RESULT_BYTES_MAX: Final = 8 << 20
-MAY_DIFFER: Final = frozenset(("zcluster", "python", "libzmq", "duration_s", "warmup_s"))
-"""Settings that never prevent a comparison: versions are its usual subject, and the duration changes no figure."""
+RESULT_BYTES_MAX: Final = 64 << 20
+MAY_DIFFER: Final = frozenset(("zcluster", "python", "libzmq", "duration_s", "warmup_s", "under_way_max"))
+"""Settings that never prevent a comparison: versions are its usual subject, and the duration changes no figure.
+An open loop that its limit has held back says so itself."""
 CLUSTER_SETTINGS: Final = ("engine", "nodes", "durability", "transport", "balance", "workers")
 """A difference in one of these is the subject of a comparison. With two, a ratio has no single cause."""
 OF_TASKS_ONLY: Final = frozenset(("balance", "workers"))
 THROUGHPUT: Final = "throughput_per_s"
+RECOVERY: Final = "recovery_ms"
 FIGURES: Final = (THROUGHPUT, *PERCENTILES)
 JUDGED: Final = (THROUGHPUT, "p50", "p99")
 """The figures that decide whether B is worse. The rarer percentiles are mostly noise, unless the run was long."""
@@ -49,8 +52,12 @@ class Latency(msgspec.Struct, frozen=True):
     max: float
 
 
+class Failover(msgspec.Struct, frozen=True):
+    each_ms: list[float] = []
+
+
 class Run(msgspec.Struct, frozen=True):
-    """One measurement, as `report.to_json` writes it."""
+    """One measurement, as `report.to_json` or `rounds.to_json_of` writes it."""
 
     kind: str
     mode: str
@@ -61,6 +68,9 @@ class Run(msgspec.Struct, frozen=True):
     latency_us: Latency
     settings: dict[str, Any] = {}
     direct_tasks: int | None = None
+    label: str = ""
+    rounds: list[Run] = []
+    failover: Failover = Failover()
 
     @property
     def engine(self) -> str:
@@ -73,14 +83,24 @@ class Run(msgspec.Struct, frozen=True):
         return tuple(str(conditions.get(name)) for name in CLUSTER_SETTINGS)
 
     def figure(self, name: str) -> float:
-        """Return one of FIGURES: the throughput in operations per second, or a latency in microseconds."""
+        """Return one of FIGURES, or RECOVERY: the throughput per second, or a time in microseconds."""
         if name == THROUGHPUT:
             return self.throughput_per_s
+        if name == RECOVERY:
+            return median(self.samples(name) or [0])
         return float(getattr(self.latency_us, name))
+
+    def samples(self, name: str) -> list[float]:
+        """Return the figure of each round, or of each kill."""
+        if name == RECOVERY:
+            return [ms * 1000 for ms in self.failover.each_ms]
+        return [run.figure(name) for run in self.rounds or [self]]
 
     def conditions(self) -> dict[str, Any]:
         """Return all that the figures depend on."""
         conditions = {"kind": self.kind, "mode": self.mode, "callers": self.callers} | self.settings
+        if self.kind == "kv":
+            conditions.setdefault("distribution", "uniform")  # files of 0.7.0 and earlier do not name it
         if self.kind == "tasks":
             return conditions
         return {name: value for name, value in conditions.items() if name not in OF_TASKS_ONLY}
@@ -97,7 +117,7 @@ class _Curve(msgspec.Struct, frozen=True):
 
 
 class _File(msgspec.Struct, frozen=True):
-    """A result file. It is also a `Run`. A sweep adds `steps`, and a comparison `engines`, `policies` or `curves`."""
+    """A result file. It is also a `Run`. A sweep adds `steps`, and a comparison its several runs or curves."""
 
     version: int
     settings: dict[str, Any]
@@ -108,6 +128,8 @@ class _File(msgspec.Struct, frozen=True):
     error: dict[str, str] = {}
     machine_busy: bool = False
     stalls: list[str] = []
+    caveats: list[str] = []
+    variants: list[Run] = []
 
 
 class Saved(NamedTuple):
@@ -116,7 +138,7 @@ class Saved(NamedTuple):
     runs: list[Run]
     error: str
     machine_busy: bool = False
-    stalls: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
 
 class Pair(NamedTuple):
@@ -161,10 +183,10 @@ def read_saved(path: Path) -> Saved:
         for curve in curves:
             runs += curve.runs()
         if not runs:
-            runs = [*found.engines.values(), *found.policies.values()]
+            runs = found.variants or [*found.engines.values(), *found.policies.values()]
         if not runs:
             runs = [msgspec.json.decode(data, type=Run)]
-        return Saved(runs, found.error.get("message", ""), found.machine_busy, found.stalls)
+        return Saved(runs, found.error.get("message", ""), found.machine_busy, found.stalls + found.caveats)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(
             f"{path} is not a benchmark result ({error}); create one: {program()} bench kv -o FILE"
@@ -182,10 +204,12 @@ def pair_runs(a: Sequence[Run], b: Sequence[Run]) -> list[Pair]:
     varying = [*_varying(a), *_varying(b)]
     likenesses: tuple[Callable[[Run], object], ...] = (
         lambda run: (run.cluster, run.callers),
+        lambda run: str(sorted(item for item in run.conditions().items() if item[0] not in MAY_DIFFER)),
         lambda run: (_values(run, varying), run.callers),
         lambda run: run.callers,
         lambda run: _values(run, varying),
         lambda run: run.engine,
+        lambda run: run.label,
         lambda run: None,
     )
     for likeness in likenesses:
@@ -194,6 +218,8 @@ def pair_runs(a: Sequence[Run], b: Sequence[Run]) -> list[Pair]:
         common = [key for key in left if key in right]
         if common and len(left) == len(a) and len(right) == len(b):
             return [Pair(left[key], right[key]) for key in common]
+    if labels := [run.label for run in (*a, *b) if run.label]:
+        raise InvalidInput(f"nothing to compare: no variant is in both A and B ({'; '.join(labels)})")
     if varying:
         raise InvalidInput(f"nothing to compare: A and B have no run with the same {', '.join(dict.fromkeys(varying))}")
     callers = [", ".join(f"{run.callers}" for run in runs) for runs in (a, b)]
@@ -215,7 +241,7 @@ def group_pairs(pairs: Sequence[Pair]) -> dict[str, list[Pair]]:
     names = _varying([pair.a for pair in pairs])
     groups: dict[str, list[Pair]] = {}
     for pair in pairs:
-        label = variant_label(pair.a.settings, names) or pair.a.engine
+        label = pair.a.label or variant_label(pair.a.settings, names) or pair.a.engine
         groups.setdefault(label, []).append(pair)
     return groups
 
@@ -223,7 +249,7 @@ def group_pairs(pairs: Sequence[Pair]) -> dict[str, list[Pair]]:
 def compared_setting(found: Mapping[str, object]) -> str | None:
     """Return the cluster's setting in which A and B differ, if no other one of their `differences` shifts a figure."""
     shifting = [name for name in found if name not in MAY_DIFFER]
-    if len(shifting) == 1 and shifting[0] in CLUSTER_SETTINGS:
+    if len(shifting) == 1 and shifting[0] in Settings.__struct_fields__:
         return shifting[0]
     return None
 
@@ -287,10 +313,34 @@ def ratio(pairs: Sequence[Pair], name: str) -> float | None:
     return median(quotients)
 
 
-def find_worse(pairs: Sequence[Pair], tolerance: float) -> list[str]:
+def estimate(pairs: Sequence[Pair], name: str) -> Ratio | None:
+    """Return the ratio over the rounds of one pair. Several pairs are the steps of a sweep, which has one round."""
+    if len(pairs) != 1:
+        return None
+    return unpaired_ratio(pairs[0].a.samples(name), pairs[0].b.samples(name))
+
+
+def doubts(pairs: Sequence[Pair], tolerance: float | None, *, established: bool) -> list[str]:
+    """Return a sentence for each thing that the comparison cannot tell, or that its exit code leaves out."""
+    found = []
+    runs = [run for pair in pairs for run in pair]
+    if any(len(run.rounds) < 2 for run in runs):
+        advice = f"bench {runs[0].kind} --vary nodes={runs[0].settings.get('nodes', 3)}"
+        found.append(f"one round cannot tell a difference from noise; measure both in rounds, as with: {advice}")
+    if any(len(run.failover.each_ms) == 1 for run in runs):
+        found.append("one kill cannot tell a difference in recovery from noise; measure both with --failover 5")
+    if tolerance is not None and not established:
+        for label, alike in group_pairs(pairs).items():
+            if (factor := ratio(alike, RECOVERY)) and factor > 1 + tolerance:
+                found.append(f"{label}: B's failover takes {factor:.2f} times as long; only --established judges that")
+    return found
+
+
+def find_worse(pairs: Sequence[Pair], tolerance: float, *, established: bool = False) -> list[str]:
     """Return a sentence for each judged figure in which B is worse than A by more than `tolerance` (0.1 is 10 %).
 
     Of several pairs of one cluster the median counts, because the single steps of a sweep are short and noisy.
+    With `established`, the whole interval must be worse, and the recovery time is judged too.
 
     Raises:
         InvalidInput: The settings differ too much for a judgement, or no request succeeded in A.
@@ -305,15 +355,25 @@ def find_worse(pairs: Sequence[Pair], tolerance: float) -> list[str]:
     for label, alike in group_pairs(pairs).items():
         if ratio(alike, THROUGHPUT) is None:
             raise InvalidInput("cannot compare: no request succeeded in A; measure it again")
-        for name in JUDGED:
+        for name in (*JUDGED, RECOVERY) if established else JUDGED:
             found = ratio(alike, name)
-            if found is not None and _is_worse(name, found, tolerance):
+            if found is None:
+                continue
+            bounds: Sequence[float] = [found]
+            if established and found:
+                bounds = _interval(alike, name) or [1]
+            if all(_is_worse(name, bound, tolerance) for bound in bounds):
                 worse.append(f"{label} {figure_title(name)}: {found:.2f} of A's".lstrip())
         failed_in_a = _failed_share([pair.a for pair in alike])
         failed_in_b = _failed_share([pair.b for pair in alike])
         if failed_in_b > failed_in_a + FAILURES_ADDED_MAX:
             worse.append(f"{label} failed requests: {failed_in_b:.1%}, against {failed_in_a:.1%} of A's".lstrip())
     return worse
+
+
+def _interval(pairs: Sequence[Pair], name: str) -> tuple[float, float] | None:
+    found = estimate(pairs, name)
+    return None if found is None else found.interval
 
 
 def _is_worse(name: str, b_over_a: float, tolerance: float) -> bool:
@@ -358,6 +418,18 @@ def comparison_table(pairs: Sequence[Pair]) -> list[list[str]]:
     return table
 
 
+def interval_table(pairs: Sequence[Pair]) -> list[list[str]]:
+    """Return the rows, header first, of the figures that have an interval, and of the recovery times."""
+    rows = [["CLUSTER", "FIGURE", "A", "B", "B/A", f"{CONFIDENCE:.0%} INTERVAL", "B IS"]]
+    for label, alike in group_pairs(pairs).items():
+        for name in (*JUDGED, RECOVERY):
+            if _interval(alike, name) or (name == RECOVERY and any(run.figure(name) for run in alike[0])):
+                found = estimate(alike, name)
+                judged = "-" if forbidding(differences(alike)) else verdict(found, is_time=name != THROUGHPUT)
+                rows.append([label, figure_title(name), *_cells(alike[0], name), interval_text(found), judged])
+    return rows
+
+
 def path_lines(pairs: Sequence[Pair]) -> list[str]:
     """Say by which path the tasks of A and B went. Runs that differ in it are named. Older files do not record it."""
     lines = []
@@ -377,11 +449,11 @@ def path_lines(pairs: Sequence[Pair]) -> list[str]:
 def figure_title(name: str) -> str:
     if name == THROUGHPUT:
         return "operations/s"
-    return f"{TITLES.get(name, name)} ms"
+    return f"{TITLES.get(name, name.removesuffix('_ms'))} ms"
 
 
 def figure_text(run: Run, name: str) -> str:
-    if not run.operations:
+    if not run.operations or not run.figure(name):
         return "-"
     if name == THROUGHPUT:
         return f"{run.figure(name):,.0f}"
@@ -408,7 +480,18 @@ def comparison_to_json(pairs: Sequence[Pair]) -> dict[str, Any]:
         "compared": compared_setting(found),
         "differences": found,
         "ratio": ratios(pairs),
-        "runs": [{"a": _run_to_json(pair.a), "b": _run_to_json(pair.b), "ratio": ratios([pair])} for pair in pairs],
+        "runs": [_pair_to_json(pair) for pair in pairs],
+    }
+
+
+def _pair_to_json(pair: Pair) -> dict[str, Any]:
+    return {
+        "a": _run_to_json(pair.a),
+        "b": _run_to_json(pair.b),
+        "ratio": ratios([pair]),
+        "recovery_ratio": ratio([pair], RECOVERY),
+        "intervals": {name: _interval([pair], name) for name in (*JUDGED, RECOVERY)},
+        "verdict": None if forbidding(differences([pair])) else verdict(estimate([pair], THROUGHPUT)),
     }
 
 
@@ -421,5 +504,5 @@ def ratios(pairs: Sequence[Pair]) -> dict[str, Any]:
 
 def _run_to_json(run: Run) -> dict[str, Any]:
     fields = msgspec.to_builtins(run)
-    left_out = ("settings", "direct_tasks")
+    left_out = ("settings", "direct_tasks", "rounds")
     return {"engine": run.engine} | {name: value for name, value in fields.items() if name not in left_out}

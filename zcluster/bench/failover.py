@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zcluster.bench.loops import STALL_NS, Load, Result, drive
-from zcluster.bench.scratch import PREFIX
+from zcluster.bench.scratch import PRIVATE_PREFIX
 from zcluster.bench.workload import KvWork, kv_operation
 
 
@@ -53,8 +53,8 @@ async def strike_under_load(
         load: with a `gap_ms` below every outage that is to be seen.
         strike: called once, in a thread; it sends its signal before it does anything that takes time.
     """
-    assert load.gap_ms > 0 and load.warmup_s == 0 and before_s < load.duration_s
-    running = asyncio.create_task(drive("kv", load, kv_operation(client.aio.kv, work, PREFIX), {}))
+    assert load.gap_ms > 0 and before_s < load.duration_s
+    running = asyncio.create_task(drive("kv", load, kv_operation(client.aio.kv, work, PRIVATE_PREFIX), {}))
 
     def timed() -> int:
         struck_ns = time.perf_counter_ns()
@@ -62,7 +62,7 @@ async def strike_under_load(
         return struck_ns
 
     try:
-        await asyncio.sleep(before_s)
+        await asyncio.sleep(load.warmup_s + before_s)
         struck_ns = await asyncio.to_thread(timed)
         result = await running
     finally:
@@ -71,6 +71,8 @@ async def strike_under_load(
     return Outage(outage_ms(result.gaps, struck_ns), result, has_ended)
 
 
+WARMUP_S = 0.3
+"""The load has new connections, whose first requests would look like an outage."""
 BEFORE_S = 0.5
 AFTER_S = 1.0
 GAP_MS = 0.5
@@ -80,7 +82,9 @@ GAP_MS = 0.5
 def kill_leader(cluster: Any, client: Any, load: Load, work: KvWork) -> Outage:
     """Kill the leader under load, and measure the outage. Then restart it, and wait until all are healthy."""
     leader = cluster.wait_leader()
-    load = msgspec.structs.replace(load, duration_s=BEFORE_S + AFTER_S, warmup_s=0.0, gap_ms=GAP_MS)
+    load = msgspec.structs.replace(
+        load, duration_s=BEFORE_S + AFTER_S, warmup_s=min(load.warmup_s, WARMUP_S), gap_ms=GAP_MS
+    )
     outage = asyncio.run(strike_under_load(client, load, work, BEFORE_S, leader.kill))
     leader.start()
     cluster.wait_healthy()

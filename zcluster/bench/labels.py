@@ -19,22 +19,6 @@ _OTHER_EMS: Final = 1.0
 _BOLD_FACTOR: Final = 1.18
 
 
-class Box(NamedTuple):
-    left: float
-    top: float
-    right: float
-    bottom: float
-
-    def overlaps(self, other: Box) -> bool:
-        return (
-            self.left < other.right and other.left < self.right and self.top < other.bottom and other.top < self.bottom
-        )
-
-    def contains(self, other: Box) -> bool:
-        is_within_sides = self.left <= other.left and other.right <= self.right
-        return is_within_sides and self.top <= other.top and other.bottom <= self.bottom
-
-
 class Font(NamedTuple):
     size: float
     is_bold: bool = False
@@ -42,11 +26,6 @@ class Font(NamedTuple):
     def width(self, text: str) -> float:
         ems = sum(_EMS.get(character) or _OTHER_EMS * columns(character) for character in text)
         return ems * self.size * (_BOLD_FACTOR if self.is_bold else 1)
-
-    def box(self, text: str, middle: float, baseline: float) -> Box:
-        """Return the room of a line of text that is centred on `middle`."""
-        half = self.width(text) / 2
-        return Box(middle - half, baseline - 0.85 * self.size, middle + half, baseline + 0.25 * self.size)
 
     def wrap(self, text: str, width_max: float) -> list[str]:
         """Break text into lines that fit: at spaces, and inside a word only if that is too long for a line.

@@ -1,7 +1,7 @@
-"""Closed and open loops: N asyncio callers in this one process, each with one request outstanding.
+"""Closed and open loops: the requests of one run, sent from this process.
 
-    closed    a caller sends its next request when the last was answered
-    open      request i is due at start + i / rate; whichever caller is free takes it, late or not
+    closed    each of N callers sends its next request when the last was answered
+    open      request i is sent at start + i / rate, or as soon after as the limit of requests under way allows
 
 A run is warm-up, then the measured window. A request belongs to the window if it was sent (open loop: was due)
 within it; the run waits for the last of these, so one that hangs at the end is measured and not dropped (or counted as
@@ -11,27 +11,30 @@ The percentiles are those of the window's successful requests. So that no stall 
 other request that was under way in the window: begun in the warm-up, failed, or never answered. A failure counts if it
 happens after the warm-up.
 
-The hot path is `_closed_caller`: two clock readings and one append a request.
-
 Does not live here: what is asked for (`workload`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from zcluster.bench.recorder import Recorder, Summary
+from zcluster.bench.series import Series, Slice
 from zcluster.errors import Error, InvalidInput
 
 CALLERS_MAX: Final = 100_000
 PROCESSES_MAX: Final = 256
+UNDER_WAY_MAX: Final = 4096
+UNDER_WAY_BYTES_MAX: Final = 32 << 20
 PAUSE_AFTER_ERROR_S: Final = 0.01
 ANSWER_S: Final = 30.0
 """A request that has no response this long after the run has failed; tasks have no time limit of their own."""
@@ -40,6 +43,12 @@ DRAIN_S: Final = 5.0
 STALL_NS: Final = 500_000_000
 """This much of the window without a success, while requests are due, is a stall."""
 _TICK_S: Final = 0.05
+_GRACE_NS: Final = 50_000_000
+"""A request that is less late than this is still sent after the end of an open loop."""
+_IMMEDIATE_NS: Final = 50_000
+_BURST: Final = 256
+"""A coroutine that has not had to wait lets the event loop run after this many requests."""
+_UNSENT_SAMPLES: Final = 10_000
 _PROGRESS_NS: Final = 1_000_000_000
 _PROGRESS_SAMPLES: Final = 1000
 
@@ -47,15 +56,19 @@ Operation = Callable[[], Awaitable[object]]
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """A progress report for about the last second. Its percentiles come from a sample of the requests."""
+    """A progress report for about the last second. Its percentiles come from a sample of the requests.
 
-    elapsed_s: float
-    operations: int
-    throughput_per_s: float
-    p50_us: float
-    p99_us: float
-    max_us: float
-    errors: int
+    Before the load begins, it has only the text `preparing`.
+    """
+
+    elapsed_s: float = 0.0
+    operations: int = 0
+    throughput_per_s: float = 0.0
+    p50_us: float = 0.0
+    p99_us: float = 0.0
+    max_us: float = 0.0
+    errors: int = 0
+    preparing: str = ""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +81,11 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
             count in `latency` with the time that they had waited at the end.
         generator_cpu: The share of a core that the processes generating the load used.
         gaps: The (begin, end) of each stretch of at least `Load.gap_ms` without a success, in monotonic nanoseconds.
-        median_per_s: The throughput, if this result merges several runs.
+        per_s: The throughput, where that is not `operations / seconds`: a median of runs, or that of an open loop.
+        held_at: The limit of requests under way, if that has held back an open loop; otherwise 0.
+        parts: The latencies of "read" and "write", if the load has reads.
+        rates: Further figures per second, by their names in JSON.
+        histogram: That of `latency`; see `Recorder.histogram`.
         stall_s: The length of the longest stall (see STALL_NS), or 0.
         last_success_ns: The time of the last success, on the clock of `gaps`.
         tasks_by_worker: How many of the operations each worker ran, if they are tasks.
@@ -88,24 +105,62 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     generator_cpu: float = 0.0
     errors_by_type: dict[str, int] = {}
     gaps: tuple[tuple[int, int], ...] = ()
-    median_per_s: float = 0.0
+    per_s: float = 0.0
     stall_s: float = 0.0
     last_success_ns: int = 0
     tasks_by_worker: dict[str, int] = {}
     direct_tasks: int | None = None
+    held_at: int = 0
+    parts: dict[str, Summary] = {}
+    rates: dict[str, float] = {}
+    histogram: dict[int, int] = {}
+    slices: tuple[Slice, ...] = ()
 
     @property
     def throughput_per_s(self) -> float:
-        if self.median_per_s:
-            return self.median_per_s
+        if self.per_s:
+            return self.per_s
         if self.seconds <= 0:
             return 0.0
         return self.operations / self.seconds
 
 
 OnProgress = Callable[[Progress], None]
-OnAnswer = Callable[[Any], None]
-"""Receives the return value of each request that counts in `Result.operations`."""
+
+
+class Answers(Protocol):
+    """Receives the return value of each request that counts in `Result.operations`, and completes the result."""
+
+    def count(self, answer: Any, latency_ns: int, /) -> None: ...
+
+    def added_to(self, result: Result) -> Result: ...
+
+
+class Interrupted(KeyboardInterrupt):
+    """Ctrl-C during a run that has a `result` so far."""
+
+    def __init__(self, result: Result) -> None:
+        super().__init__()
+        self.result = result
+
+
+def result_so_far(error: BaseException | None) -> Result | None:
+    """Return the result of an `Interrupted`, also if a second Ctrl-C has hit the clean-up."""
+    while error is not None and not isinstance(error, Interrupted):
+        error = error.__context__
+    return None if error is None else error.result
+
+
+@contextmanager
+def keeping_result(so_far: Callable[[], Result | None]) -> Iterator[None]:
+    """Turn Ctrl-C into `Interrupted`, if any request has been measured."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        result = so_far()
+        if result is None or not result.operations:
+            raise
+        raise Interrupted(result) from None
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,6 +168,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
 
     `rate` (requests per second) makes the loop open. `gap_ms`: report stretches without a success that last at least
     this long; 0 reports none. With `in_processes`, `run_kv` gives each caller a process and a blocking client.
+    An open loop has at most `callers` requests under way, or `under_way_max` if that is more.
     """
 
     callers: int = 16
@@ -121,6 +177,10 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     warmup_s: float = 1.0
     gap_ms: float = 0.0
     in_processes: bool = False
+    under_way_max: int = 0
+
+    def limited_to(self, under_way_max: int) -> Load:
+        return msgspec.structs.replace(self, under_way_max=min(self.under_way_max, max(1, under_way_max)))
 
     def check(self) -> Load:
         if self.in_processes and not 1 <= self.callers <= PROCESSES_MAX:
@@ -139,12 +199,14 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
 class RunState:
     """The state that all callers of one run share; one event loop, so no locks."""
 
-    def __init__(self, load: Load) -> None:
+    def __init__(self, load: Load, answers: Answers | None = None) -> None:
         self.load = load
+        self.answers = answers
         self.started = time.perf_counter_ns()
         self.begin = self.started + int(load.warmup_s * 1e9)
         self.end = self.begin + int(load.duration_s * 1e9)
         self.latency = Recorder()
+        self.series = Series(self.begin, self.end)
         self.service = Recorder() if load.rate is not None else None
         self.errors: Counter[str] = Counter()
         self.gap_ns = int(load.gap_ms * 1e6) or 1 << 62
@@ -152,7 +214,8 @@ class RunState:
         self.last_success = self.started
         self.stall_ns = 0
         self.next_slot = 0
-        self.sleeping: set[asyncio.Task[Any] | None] = set()  # callers of an open loop that wait for their slot
+        self.held_at = 0
+        self.under_way: set[asyncio.Task[None]] = set()  # the callers of a closed loop, or the requests of an open one
         self.processor_s = time.process_time()
         self._reported = self.begin
         self._reported_count = 0
@@ -173,13 +236,15 @@ class RunState:
         """Count a failed request by its type of error, unless it has failed in the warm-up."""
         if now >= self.begin:
             self.errors[type(error).__name__] += 1
+            self.series.failed(start, now)
             self.raise_maximum(now - start)
 
-    def succeeded(self, now: int) -> None:
+    def succeeded(self, start: int, now: int) -> None:
         """Note the time of a success, and record the gap since the previous one if it was long enough."""
         if now - self.last_success >= self._notable_gap_ns:
             self.record_gap(self.last_success, now)
         self.last_success = now
+        self.series.succeeded(start, now)
 
     def record_gap(self, first: int, last: int) -> None:
         """Record a stretch without a success as a gap, and its part after the warm-up as a stall, if long enough."""
@@ -218,12 +283,13 @@ class RunState:
 
     def result(self, kind: str, settings: dict[str, Any], now: int) -> Result:
         """Build the result of a run that has ended at `now`. Call it once: it records unsent requests and a gap."""
+        processor_s = time.process_time() - self.processor_s
         operations = len(self.latency)
-        unsent = self._count_unsent()
+        unsent = self._count_unsent(now)
         self.record_gap(self.last_success, now)  # not over yet: this is a lower bound
         latency = self.latency.summary()
         seconds = max(1, now - self.begin) / 1e9
-        return Result(
+        result = Result(
             kind=kind,
             mode="closed" if self.load.rate is None else "open",
             callers=self.load.callers,
@@ -234,39 +300,50 @@ class RunState:
             settings=settings,
             service=self.service.summary() if self.service is not None else None,
             unsent=unsent,
-            generator_cpu=(time.process_time() - self.processor_s) / seconds,
+            generator_cpu=processor_s / seconds,
             errors_by_type=dict(self.errors),
             gaps=tuple(self.gaps),
             stall_s=self.stall_ns / 1e9,
             last_success_ns=self.last_success,
+            held_at=self.held_at,
+            histogram=self.latency.histogram(),
+            slices=self.series.until(now),
         )
+        if self.load.rate is not None and operations:
+            completed = sum(each.count for each in result.slices)  # with the backlog that the warm-up has left
+            offered_per_s = (operations + unsent) * 1e9 / max(1, self.end - self.begin)
+            result = msgspec.structs.replace(result, per_s=min(completed / seconds, offered_per_s))
+        return result if self.answers is None else self.answers.added_to(result)
 
     def slot_time(self, slot: int) -> int:
         """Return the time at which an open loop should send its request number `slot`."""
         assert self.load.rate is not None
         return self.started + int(slot * 1e9 / self.load.rate)
 
-    def _count_unsent(self) -> int:
-        """Count the requests that were due but never sent, and record their waits until the end as latencies."""
+    def first_slot_from(self, moment: int) -> int:
+        """Return the number of the first request that is not yet sent, and is due at `moment` or later."""
+        assert self.load.rate is not None
+        return max(self.next_slot, math.ceil((moment - self.started) * self.load.rate / 1e9))
+
+    def _count_unsent(self, now: int) -> int:
+        """Count the requests that were due but never sent, and record their waits until now as latencies."""
         if self.load.rate is None:
             return 0
-        slot = self.next_slot
-        unsent = 0
-        while (due := self.slot_time(slot)) < self.end:
-            if due >= self.begin:
-                self.latency.add(self.end - due)
-                self.latency.bound(1)
-                unsent += 1
-            slot += 1
-        return unsent
+        slots = range(self.first_slot_from(self.begin), self.first_slot_from(self.end))
+        stride = len(slots) // _UNSENT_SAMPLES + 1
+        for slot in slots[::stride]:
+            self.latency.add_many(max(0, now - self.slot_time(slot)), min(stride, slots.stop - slot))
+        return len(slots)
 
 
-async def _closed_caller(run: RunState, operation: Operation, on_answer: OnAnswer | None) -> None:
+async def _closed_caller(run: RunState, operation: Operation) -> None:
     """Send one request after the other until the run ends. The loop uses local names, for speed."""
     now = time.perf_counter_ns
     add = run.latency.add
     begin = run.begin
     succeeded = run.succeeded
+    answers = run.answers
+    immediate = 0
     while (start := now()) < run.end:
         try:
             answer = await operation()
@@ -278,49 +355,77 @@ async def _closed_caller(run: RunState, operation: Operation, on_answer: OnAnswe
             run.waited(start, now())
             raise
         done = now()
-        succeeded(done)
+        succeeded(start, done)
         if start >= begin:
             add(done - start)
-            if on_answer is not None:
-                on_answer(answer)
+            if answers is not None:
+                answers.count(answer, done - start)
         else:
             run.waited(start, done)
+        if done - start < _IMMEDIATE_NS:  # such as a cached read
+            immediate += 1
+            if immediate % _BURST == 0:
+                await asyncio.sleep(0)
 
 
-async def _open_caller(run: RunState, operation: Operation, on_answer: OnAnswer | None) -> None:
-    """Take the next slot of the schedule, wait for its time and send its request, until the run ends."""
+async def _open_loop(run: RunState, operation: Operation) -> None:
+    try:
+        async with asyncio.TaskGroup() as requests:
+            await _send_on_schedule(run, operation, requests)
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+
+
+async def _send_on_schedule(run: RunState, operation: Operation, requests: asyncio.TaskGroup) -> None:
     now = time.perf_counter_ns
-    service = run.service
-    task = asyncio.current_task()
-    assert service is not None
-    while now() < run.end:
-        due = run.slot_time(run.next_slot)
-        if due >= run.end:
-            return
-        run.next_slot += 1
-        wait = due - now()
-        if wait > 0:
-            run.sleeping.add(task)
-            await asyncio.sleep(wait / 1e9)
-            run.sleeping.discard(task)
-        start = now()
-        try:
-            answer = await operation()
-        except Error as error:
-            run.failed(error, due, now())
-            continue
-        except asyncio.CancelledError:
-            run.waited(due, now())
-            raise
-        done = now()
-        run.succeeded(done)
-        if due >= run.begin:
-            run.latency.add(done - due)
-            service.add(done - start)
-            if on_answer is not None:
-                on_answer(answer)
+    limit = max(run.load.callers, run.load.under_way_max)
+    room = asyncio.Event()
+
+    def ended(request: asyncio.Task[None]) -> None:
+        run.under_way.remove(request)
+        room.set()
+
+    while (due := run.slot_time(run.next_slot)) < run.end and (moment := now()) < max(run.end, due + _GRACE_NS):
+        if moment < due:
+            await asyncio.sleep((due - moment) / 1e9)
+        elif due < run.begin <= moment:  # the warm-up's backlog could take up the whole run
+            run.next_slot = max(run.next_slot + 1, run.first_slot_from(run.begin))
+        elif len(run.under_way) >= limit:
+            room.clear()
+            await room.wait()
+            if now() >= run.begin:
+                run.held_at = limit
         else:
-            run.waited(due, done)
+            request = requests.create_task(_open_request(run, operation, due))
+            run.under_way.add(request)
+            request.add_done_callback(ended)
+            run.next_slot += 1
+            if run.next_slot % _BURST == 0:
+                await asyncio.sleep(0)
+    await asyncio.sleep((run.end - now()) / 1e9)
+
+
+async def _open_request(run: RunState, operation: Operation, due: int) -> None:
+    now = time.perf_counter_ns
+    assert run.service is not None
+    start = now()
+    try:
+        answer = await operation()
+    except Error as error:
+        run.failed(error, due, now())
+        return
+    except asyncio.CancelledError:
+        run.waited(due, now())
+        raise
+    done = now()
+    run.succeeded(due, done)
+    if due >= run.begin:
+        run.latency.add(done - due)
+        run.service.add(done - start)
+        if run.answers is not None:
+            run.answers.count(answer, done - due)
+    else:
+        run.waited(due, done)
 
 
 async def _observe(run: RunState, on_progress: OnProgress | None) -> None:
@@ -329,9 +434,9 @@ async def _observe(run: RunState, on_progress: OnProgress | None) -> None:
     run.processor_s = time.process_time()
     while True:
         await asyncio.sleep(_TICK_S)
-        run.latency.bound()
+        run.latency.bound(len(run.latency))
         if run.service is not None:
-            run.service.bound()
+            run.service.bound(len(run.service))
         now = time.perf_counter_ns()
         if on_progress is not None and run.progress_due(now):
             on_progress(run.progress(now))
@@ -343,7 +448,6 @@ async def drive(
     operation: Operation,
     settings: dict[str, Any],
     on_progress: OnProgress | None = None,
-    on_answer: OnAnswer | None = None,
 ) -> Result:
     """Run `operation` under `load` in the running event loop.
 
@@ -351,9 +455,17 @@ async def drive(
     raised. So is what `on_progress` raises.
     """
     run = RunState(load.check())
-    caller = _closed_caller if load.rate is None else _open_caller
+    await _send_all(run, operation, on_progress)
+    return run.result(kind, settings, time.perf_counter_ns())
+
+
+async def _send_all(run: RunState, operation: Operation, on_progress: OnProgress | None) -> None:
     observer = asyncio.create_task(_observe(run, on_progress))
-    callers = [asyncio.create_task(caller(run, operation, on_answer)) for _ in range(load.callers)]
+    if run.load.rate is None:
+        callers = [asyncio.create_task(_closed_caller(run, operation)) for _ in range(run.load.callers)]
+        run.under_way.update(callers)
+    else:
+        callers = [asyncio.create_task(_open_loop(run, operation))]
     work = asyncio.ensure_future(asyncio.wait(callers, return_when=asyncio.FIRST_EXCEPTION))
     observer.add_done_callback(lambda _: work.cancel())  # the observer ends only if `on_progress` raises
     try:
@@ -364,29 +476,26 @@ async def drive(
             for each in ended:
                 each.result()
         except asyncio.CancelledError:
-            await _drain(run, callers)
+            await _drain(run)
             if observer.done() and not observer.cancelled():
                 await observer  # raises what it has raised
             raise
         except TimeoutError:
             if not limit.expired():
                 raise
-            unanswered = [each for each in callers if each.cancel()]
-            run.errors["Timeout"] += len(unanswered)
-            await asyncio.gather(*unanswered, return_exceptions=True)  # each notes how long it has waited
-        return run.result(kind, settings, time.perf_counter_ns())
+            run.errors["Timeout"] += sum(not each.done() for each in run.under_way)
     finally:
         for task in (observer, *callers):
             task.cancel()
-        await asyncio.gather(observer, *callers, return_exceptions=True)
+        await asyncio.gather(observer, *callers, return_exceptions=True)  # each notes how long it has waited
 
 
-async def _drain(run: RunState, callers: list[asyncio.Task[None]]) -> None:
+async def _drain(run: RunState) -> None:
     """Send no more requests, and wait for the answers to those that were sent."""
-    run.end = 0
-    busy = [caller for caller in callers if caller not in run.sleeping]
-    if busy:
-        await asyncio.wait(busy, timeout=DRAIN_S)
+    run.end = min(run.end, time.perf_counter_ns())
+    deadline = time.perf_counter_ns() + DRAIN_S * 1e9
+    while not all(each.done() for each in run.under_way) and (left_ns := deadline - time.perf_counter_ns()) > 0:
+        await asyncio.wait(run.under_way, timeout=left_ns / 1e9)
 
 
 def run_blocking(
@@ -395,10 +504,16 @@ def run_blocking(
     operation: Callable[[], object],
     settings: dict[str, Any],
     on_progress: OnProgress | None,
-    on_answer: OnAnswer | None = None,
+    answers: Answers | None = None,
 ) -> Result:
     """Run a closed loop with one caller in the calling thread, for operations of the blocking API."""
-    run = RunState(load.check())
+    run = RunState(load.check(), answers)
+    with keeping_result(lambda: run.result(kind, settings, time.perf_counter_ns())):
+        _call_all(run, operation, on_progress)
+    return run.result(kind, settings, time.perf_counter_ns())
+
+
+def _call_all(run: RunState, operation: Callable[[], object], on_progress: OnProgress | None) -> None:
     now = time.perf_counter_ns
     processor_started = False
     while (start := now()) < run.end:
@@ -412,17 +527,16 @@ def run_blocking(
             time.sleep(PAUSE_AFTER_ERROR_S)
             continue
         done = now()
-        run.succeeded(done)
+        run.succeeded(start, done)
         if start >= run.begin:
             run.latency.add(done - start)
             run.latency.bound(1)
-            if on_answer is not None:
-                on_answer(answer)
+            if run.answers is not None:
+                run.answers.count(answer, done - start)
             if on_progress is not None and run.progress_due(done):
                 on_progress(run.progress(done))
         else:
             run.waited(start, done)
-    return run.result(kind, settings, now())
 
 
 def _event_loop() -> asyncio.AbstractEventLoop:
@@ -436,8 +550,11 @@ def run_load(
     operation: Operation,
     settings: dict[str, Any],
     on_progress: OnProgress | None = None,
-    on_answer: OnAnswer | None = None,
+    answers: Answers | None = None,
 ) -> Result:
-    """Run `drive` in a new event loop."""
+    """Do what `drive` does, in a new event loop. Ctrl-C raises `Interrupted`."""
     with asyncio.Runner(loop_factory=_event_loop if load.rate is not None else None) as runner:
-        return runner.run(drive(kind, load, operation, settings, on_progress, on_answer))
+        run = RunState(load.check(), answers)
+        with keeping_result(lambda: run.result(kind, settings, time.perf_counter_ns())):
+            runner.run(_send_all(run, operation, on_progress))
+        return run.result(kind, settings, time.perf_counter_ns())

@@ -44,7 +44,7 @@ class Placements:
             self._workers = [name for node in spec.nodes for name in spec.worker_names(node.name)]
         self._counts: Counter[Placement] = Counter()
 
-    def count(self, placement: Placement | None) -> None:
+    def count(self, placement: Placement | None, latency_ns: int) -> None:
         if placement is not None:
             self._counts[placement] += 1
 

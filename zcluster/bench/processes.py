@@ -27,7 +27,19 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster.bench.loops import ANSWER_S, DRAIN_S, PAUSE_AFTER_ERROR_S, STALL_NS, Load, OnProgress, Result, RunState
+from zcluster.bench.loops import (
+    ANSWER_S,
+    DRAIN_S,
+    PAUSE_AFTER_ERROR_S,
+    STALL_NS,
+    Answers,
+    Load,
+    OnProgress,
+    Result,
+    RunState,
+    keeping_result,
+)
+from zcluster.bench.series import Series
 from zcluster.errors import Error
 
 CLIENT_MODULES: Final = ("zcluster.api", "zcluster.client.kv.blocking", "zcluster.client.kv.cluster")
@@ -55,6 +67,7 @@ class _Schedule(NamedTuple):
     started: int
     begin: int
     end: int
+    sends_answers: bool
 
     def interval_ends(self) -> Iterator[int]:
         for first, last in ((self.started, self.begin), (self.begin, self.end)):
@@ -84,6 +97,8 @@ class _Interval(NamedTuple):
     last_success_ns: int
     processor_s: float
     finished_ns: int
+    series: Series
+    answers: list[object]
 
 
 class _Failure(NamedTuple):
@@ -91,7 +106,12 @@ class _Failure(NamedTuple):
 
 
 def run_processes(
-    kind: str, load: Load, caller: Caller, settings: dict[str, Any], on_progress: OnProgress | None = None
+    kind: str,
+    load: Load,
+    caller: Caller,
+    settings: dict[str, Any],
+    on_progress: OnProgress | None = None,
+    answers: Answers | None = None,
 ) -> Result:
     """Run `caller` in `load.callers` processes. The warm-up begins when all of them have connected.
 
@@ -101,35 +121,54 @@ def run_processes(
     with _launched(caller, load.check().callers) as pipes:
         for pipe in pipes:
             _receive(pipe)
-        run = RunState(load)
-        schedule = _Schedule(run.started, run.begin, run.end)
+        run = RunState(load, answers)
+        schedule = _Schedule(run.started, run.begin, run.end, answers is not None)
         for pipe in pipes:
             with suppress(ConnectionError):  # `_receive` reports it
                 pipe.send(schedule)
-        processor_s = 0.0
-        finished_ns = run.end
-        gaps: list[Gap] = []
-        intervals: list[_Interval] = []
-        for interval_end in schedule.interval_ends():
-            intervals = [_receive(pipe) for pipe in pipes]
-            for interval in intervals:
-                run.latency.samples.extend(interval.latencies_ns)
-                run.errors.update(interval.errors)
-                run.raise_maximum(interval.longest_wait_ns)
-                gaps += interval.gaps
-                finished_ns = max(finished_ns, interval.finished_ns)
-            if interval_end <= run.begin:
-                continue
-            processor_s += sum(interval.processor_s for interval in intervals)
-            if on_progress is not None:
-                on_progress(run.progress(interval_end))
-            run.latency.bound(len(run.latency))
-    gaps += [Gap(interval.last_success_ns, finished_ns) for interval in intervals]
-    for gap in common_gaps(gaps, load.callers):
-        run.record_gap(*gap)
-    run.last_success = max(interval.last_success_ns for interval in intervals)
-    result = run.result(kind, settings, finished_ns)
-    return msgspec.structs.replace(result, generator_cpu=processor_s / result.seconds)
+        totals = _Totals(run)
+        with keeping_result(lambda: totals.result(kind, settings)):
+            for interval_end in schedule.interval_ends():
+                totals.add([_receive(pipe) for pipe in pipes], interval_end)
+                if on_progress is not None and interval_end > run.begin:
+                    on_progress(run.progress(interval_end))
+                run.latency.bound(len(run.latency))
+    return totals.result(kind, settings)
+
+
+class _Totals:
+    """Enters the reports of all callers into a run."""
+
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+        self._processor_s = 0.0
+        self._gaps: list[Gap] = []
+        self._latest: list[_Interval] = []
+
+    def add(self, intervals: list[_Interval], interval_end: int) -> None:
+        run = self._run
+        self._latest = intervals
+        for interval in intervals:
+            run.latency.samples.extend(interval.latencies_ns)
+            run.errors.update(interval.errors)
+            run.series.include(interval.series)
+            run.raise_maximum(interval.longest_wait_ns)
+            run.last_success = max(run.last_success, interval.last_success_ns)
+            self._gaps += interval.gaps
+            if interval_end > run.begin:
+                self._processor_s += interval.processor_s
+            if run.answers is not None:
+                for answer, latency_ns in zip(interval.answers, interval.latencies_ns, strict=True):
+                    run.answers.count(answer, latency_ns)
+
+    def result(self, kind: str, settings: dict[str, Any]) -> Result:
+        run = self._run
+        finished_ns = max((interval.finished_ns for interval in self._latest), default=run.begin)
+        open_gaps = [Gap(interval.last_success_ns, finished_ns) for interval in self._latest]
+        for gap in common_gaps(self._gaps + open_gaps, run.load.callers):
+            run.record_gap(*gap)
+        result = run.result(kind, settings, finished_ns)
+        return msgspec.structs.replace(result, generator_cpu=self._processor_s / result.seconds)
 
 
 def common_gaps(gaps: Sequence[Gap], callers: int) -> Iterator[Gap]:
@@ -232,14 +271,17 @@ def _run_caller(caller: Caller, number: int, pipe: Connection) -> None:
         schedule: _Schedule = pipe.recv()
         last_success_ns = schedule.started
         for interval_end in schedule.interval_ends():
-            interval = _call_until(call, interval_end, schedule.begin, last_success_ns)
+            interval = _call_until(call, interval_end, schedule, last_success_ns)
             last_success_ns = interval.last_success_ns
             pipe.send(interval)
         pipe.poll(None)  # exiting now would take the processor from the last requests of the others
 
 
-def _call_until(call: Call, end_ns: int, begin_ns: int, last_success_ns: int) -> _Interval:
-    """Repeat the call until `end_ns`. The warm-up ends at `begin_ns`."""
+def _call_until(call: Call, end_ns: int, schedule: _Schedule, last_success_ns: int) -> _Interval:
+    """Repeat the call until `end_ns`."""
+    begin_ns = schedule.begin
+    series = Series(begin_ns, schedule.end)
+    answers = []
     now = time.perf_counter_ns
     latencies_ns = array("q")
     errors: Counter[str] = Counter()
@@ -248,10 +290,11 @@ def _call_until(call: Call, end_ns: int, begin_ns: int, last_success_ns: int) ->
     processor_before_s = time.process_time()
     while (start := now()) < end_ns:
         try:
-            call()
+            answer = call()
         except Error as error:
             if (done := now()) >= begin_ns:
                 errors[type(error).__name__] += 1
+                series.failed(start, done)
                 longest_wait_ns = max(longest_wait_ns, done - start)
             time.sleep(PAUSE_AFTER_ERROR_S)
             continue
@@ -259,9 +302,12 @@ def _call_until(call: Call, end_ns: int, begin_ns: int, last_success_ns: int) ->
         if done - last_success_ns >= STALL_NS:
             gaps.append(Gap(last_success_ns, done))
         last_success_ns = done
+        series.succeeded(start, done)
         if start >= begin_ns:
             latencies_ns.append(done - start)
+            if schedule.sends_answers:
+                answers.append(answer)
         elif done >= begin_ns:
             longest_wait_ns = max(longest_wait_ns, done - start)
     processor_s = time.process_time() - processor_before_s
-    return _Interval(latencies_ns, errors, longest_wait_ns, gaps, last_success_ns, processor_s, now())
+    return _Interval(latencies_ns, errors, longest_wait_ns, gaps, last_success_ns, processor_s, now(), series, answers)

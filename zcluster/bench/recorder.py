@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from array import array
+from collections import Counter
 from typing import Final
 
 import msgspec
@@ -94,6 +95,25 @@ class Recorder:
         self._folded += count
         self._sum += sum(folding)
         self._max = max(self._max, *folding)
+
+    def add_many(self, value: int, count: int) -> None:
+        """Record `count` equal samples in constant time."""
+        self.add(value)
+        if count > 1:
+            self._fold(1)
+            assert self._buckets is not None
+            self._buckets[bucket_of(value)] += count - 1
+            self._folded += count - 1
+            self._sum += value * (count - 1)
+
+    def histogram(self) -> dict[int, int]:
+        """Count the samples in four buckets per doubling. A key is the largest value of its bucket."""
+        counts = Counter(map(bucket_of, self.samples))
+        counts.update(dict(enumerate(self._buckets or ())))
+        coarse: Counter[int] = Counter()
+        for index, count in counts.items():
+            coarse[bucket_top(index | (_PER_OCTAVE // 4 - 1))] += count
+        return dict(+coarse)
 
     def percentiles_ns(self, shares: tuple[float, ...]) -> list[int]:
         """Return the nearest-rank percentile for each of the ascending shares in (0, 1], or 0 without samples.

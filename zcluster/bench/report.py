@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
+from zcluster.bench.intervals import factor_text
 from zcluster.bench.loops import Progress, Result
 from zcluster.bench.placement import path_of, shares
 from zcluster.bench.recorder import Summary
@@ -17,6 +19,8 @@ from zcluster.text.formatting import plural
 PERCENTILES: Final = ("p50", "p90", "p99", "p999", "max")
 SHARE_BEYOND: Final = {"p50": 0.5, "p90": 0.1, "p99": 0.01, "p999": 0.001, "max": 0.0}
 """The share of the requests that may be slower than each percentile."""
+UNSENT_SHARE: Final = 0.1
+"""The waits of unsent requests are lower bounds. Beyond this share, they cannot show that an objective was met."""
 TITLES: Final = {"p999": "p99.9"}
 PROMISED: Final = (
     "kind",
@@ -81,6 +85,8 @@ def check_objectives(result: Result, objectives: list[Objective]) -> list[str]:
             )
         elif reached > objective.limit_us:
             missed.append(f"{objective.text}: reached {ms_text(reached)} ms")
+        elif result.unsent > max(UNSENT_SHARE, SHARE_BEYOND[objective.percentile]) * result.latency.count:
+            missed.append(f"{objective.text}: {result.unsent:,} of {result.latency.count:,} requests were never sent")
     return missed
 
 
@@ -106,10 +112,10 @@ def variant_label(settings: Mapping[str, Any], names: Iterable[str]) -> str:
         value = settings.get(name)
         if name in ("nodes", "workers") and isinstance(value, int):
             parts.append(plural(value, name.removesuffix("s")))
-        elif name == "durability":
-            parts.append(f"durability {value}")
-        else:
+        elif name in ("engine", "transport", "balance", "distribution", "consistency", "function"):
             parts.append(str(value))
+        else:
+            parts.append(f"{name} {value}")
     return ", ".join(parts)
 
 
@@ -125,6 +131,13 @@ def shared_settings(settings: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     return merged
 
 
+def _formatted(value: float | str, form: str) -> str:
+    """Format a number, or each of those that `shared_settings` has joined."""
+    if isinstance(value, str):
+        return "/".join(format(json.loads(part), form) for part in value.split("/"))
+    return format(value, form)
+
+
 def subject(known: Mapping[str, Any], engine: str = "") -> str:
     """Describe the measured cluster and workload. The arguments are those of `header`."""
     parts = []
@@ -133,9 +146,14 @@ def subject(known: Mapping[str, Any], engine: str = "") -> str:
             f"{engine or known['engine']} n={known['nodes']} · durability {known['durability']} · {known['transport']}"
         )
     if "value_size" in known:
-        parts.append(f"{known['value_size']} B values · {known['read_ratio']:.0%} reads · {known['key_space']:,} keys")
+        reads = _formatted(known["read_ratio"], ".0%")
+        if known.get("consistency", "linearizable") != "linearizable":
+            reads += f" {known['consistency']}"
+        parts.append(f"{known['value_size']} B values · {reads} reads · {_formatted(known['key_space'], ',')} keys")
+        if known.get("distribution", "uniform") != "uniform":
+            parts.append(known["distribution"])
     elif "record_size" in known:
-        parts.append(f"{known['record_size']} B records · {known['batch']:,} in each append")
+        parts.append(f"{known['record_size']} B records · {_formatted(known['batch'], ',')} in each append")
     else:
         parts.append(f"{known.get('task', 'no-op')} tasks")
         workers = known.get("workers", 0)
@@ -158,21 +176,24 @@ def header(callers: int | str, known: Mapping[str, Any], engine: str = "") -> st
         engine: in place of the one among them.
     """
     rate = known.get("rate")
-    loop = "CLOSED loop" if rate is None else f"OPEN loop at {rate:,.0f}/s"
-    loop += f", {callers} caller{'s' if callers != 1 else ''}"
+    loop = "CLOSED loop" if rate is None else f"OPEN loop at {_formatted(rate, ',.10g')}/s"
+    if "under_way_max" not in known:
+        loop += f", {callers} caller{'s' if callers != 1 else ''}"
     if "processes" in known:
         loop += ", each in its own process"
     return " · ".join(
         (
             subject(known, engine),
             loop,
-            f"warm-up {known['warmup_s']:g}s excluded",
+            f"warm-up {_formatted(known['warmup_s'], 'g')}s excluded",
             f"{known['cores']} cores · Python {known['python']} · libzmq {known['libzmq']}",
         )
     )
 
 
 def progress_line(progress: Progress) -> str:
+    if progress.preparing:
+        return progress.preparing
     latency = "no request completed"
     if progress.throughput_per_s:
         latency = f"p50 {ms_text(progress.p50_us)}  p99 {ms_text(progress.p99_us)}  max {ms_text(progress.max_us)} ms"
@@ -187,12 +208,18 @@ def table(result: Result) -> str:
     rows = [("latency" if result.service is None else "response", result.latency)]
     if result.service is not None:
         rows.append(("service", result.service))
-    for name, summary in rows:
+    for name, summary in [*rows, *result.parts.items()]:
         lines.append(f"{name:<10}" + "".join(f"{ms_text(getattr(summary, each)):>9}" for each in PERCENTILES))
     lines.append(
-        f"throughput {result.throughput_per_s:,.0f}/s · errors {result.errors:,}"
+        f"throughput {rate_text(result.throughput_per_s)}/s · errors {result.errors:,}"
         f" · load generator CPU {result.generator_cpu:.0%}"
     )
+    if rate := result.settings.get("rate"):
+        offered = result.operations + result.errors + result.unsent
+        lines.append(f"offered    {rate:,.10g}/s · completed {result.operations:,} of {offered:,} requests")
+    if plain_per_s := result.rates.get("plain_loop_per_s"):
+        factor = factor_text(result.throughput_per_s / plain_per_s)
+        lines.append(f"plain loop {rate_text(plain_per_s)}/s in one process · the workers do {factor} times that")
     if path := path_of(result):
         lines.append(f"{'path':<10} {path}")
         lines.append(f"{'workers':<10} " + " · ".join(f"{worker} {share}" for worker, share in shares(result)))
@@ -223,19 +250,28 @@ def to_json(result: Result) -> dict[str, Any]:
     if result.service is not None:
         encoded["service_us"] = _percentiles(result.service)
         encoded["unsent"] = result.unsent
+        encoded["offered_per_s"] = result.settings.get("rate")
+    for name, part in result.parts.items():
+        encoded[f"{name}_latency_us"] = _percentiles(part) | {"count": part.count}
     if result.direct_tasks is not None:
         encoded["tasks_by_worker"] = result.tasks_by_worker
         encoded["direct_tasks"] = result.direct_tasks
-    return encoded
+    return encoded | result.rates
 
 
 def _percentiles(summary: Summary) -> dict[str, float]:
     return {name: round(getattr(summary, name), 3) for name in (*PERCENTILES, "mean")}
 
 
+def rate_text(per_s: float) -> str:
+    return f"{per_s:,.0f}" if per_s >= 10 else f"{per_s:.2g}"
+
+
 def ms_text(us: float) -> str:
     """Format microseconds as milliseconds, with about three significant digits."""
     ms = us / 1000
+    if 0 < ms < 0.01:
+        return f"{ms:.4f}"
     if ms < 10:
         return f"{ms:.2f}"
     if ms < 100:

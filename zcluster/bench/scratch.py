@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 LOGGER: Final = logging.getLogger("zcluster.bench")
 PREFIX: Final = "zcluster-bench/"
+PRIVATE_PREFIX: Final = f"{PREFIX}00000000/"
+"""For a temporary cluster, whose keys go with it."""
 KEY_BYTES: Final = len(PREFIX) + len("12345678/12345678")
 
 

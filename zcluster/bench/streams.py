@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster.bench.loops import Load, OnProgress, Result, run_load
+from zcluster.bench.loops import Load, OnProgress, Result, keeping_result, run_load
 from zcluster.bench.scratch import scratch_stream
 from zcluster.bench.workload import run_settings
 from zcluster.errors import InvalidInput
@@ -19,15 +19,21 @@ if TYPE_CHECKING:
 
 KEPT_BYTES: Final = 256 << 20
 """The retention of the scratch stream, so that a long run does not take the room of the cluster's own streams."""
+RECORD_OVERHEAD_BYTES: Final = 32
 BATCH_BYTES_MAX: Final = 8 << 20
 BATCH_RECORDS_MAX: Final = 100_000
 
 
 class StreamWork(msgspec.Struct, frozen=True, kw_only=True):
-    """Appends of `batch` records, each of `record_size` random bytes."""
+    """Appends of `batch` records, each of `record_size` random bytes, to a stream that keeps `kept_bytes`."""
 
     record_size: int = 256
     batch: int = 100
+    kept_bytes: int = KEPT_BYTES
+
+    @property
+    def request_bytes(self) -> int:
+        return self.batch * (self.record_size + RECORD_OVERHEAD_BYTES)
 
     def check(self, record_bytes_max: int) -> StreamWork:
         """Check the sizes against the cluster's limits, and return this work.
@@ -43,24 +49,20 @@ class StreamWork(msgspec.Struct, frozen=True, kw_only=True):
         return self
 
 
-class StreamResult(NamedTuple):
-    """`appends`: one operation for each batch. `rates`: records and bytes per second, appended and read."""
-
-    appends: Result
-    rates: dict[str, float]
-
-
 def stream_settings(client: Client, load: Load, work: StreamWork) -> dict[str, Any]:
     """Return the settings that the figures of `run_streams` depend on.
 
     Raises:
         InvalidInput: The record size or the batch is outside its limits.
     """
-    return run_settings(client, load, **msgspec.to_builtins(work.check(client.spec.settings.record_bytes_max)))
+    work.check(client.spec.settings.record_bytes_max)
+    return run_settings(client, load, record_size=work.record_size, batch=work.batch)
 
 
-def run_streams(client: Client, load: Load, work: StreamWork, on_progress: OnProgress | None = None) -> StreamResult:
+def run_streams(client: Client, load: Load, work: StreamWork, on_progress: OnProgress | None = None) -> Result:
     """Measure appends under a load, and then one reader. The stream is deleted at the end, also after Ctrl-C.
+
+    A batch is one operation. The result's `rates` are the records and bytes per second, appended and read.
 
     Raises:
         InvalidInput: The load or the work is invalid.
@@ -69,8 +71,9 @@ def run_streams(client: Client, load: Load, work: StreamWork, on_progress: OnPro
     settings = stream_settings(client, load.check(), work)
     generator = random.Random(1)
     batch = [generator.randbytes(work.record_size) for _ in range(work.batch)]
-    with scratch_stream(client) as stream:
-        stream.configure(max_bytes=min(KEPT_BYTES, max(1, client.spec.settings.streams_bytes_max // 4)))
+    appends = None
+    with keeping_result(lambda: appends), scratch_stream(client) as stream:
+        stream.configure(max_bytes=work.kept_bytes)
         append_all = client.aio.stream(stream.name).append_all
         appends = run_load("streams", load, lambda: append_all(batch), settings, on_progress)
         stream.configure(max_bytes=None)  # retention must not overtake the reader
@@ -82,7 +85,7 @@ def run_streams(client: Client, load: Load, work: StreamWork, on_progress: OnPro
         "read_records_per_s": read_per_s,
         "read_bytes_per_s": read_per_s * work.record_size,
     }
-    return StreamResult(appends, {name: round(rate, 1) for name, rate in rates.items()})
+    return msgspec.structs.replace(appends, rates={name: round(rate, 1) for name, rate in rates.items()})
 
 
 def _read_rate(stream: Stream, seconds_max: float) -> float:
@@ -97,7 +100,7 @@ def _read_rate(stream: Stream, seconds_max: float) -> float:
 
 
 def rates_table(rates: dict[str, float]) -> str:
-    """Format the rates of a `StreamResult`."""
+    """Format the rates of `run_streams`."""
     lines = []
     for label, prefix in (("appended", ""), ("read back", "read_")):
         records, megabytes = rates[f"{prefix}records_per_s"], rates[f"{prefix}bytes_per_s"] / 1e6

@@ -7,26 +7,34 @@ run. The drawback is that a stall delays one request of each caller, not all req
 The *knee* is the step with the most throughput per latency (Kleinrock's "power"). Up to there, doubling the callers
 raises throughput by a larger factor than latency. A curve whose last step still gained throughput has no knee.
 
-`plot` draws curves, and `variants` measures several side by side.
+Throughput can still double beyond the knee. So `plot` marks the *saturation*: the step beyond which only latency grows.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from zcluster.bench.loops import Load, OnProgress, Result, run_load
+from zcluster.bench import balancing, variants
+from zcluster.bench.caveats import caveats_of
+from zcluster.bench.loops import Load, OnProgress, Result
 from zcluster.bench.placement import path_of
 from zcluster.bench.report import PROMISED, ms_text, stall_warning, to_json
-from zcluster.bench.workload import KvWork, kv_settings, prepared_operation, run_async_tasks, task_settings
+from zcluster.bench.timeline import read_events
+from zcluster.bench.variants import OwnTasks, Variant, Work
+from zcluster.bench.workload import run_async_tasks, task_settings
 from zcluster.text.formatting import plural
 
 GROWTH_MIN: Final = 1.05
 """A step counts as growth if it exceeds the best throughput so far by this factor. Less may be noise."""
 STEPS_WITHOUT_GROWTH: Final = 2
+SATURATED: Final = 0.9
+"""The share of the peak throughput that a saturated step has."""
 
 
 @dataclass(slots=True)
@@ -41,40 +49,60 @@ class Curve:
     label: str
     steps: list[Result] = field(default_factory=list)
     policy_error: str | None = None
+    caveats: list[str] = field(default_factory=list)
 
-
-def sweep_settings(client: Any, load: Load, work: KvWork | None) -> dict[str, Any]:
-    """Return the settings that the figures of `run_sweep` depend on.
-
-    Raises:
-        InvalidInput: The keys or values of `work` exceed the cluster's size limits.
-    """
-    if work is None:
-        return task_settings(client, load)
-    return kv_settings(client, load, work)
-
-
-def with_callers(load: Load, callers: int) -> Load:
-    return msgspec.structs.replace(load, callers=callers)
+    def add(self, step: Result, directory: Path) -> None:
+        """Add a step that the cluster in `directory` has just finished."""
+        self.steps.append(step)
+        self.caveats += caveats_of(step, directory, read_events(directory))
 
 
 def run_sweep(
-    client: Any, load: Load, work: KvWork | None, callers_max: int, on_progress: OnProgress | None = None
+    client: Any, load: Load, work: Work, callers_max: int, on_progress: OnProgress | None = None
 ) -> Iterator[Result]:
-    """Sweep the key-value store or, without `work`, tasks that do nothing. See `run_steps`.
-
-    Args:
-        load: The load of each step, except for its number of callers.
-    """
-    settings = sweep_settings(client, load, work)
+    """Do `run_steps`. `load` is that of each step, except for its number of callers."""
 
     def measure(callers: int) -> Result:
-        if work is None:
-            return run_async_tasks(client, with_callers(load, callers), settings, on_progress)
-        with prepared_operation(client, work) as operation:
-            return run_load("kv", with_callers(load, callers), operation, settings, on_progress)
+        step = msgspec.structs.replace(load, callers=callers)
+        if work is OwnTasks.NOOP:  # one caller must use the same calls as many
+            return run_async_tasks(client, step, task_settings(client, load), on_progress)
+        return variants.run_work(client, step, work, on_progress)
 
     return run_steps(measure, callers_max)
+
+
+def run_variants(
+    chosen: Sequence[Variant], curves: list[Curve], progress_of: Callable[[Curve], OnProgress]
+) -> Iterator[Curve]:
+    """Sweep each variant up to the callers of its load, and yield a curve whenever it has gained a step.
+
+    All clusters run from the first step to the last. They take turns, in an order that is reversed at each step.
+
+    Args:
+        curves: gets a curve for each variant, and each step at once, so that an interruption loses none.
+        progress_of: called before a curve's cluster starts; returns the function that gets its load's progress.
+    """
+    curves.extend(Curve(variant.label if len(chosen) > 1 else "") for variant in chosen)
+    with ExitStack() as opened:
+        running = []
+        for variant, curve in zip(chosen, curves, strict=True):
+            on_progress = progress_of(curve)
+            cluster = opened.enter_context(variants.start_private(variant.settings))
+            client = opened.enter_context(cluster.connect())
+            steps = run_sweep(client, variant.load, variant.work, variant.load.callers, on_progress)
+            running.append((variant, curve, cluster, steps))
+        while running:
+            for turn in list(running):
+                variant, curve, cluster, steps = turn
+                step = next(steps, None)
+                if step is None:
+                    running.remove(turn)
+                    continue
+                curve.add(step, cluster.directory)
+                if variant.work is OwnTasks.MIXED:
+                    curve.policy_error = balancing.policy_error(cluster)
+                yield curve
+            running.reverse()
 
 
 def run_steps(measure: Callable[[int], Result], callers_max: int) -> Iterator[Result]:
@@ -118,6 +146,21 @@ def find_knee(steps: Sequence[Result]) -> Result | None:
     return max(measured, key=lambda step: step.throughput_per_s / step.latency.p50)
 
 
+def find_saturation(steps: Sequence[Result]) -> Result | None:
+    """Return the first step with nearly the peak throughput, if enough steps after it confirm the peak."""
+    for step in successful(steps)[:-STEPS_WITHOUT_GROWTH]:
+        if step.throughput_per_s >= SATURATED * find_peak(steps).throughput_per_s:
+            return step
+    return None
+
+
+def saturation_text(steps: Sequence[Result]) -> str:
+    step = find_saturation(steps)
+    if step is None:
+        return f"saturation not reached by {plural(successful(steps)[-1].callers, 'caller')}"
+    return f"beyond {plural(step.callers, 'caller')}, only latency grows"
+
+
 def curve_to_json(steps: Sequence[Result]) -> dict[str, Any]:
     """Return the JSON form of one sweep.
 
@@ -130,6 +173,8 @@ def curve_to_json(steps: Sequence[Result]) -> dict[str, Any]:
     encoded["knee"] = None
     if knee is not None:
         encoded["knee"] = {"callers": knee.callers}
+    saturation = find_saturation(steps)
+    encoded["saturation"] = None if saturation is None else {"callers": saturation.callers}
     encoded["steps"] = [{key: value for key, value in to_json(step).items() if key != "settings"} for step in steps]
     return encoded
 
@@ -191,10 +236,10 @@ def _knee_lines(steps: Sequence[Result]) -> list[str]:
         return ["no result"]
     if knee is None:
         advice = "no knee: throughput was still rising; to find its limit, raise --callers-max"
-        return [advice, f"last  {_figures(peak)}"]
+        return [advice, f"last  {_figures(peak)}", saturation_text(steps)]
     if knee is peak:
-        return [f"knee  {_figures(knee)}"]
-    return [f"knee  {_figures(knee)}", f"peak  {_figures(peak)}"]
+        return [f"knee  {_figures(knee)}", saturation_text(steps)]
+    return [f"knee  {_figures(knee)}", f"peak  {_figures(peak)}", saturation_text(steps)]
 
 
 def _figures(step: Result) -> str:

@@ -1,117 +1,73 @@
-"""Sweeps side by side: temporary clusters that differ in some settings, and take turns at each step.
-
-    1 caller     raft    paxos
-    2 callers    paxos   raft       the order alternates, so that a drifting machine favours neither
-    4 callers    raft    paxos
-
-All clusters run from the first step to the last, and only one has a load at a time.
-"""
+"""A variant is a temporary cluster with a load. `rounds` and `sweep` measure several in turns."""
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
-from typing import Any, Final, NamedTuple
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from enum import Enum
+from typing import Any, NamedTuple
 
-from zcluster.bench import balancing, engines, sweep
+import msgspec
+
+from zcluster.bench import balancing, workload
+from zcluster.bench.function import FunctionWork, function_settings, run_function
 from zcluster.bench.loops import Load, OnProgress, Result
-from zcluster.bench.report import variant_label
-from zcluster.bench.sweep import Curve
-from zcluster.bench.workload import KvWork, check_fits
-from zcluster.config import Settings, make_settings
-from zcluster.errors import InvalidInput
+from zcluster.bench.streams import StreamWork, run_streams, stream_settings
+from zcluster.bench.workload import KvWork
+from zcluster.config import Settings
 
-VARIANTS_MAX: Final = 6
+
+class OwnTasks(Enum):
+    """The tasks that need no function of the user. `balancing` has the mixed ones."""
+
+    NOOP = "no-op"
+    MIXED = "mixed"
+
+
+Work = KvWork | StreamWork | FunctionWork | OwnTasks
 
 
 class Variant(NamedTuple):
-    """The settings of one cluster. `label` names those in which it differs from the others."""
+    """`values` are the chosen settings and options. `label` names those in which it differs from the others."""
 
     label: str
+    values: Mapping[str, Any]
     settings: Settings
-
-
-class Plan(NamedTuple):
-    """A sweep of each variant.
-
-    Attributes:
-        load: that of each step, apart from its callers.
-        work: None for tasks.
-        mixed_tasks: use the tasks of `balancing`, not tasks that do nothing.
-    """
-
-    variants: Sequence[Variant]
     load: Load
-    work: KvWork | None
-    mixed_tasks: bool
-    callers_max: int
+    work: Work
+
+    def chosen_settings(self) -> dict[str, Any]:
+        """Return the settings that are not the defaults."""
+        defaults = msgspec.structs.asdict(Settings())
+        return {name: value for name, value in msgspec.structs.asdict(self.settings).items() if value != defaults[name]}
 
 
-def make_variants(choices: Mapping[str, Sequence[Any]], work: KvWork | None) -> list[Variant]:
-    """Return a variant for each combination of the chosen values.
+def start_private(settings: Settings) -> AbstractContextManager[Any]:
+    """Return a temporary cluster with these settings, for use in a `with` block."""
+    from zcluster.admin.local import LocalCluster
 
-    Args:
-        choices: a setting's name -> its values, at least one.
-        work: the workload that each cluster must accept; None for tasks.
-
-    Raises:
-        InvalidInput: There are more than VARIANTS_MAX combinations, a setting is invalid, or `work` does not fit one.
-    """
-    varying = [name for name, values in choices.items() if len(values) > 1]
-    combinations = list(itertools.islice(itertools.product(*choices.values()), VARIANTS_MAX + 1))
-    if len(combinations) > VARIANTS_MAX:
-        raise InvalidInput(f"a plot has at most {VARIANTS_MAX} curves; give fewer values of {' or '.join(varying)}")
-    variants = []
-    for combination in combinations:
-        values = dict(zip(choices, combination, strict=True))
-        settings = make_settings(**values)
-        if work is not None:
-            check_fits(settings, work)
-        variants.append(Variant(variant_label(values, varying), settings))
-    return variants
+    return LocalCluster(**msgspec.structs.asdict(settings))
 
 
-def run_variants(plan: Plan, curves: list[Curve], progress_of: Callable[[Curve], OnProgress]) -> Iterator[Curve]:
-    """Measure the plan, and yield a curve whenever it has gained a step.
-
-    Args:
-        curves: gets a curve for each variant, and each step at once, so that an interruption loses none.
-        progress_of: called before a curve's cluster starts; returns the function that gets its load's progress.
-
-    Raises:
-        Exception: The errors of starting a cluster. Failed requests are counted.
-    """
-    curves.extend(Curve(variant.label) for variant in plan.variants)
-    with ExitStack() as opened:
-        running = []
-        for variant, curve in zip(plan.variants, curves, strict=True):
-            on_progress = progress_of(curve)
-            cluster = opened.enter_context(engines.start_private(variant.settings))
-            client = opened.enter_context(cluster.connect())
-            running.append(_Sweep(curve, cluster, _steps(plan, client, on_progress)))
-        while running:
-            for turn in list(running):
-                step = next(turn.steps, None)
-                if step is None:
-                    running.remove(turn)
-                    continue
-                turn.curve.steps.append(step)
-                if plan.mixed_tasks:
-                    turn.curve.policy_error = balancing.policy_error(turn.cluster)
-                yield turn.curve
-            running.reverse()
+def settings_of(client: Any, load: Load, work: Work) -> dict[str, Any]:
+    """Return what the figures of `run_work` depend on. Raise InvalidInput if the work exceeds a size limit."""
+    if isinstance(work, KvWork):
+        return workload.kv_settings(client, load, work)
+    if isinstance(work, StreamWork):
+        return stream_settings(client, load, work)
+    if isinstance(work, FunctionWork):
+        return function_settings(client, load, work)
+    return workload.run_settings(client, load, task=work.value)
 
 
-class _Sweep(NamedTuple):
-    curve: Curve
-    cluster: Any
-    steps: Iterator[Result]
-
-
-def _steps(plan: Plan, client: Any, on_progress: OnProgress) -> Iterator[Result]:
-    if not plan.mixed_tasks:
-        return sweep.run_sweep(client, plan.load, plan.work, plan.callers_max, on_progress)
-    return sweep.run_steps(
-        lambda callers: balancing.run_mix(client, sweep.with_callers(plan.load, callers), on_progress), plan.callers_max
-    )
+def run_work(client: Any, load: Load, work: Work, on_progress: OnProgress | None) -> Result:
+    """Measure any kind of work, and leave none of its data behind."""
+    if isinstance(work, KvWork):
+        return workload.run_kv(client, load, work, on_progress)
+    if isinstance(work, StreamWork):
+        return run_streams(client, load, work, on_progress)
+    if isinstance(work, FunctionWork):
+        return run_function(client, load, work, on_progress)
+    if work is OwnTasks.MIXED:
+        return balancing.run_mix(client, load, on_progress)
+    return workload.run_tasks(client, load, on_progress)

@@ -7,22 +7,34 @@ r"""Benchmark workloads: requests to the key-value store, or no-op tasks.
 
 from __future__ import annotations
 
+import math
 import platform
 import random
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import cycle, islice
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, Literal, Protocol
 
 import msgspec
 import zmq
 
 import zcluster
-from zcluster.bench.loops import ANSWER_S, Load, OnProgress, Operation, Result, run_blocking, run_load
+from zcluster.bench.loops import (
+    ANSWER_S,
+    Load,
+    OnProgress,
+    Operation,
+    Progress,
+    Result,
+    keeping_result,
+    run_blocking,
+    run_load,
+)
 from zcluster.bench.placement import Placement, Placements, placed_noop
 from zcluster.bench.processes import CLIENT_MODULES, Call, Caller, run_processes
+from zcluster.bench.recorder import Recorder
 from zcluster.bench.scratch import KEY_BYTES, scratch_prefix
 from zcluster.client.requests import Consistency
 from zcluster.config import Settings
@@ -34,6 +46,8 @@ FIRST_ANSWER_S: Final = 5.0
 FILL_BYTES: Final = 1 << 20
 FILL_OVERHEAD_BYTES: Final = 1024
 """Counted for each put, so that one pipeline has at most 1,024."""
+SCATTER: Final = 2_654_435_761
+"""A prime above every number of keys. So it maps ranks to keys one to one, and neighbours far apart."""
 
 Task = Callable[[], Placement | None]
 
@@ -46,6 +60,7 @@ class KvWork(msgspec.Struct, frozen=True, kw_only=True):
     key_space: int = 10_000
     consistency: Consistency = "linearizable"
     seed: int = 1
+    distribution: Literal["uniform", "zipf"] = "uniform"
 
     def check(self) -> KvWork:
         if not 0 <= self.read_ratio <= 1:
@@ -53,26 +68,58 @@ class KvWork(msgspec.Struct, frozen=True, kw_only=True):
         if not 0 <= self.value_size <= 16 << 20:
             raise InvalidInput(f"value size must be from 0 to 16 MiB, not {self.value_size}")
         if not 1 <= self.key_space <= 10_000_000:
-            raise InvalidInput(f"key space must be from 1 to 10,000,000, not {self.key_space}")
+            raise InvalidInput(f"keys must be from 1 to 10,000,000, not {self.key_space}")
         return self
 
     @property
-    def plan_length(self) -> int:
-        """The number of requests after which the plan repeats."""
-        return max(self.key_space, 10_000)
+    def request_bytes(self) -> int:
+        return self.value_size
+
+    @property
+    def is_filled(self) -> bool:
+        """Whether all keys are stored before the load. If not, the load writes each before it repeats one."""
+        return self.read_ratio > 0 or self.distribution != "uniform"
 
     def plan(self, prefix: str = "bench/") -> Iterator[tuple[str, bool]]:
         """Return an endless sequence of (key, whether to read it). The same seed gives the same sequence."""
-        generator = random.Random(self.seed)
-        return cycle(
-            [
-                (f"{prefix}{generator.randrange(self.key_space):08d}", generator.random() < self.read_ratio)
-                for _ in range(self.plan_length)
-            ]
-        )
+        draw = random.Random(self.seed).random
+        keys, read_ratio, is_filled = self.key_space, self.read_ratio, self.is_filled
+        rank = int(draw() * keys)
+        while True:
+            if not is_filled:
+                rank += 1
+            elif self.distribution == "zipf":
+                rank = _zipf_rank(keys, draw)
+            else:
+                rank = int(draw() * keys)
+            yield f"{prefix}{rank * SCATTER % keys:08d}", draw() < read_ratio
 
     def value(self) -> bytes:
         return random.Random(self.seed).randbytes(self.value_size)
+
+
+def _zipf_rank(ranks: int, draw: Callable[[], float]) -> int:
+    """Draw k from 1 to `ranks` in proportion to 1 / k, by rejection from a distribution of log(1 + 1 / k)."""
+    while True:
+        rank = int((ranks + 1) ** draw())
+        if draw() * rank * math.log2(1 + 1 / rank) <= 1:
+            return rank
+
+
+class ReadsAndWrites:
+    """Records the latencies of reads and writes apart. Only a write returns a number: its revision."""
+
+    def __init__(self) -> None:
+        self._recorders = {"read": Recorder(), "write": Recorder()}
+
+    def count(self, answer: object, latency_ns: int) -> None:
+        recorder = self._recorders["write" if isinstance(answer, int) else "read"]
+        recorder.add(latency_ns)
+        recorder.bound()
+
+    def added_to(self, result: Result) -> Result:
+        parts = {name: recorder.summary() for name, recorder in self._recorders.items() if len(recorder)}
+        return msgspec.structs.replace(result, parts=parts)
 
 
 class AsyncKv(Protocol):
@@ -100,42 +147,38 @@ def kv_operation(kv: AsyncKv, work: KvWork, prefix: str) -> Operation:
 
 
 @contextmanager
-def _blocking_caller(directory: Path, work: KvWork, prefix: str, processes: int, number: int) -> Iterator[Call]:
-    """Connect one of several processes. Each begins at its own place in the plan, so that their keys differ."""
+def _blocking_caller(directory: Path, work: KvWork, prefix: str, number: int) -> Iterator[Call]:
+    """Connect one of several processes. Each has a seed of its own, so that their keys differ."""
     value = work.value()
-    plan = work.plan(prefix)
-    for _ in range(number * work.plan_length // processes):
-        next(plan)
+    plan = msgspec.structs.replace(work, seed=work.seed + number).plan(prefix)
     with zcluster.connect(directory) as client:
         kv = client.kv
 
         def read_or_write() -> object:
             key, is_read = next(plan)
-            return kv.get(key, consistency=work.consistency) if is_read else kv.put(key, value)
+            if not is_read:
+                return kv.put(key, value)
+            kv.get(key, consistency=work.consistency)
+            return None  # the value need not go to `ReadsAndWrites`
 
         read_or_write()  # opens the connection and the session
         yield read_or_write
 
 
-@contextmanager
-def prepared_operation(client: Any, work: KvWork) -> Iterator[Operation]:
-    """`kv_operation` on keys that exist only while the block runs."""
-    with _prepared_prefix(client, work) as prefix:
-        yield kv_operation(client.aio.kv, work, prefix)
-
-
-@contextmanager
-def _prepared_prefix(client: Any, work: KvWork) -> Iterator[str]:
-    """Provide a scratch prefix under which every key that the workload reads has a value."""
-    with scratch_prefix(client) as prefix:
-        read_keys = sorted({key for key, is_read in islice(work.plan(prefix), work.plan_length) if is_read})
-        value, batch = work.value(), max(1, FILL_BYTES // (work.value_size + FILL_OVERHEAD_BYTES))
-        for start in range(0, len(read_keys), batch):
-            with client.kv.pipeline() as pipeline:
-                results = [pipeline.put(key, value) for key in read_keys[start : start + batch]]
-            for result in results:
-                result.result()
-        yield prefix
+def fill(client: Any, work: KvWork, prefix: str, on_progress: OnProgress | None) -> None:
+    """Store the keys that the work expects under a prefix."""
+    numbers = range(work.key_space if work.is_filled else 0)
+    value = work.value()
+    batch = max(1, FILL_BYTES // (work.value_size + FILL_OVERHEAD_BYTES))
+    reported_at = time.monotonic()
+    for start in numbers[::batch]:
+        with client.kv.pipeline() as pipeline:
+            results = [pipeline.put(f"{prefix}{number:08d}", value) for number in numbers[start : start + batch]]
+        for result in results:
+            result.result()
+        if on_progress is not None and time.monotonic() - reported_at >= 1:
+            reported_at = time.monotonic()
+            on_progress(Progress(preparing=f"stored {start + len(results):,} of {len(numbers):,} keys"))
 
 
 def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
@@ -147,7 +190,7 @@ def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
     known = getattr(getattr(client, "spec", None), "settings", None)
     if known is not None:
         check_fits(known, work)
-    settings = run_settings(client, load, **msgspec.to_builtins(work))
+    settings = run_settings(client, load, **msgspec.to_builtins(work, enc_hook=repr))
     if load.in_processes:
         settings["processes"] = load.callers
     return settings
@@ -172,6 +215,7 @@ def run_settings(client: Any, load: Load, **work: Any) -> dict[str, Any]:
     return (
         {name: known[name] for name in names if name in known}
         | {"rate": load.rate, "duration_s": load.duration_s, "warmup_s": load.warmup_s}
+        | ({"under_way_max": max(load.callers, load.under_way_max)} if load.under_way_max else {})
         | work
         | conditions()
     )
@@ -224,17 +268,25 @@ def run_kv(cluster: Any, load: Load, work: KvWork | None = None, on_progress: On
     work = (work or KvWork()).check()
     load.check()
     client, ours = _connect(cluster)
+    result = None
     try:
-        settings = kv_settings(client, load, work)
-        if load.in_processes:
-            with _prepared_prefix(client, work) as prefix:
-                connect = partial(_blocking_caller, client.spec.path, work, prefix, load.callers)
-                return run_processes("kv", load, Caller(connect, CLIENT_MODULES), settings, on_progress)
-        with prepared_operation(client, work) as operation:
-            return run_load("kv", load, operation, settings, on_progress)
+        with keeping_result(lambda: result), scratch_prefix(client) as prefix:
+            result = run_kv_under(prefix, client, load, work, on_progress)
+        return result
     finally:
         if ours:
             client.close()
+
+
+def run_kv_under(prefix: str, client: Any, load: Load, work: KvWork, on_progress: OnProgress | None) -> Result:
+    """Do `run_kv` with keys under this prefix, and leave them there."""
+    settings = kv_settings(client, load, work)
+    fill(client, work, prefix, on_progress)
+    answers = ReadsAndWrites() if work.read_ratio else None
+    if load.in_processes:
+        connect = partial(_blocking_caller, client.spec.path, work, prefix)
+        return run_processes("kv", load, Caller(connect, CLIENT_MODULES), settings, on_progress, answers)
+    return run_load("kv", load, kv_operation(client.aio.kv, work, prefix), settings, on_progress, answers)
 
 
 def noop() -> None:
@@ -249,10 +301,8 @@ def run_async_tasks(
     next_task: Callable[[], Task] = lambda: placed_noop,
 ) -> Result:
     """Submit tasks from coroutines, and count where they run. By default they are no-ops."""
-    placements = Placements(client)
     submit = client.aio.submit
-    result = run_load("tasks", load, lambda: submit(next_task()), settings, on_progress, placements.count)
-    return placements.added_to(result)
+    return run_load("tasks", load, lambda: submit(next_task()), settings, on_progress, Placements(client))
 
 
 def _start_runner(client: Any) -> Task:
@@ -272,8 +322,7 @@ def _run_blocking_tasks(
     def round_trip() -> object:
         return client.submit(task).result(ANSWER_S)
 
-    placements = Placements(client)
-    return placements.added_to(run_blocking("tasks", load, round_trip, settings, on_progress, placements.count))
+    return run_blocking("tasks", load, round_trip, settings, on_progress, Placements(client))
 
 
 def run_tasks(cluster: Any, load: Load, on_progress: OnProgress | None = None) -> Result:

@@ -15,6 +15,8 @@ The other files:
     trend           jobs trend and streams trend
     lock_processes  the process tree of the command that `lock` runs
     jobs_controls   the sub-commands of `jobs` for queues and schedules (`jobs run` is in `deploy`)
+    bench_run       carries out `bench`: `bench_plan` reads its options, and `bench_report` ends it
+    bench_compare   bench compare
     bench_sweep     bench sweep; `bench_shared` has what it shares with `bench`
     demo_task       the task that `demo` runs; `demo_job` is its job
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 from zcluster.cli.shared.app import App
+from zcluster.cli.shared.arguments import STREAM, Size, write_text
 from zcluster.config import find_directory
 from zcluster.text.escaping import escape
 
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
 else:
     _ListType = click.ParamType  # not generic before click 8.4
 
+F = TypeVar("F", bound=Callable[..., Any])
+SETTING_OPTIONS: Final = ("engine", "nodes", "durability", "transport", "balance", "workers")
 BOTH: Final = "both"
 POLICY_WORKERS: Final = 4
 OTHER_WORK: Final = "zcluster.bench.other_work"
@@ -29,6 +33,32 @@ OF_PRIVATE_CLUSTERS: Final = {
     "rounds": "--rounds",
     "failover": "--failover",
 }
+
+
+def together(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return a decorator that adds all of these options to a command."""
+
+    def decorate(function: F) -> F:
+        for option in reversed(options):
+            function = option(function)
+        return function
+
+    return decorate
+
+
+kv_options = together(
+    click.option("--read-ratio", type=float, metavar="X", help="Fraction of reads, 0 to 1 (default 0: writes only)."),
+    click.option("--value-size", type=Size(), metavar="SIZE", help="Size of each value, such as 4K (default 256)."),
+    click.option("--keys", type=int, metavar="N", help="Number of keys (default 10000)."),
+    click.option(
+        "--distribution",
+        type=click.Choice(["uniform", "zipf"]),
+        help="How often each key is used (default uniform). zipf: the n-th key 1/n as often as the first.",
+    ),
+    click.option(
+        "--consistency", metavar="HOW", help="Of reads: linearizable (default), cached, lease, bounded:50ms, eventual."
+    ),
+)
 
 
 class Values(_ListType):
@@ -58,11 +88,13 @@ def check_belongs_together(app: App, is_temporary: bool, given: Mapping[str, Any
         find_directory(app.name)  # refuses an address
         for name, option in OF_PRIVATE_CLUSTERS.items():
             if given.get(name) not in (None, ()):
+                has_engine = "engine" in click.get_current_context().params
+                flag, value = ("--engine", "raft or paxos") if has_engine else ("--vary", "nodes=3")
                 raise click.UsageError(
-                    f"{option} applies only to temporary clusters: add --engine raft or paxos. Without --engine, the "
+                    f"{option} applies only to temporary clusters: add {flag} {value}. Without {flag}, the "
                     f"running cluster {app.name!r} is measured with its own settings"
                 )
-    elif app.cluster_given is not None and given["engine"]:
+    elif app.cluster_given is not None and given.get("engine"):
         raise click.UsageError(
             f"--engine and -c contradict each other: --engine measures temporary clusters, not cluster {app.name!r}. "
             "Use only one of them"
@@ -87,10 +119,10 @@ def report_other_work(app: App, is_temporary: bool) -> dict[str, Any]:
 
 
 def result_warnings(encoded: Mapping[str, Any]) -> list[str]:
-    """Return the warnings that `report_stalls` and `report_other_work` have printed for a result."""
+    """Return the warnings that the `report_` functions have printed for a result."""
     from zcluster.bench.other_work import busy_warning
 
-    return list(filter(None, [*encoded["stalls"], busy_warning(encoded["other_cpu"])]))
+    return list(filter(None, [*encoded["stalls"], *encoded["caveats"], busy_warning(encoded["other_cpu"])]))
 
 
 def report_stalls(app: App, warnings: Sequence[str]) -> dict[str, Any]:
@@ -98,6 +130,22 @@ def report_stalls(app: App, warnings: Sequence[str]) -> dict[str, Any]:
     for warning in warnings:
         app.warn(escape(warning))
     return {"stalls": list(warnings)}
+
+
+def report_caveats(app: App, by_label: Mapping[str, Sequence[str]]) -> dict[str, Any]:
+    """Print each caveat once, with the variants that have it unless all do. Return the fields for the result."""
+    warnings = []
+    for caveat in dict.fromkeys(caveat for caveats in by_label.values() for caveat in caveats):
+        labels = [label for label, caveats in by_label.items() if caveat in caveats]
+        warnings.append(caveat if len(labels) == len(by_label) else f"{'; '.join(labels)}: {caveat}")
+        app.warn(escape(warnings[-1]))
+    return {"caveats": warnings}
+
+
+def write_picture(app: App, path: Path, svg: str) -> None:
+    write_text(path, svg)
+    if path != STREAM:
+        app.say(escape(f"wrote the plot to {path}"))
 
 
 def reason(cut_short: BaseException) -> dict[str, str]:

@@ -10,39 +10,40 @@ import click
 from zcluster.cli.bench_shared import (
     BOTH,
     POLICY_WORKERS,
+    SETTING_OPTIONS,
     Values,
     check_belongs_together,
     distinct_values,
+    kv_options,
     no_result,
     reason,
+    report_caveats,
     report_other_work,
     report_stalls,
     result_warnings,
     why_nothing,
+    write_picture,
 )
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, App, check_reader, pass_app
 from zcluster.cli.shared.arguments import (
     DURATION,
     NEW_FILE,
-    STREAM,
     output_option,
     take_output,
     write_result,
-    write_text,
 )
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.bench import Progress
-    from zcluster.bench.loops import Load, OnProgress
+    from zcluster.bench.loops import OnProgress
     from zcluster.bench.sweep import Curve
-    from zcluster.bench.variants import Plan
-    from zcluster.bench.workload import KvWork
+    from zcluster.bench.variants import Variant
 
 F = TypeVar("F", bound=Callable[..., Any])
-SETTINGS: Final = ("engine", "nodes", "durability", "transport", "balance", "workers")
+CURVES_MAX: Final = 6
 CALLERS: Final = "1, 2, 4, …"
 
 
@@ -64,10 +65,7 @@ def _setting(*flags: str, kind: click.ParamType[Any] = click.STRING, metavar: st
     metavar="TIME",
     help="Warm-up time of each step, not measured (default 500ms).",
 )
-@click.option(
-    "--read-ratio", type=float, metavar="X", help="With kv: fraction of reads, 0 to 1 (default 0: writes only)."
-)
-@click.option("--value-size", type=int, metavar="BYTES", help="With kv: size of each value (default 256).")
+@kv_options
 @output_option
 @click.option("--svg", type=NEW_FILE, callback=take_output, metavar="FILE", help="Draw the curves to FILE as SVG.")
 @_setting("--engine", kind=click.Choice(["raft", "paxos", BOTH]), metavar="NAME,…", text="raft (default), paxos, both.")
@@ -95,27 +93,31 @@ def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
     the cluster can sustain. Use an open loop (bench kv --rate) to see how a stall delays the requests that arrive in
     it.
 
-    The knee is the step with the highest ratio of throughput to latency (p50). A curve that still rises at its last
-    step has none. Ctrl-C stops the sweep and shows the completed steps.
+    The plot marks the saturation: the load beyond which only latency grows. The knee is the step with the highest ratio
+    of throughput to latency (p50). A curve that still rises has neither. Ctrl-C shows the completed steps.
     """
+    from zcluster.bench.loops import result_so_far
+    from zcluster.cli.bench_plan import given_options
     from zcluster.errors import Error
 
-    load, work = _understood_steps(what, given)
-    plan = _plan(app, given, load, work)
+    options = given_options(given) | {"callers": given["callers_max"]}
+    variants = _variants(app, what, options)
     curves: list[Curve] = []
     cut_short: BaseException | None = None
     try:
-        if plan is None:
-            _measure_running(app, load, work, given["callers_max"], curves)
+        if variants:
+            _measure_temporary(app, variants, curves)
         else:
-            _measure_temporary(app, plan, curves)
+            _measure_running(app, what, options, curves)
     except (KeyboardInterrupt, Error) as error:
         if not any(curve.steps for curve in curves):
-            raise
+            if (partial := result_so_far(error)) is None:
+                raise
+            curves[0].steps.append(partial)
         cut_short = error
     measured = [curve for curve in curves if curve.steps]
     failures = _failures(measured)
-    _report(app, what, given, measured, failures, cut_short, is_temporary=plan is not None)
+    _report(app, what, given, measured, failures, cut_short, is_temporary=bool(variants))
     if cut_short is not None:
         raise cut_short  # what there is has been said: this adds the reason, and the exit code
     for failure in failures:
@@ -124,62 +126,32 @@ def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
         ctx.exit(CHECK_FAILED)
 
 
-def _understood_steps(what: str, given: dict[str, Any]) -> tuple[Load, KvWork | None]:
-    """Return each step's load, and the work of `kv`, or None for tasks.
+def _variants(app: App, what: str, options: dict[str, Any]) -> list[Variant]:
+    """Return the variants for temporary clusters, or none for the running one.
 
     Raises:
         click.UsageError: The options do not fit together.
     """
-    from zcluster.bench.loops import Load
-    from zcluster.bench.workload import KvWork
+    from zcluster.cli.bench_plan import choices_of, make_variants
 
-    load = Load(callers=given["callers_max"], duration_s=given["duration"], warmup_s=given["warmup"]).check()
-    chosen = {name: given[name] for name in ("read_ratio", "value_size") if given[name] is not None}
-    if what == "kv":
-        if given["balance"] or given["workers"]:
-            raise click.UsageError("--balance and --workers apply only to tasks; use: bench sweep tasks")
-        return load, KvWork(**chosen).check()
-    if chosen:
-        raise click.UsageError(
-            f"--{next(iter(chosen)).replace('_', '-')} applies only to kv: tasks do not read or write values"
-        )
-    return load, None
-
-
-def _plan(app: App, given: dict[str, Any], load: Load, work: KvWork | None) -> Plan | None:
-    """Return the plan for temporary clusters, or None for the running one.
-
-    Raises:
-        click.UsageError: The options do not fit together.
-    """
-    from zcluster.admin.directory import check_balance
-    from zcluster.bench.balancing import policy_names
-    from zcluster.bench.variants import Plan, make_variants
-    from zcluster.config import ENGINES
-
-    choices = {name: given[name] for name in SETTINGS if given[name]}
-    is_temporary = "engine" in choices or "balance" in choices or any(len(values) > 1 for values in choices.values())
-    check_belongs_together(app, is_temporary, given)
+    if what == "kv" and options.keys() & {"balance", "workers"}:
+        raise click.UsageError("--balance and --workers apply only to tasks; use: bench sweep tasks")
+    for name in ("read_ratio", "value_size", "keys", "distribution", "consistency"):
+        if what == "tasks" and name in options:
+            raise click.UsageError(f"--{name.replace('_', '-')} applies only to kv: tasks do not read or write values")
+    choices = choices_of(options)
+    varying = [name for name, values in choices.items() if len(values) > 1]
+    is_temporary = "engine" in choices or "balance" in choices or bool(varying)
+    check_belongs_together(app, is_temporary, options)
     if not is_temporary:
-        if given["workers"]:
+        if "workers" in options:
             raise click.UsageError("--workers applies only to temporary clusters: add --engine or --balance")
-        return None
-    if BOTH in given["engine"]:
-        choices["engine"] = ENGINES
-    if 0 in given["workers"]:
-        raise click.UsageError("--workers must be at least 1, or no task would run")
-    if work is not None:
-        choices["workers"] = (0,)
-    elif given["balance"]:
-        choices["balance"] = policy_names(given["balance"])
-        choices.setdefault("nodes", (1,))
-        choices.setdefault("workers", (POLICY_WORKERS,))
-    else:
-        choices.setdefault("workers", (1,))
-    variants = make_variants(choices, work)
-    for policy in choices.get("balance", ()):
-        check_balance({"balance": policy})
-    return Plan(variants, load, work, bool(given["balance"]), given["callers_max"])
+        return []
+    usual = {"nodes": 1, "workers": POLICY_WORKERS} if "balance" in options else {"workers": int(what == "tasks")}
+    variants = make_variants(what, options, choices, **usual)
+    if len(variants) > CURVES_MAX:
+        raise click.UsageError(f"a plot has at most {CURVES_MAX} curves; give fewer values of {' or '.join(varying)}")
+    return variants
 
 
 def _progress_of(app: App, label: str) -> OnProgress:
@@ -193,40 +165,44 @@ def _progress_of(app: App, label: str) -> OnProgress:
     return on_progress
 
 
-def _measure_running(app: App, load: Load, work: KvWork | None, callers_max: int, curves: list[Curve]) -> None:
+def _measure_running(app: App, what: str, options: dict[str, Any], curves: list[Curve]) -> None:
     """Add the running cluster's curve to `curves`, and show each step as soon as it is measured."""
     from zcluster.bench import header
-    from zcluster.bench.sweep import STEP_TITLES, Curve, run_sweep, step_line, sweep_settings
+    from zcluster.bench.sweep import STEP_TITLES, Curve, run_sweep, step_line
+    from zcluster.bench.variants import settings_of
+    from zcluster.cli.bench_plan import load_and_work
+    from zcluster.cli.bench_run import examine_running
 
+    load, work = load_and_work(what, options)
     curve = Curve("")
     curves.append(curve)
-    with app.connect(workers=work is None) as client:
-        app.show(header(CALLERS, sweep_settings(client, load, work)))
+    with app.connect(workers=what == "tasks") as client:
+        work, curve.caveats = examine_running(app, client, options, load, work)
+        app.show(header(CALLERS, settings_of(client, load, work)))
         app.show(STEP_TITLES)
         app.transient("   warming up …")
-        for step in run_sweep(client, load, work, callers_max, _progress_of(app, "")):
-            curve.steps.append(step)
+        for step in run_sweep(client, load, work, load.callers, _progress_of(app, "")):
+            curve.add(step, app.cluster().directory)
             app.show(step_line(step))
             app.transient("   next step …")
 
 
-def _measure_temporary(app: App, plan: Plan, curves: list[Curve]) -> None:
+def _measure_temporary(app: App, variants: list[Variant], curves: list[Curve]) -> None:
     """Add a curve for each variant to `curves`, and show each step as soon as it is measured."""
     from zcluster.bench import header
     from zcluster.bench.report import shared_settings
-    from zcluster.bench.sweep import STEP_TITLES, step_line
-    from zcluster.bench.variants import run_variants
+    from zcluster.bench.sweep import STEP_TITLES, run_variants, step_line
 
     def starts(curve: Curve) -> OnProgress:
         app.transient(f"   starting a cluster {curve.label} …")
         return _progress_of(app, curve.label)
 
-    for number, curve in enumerate(run_variants(plan, curves, starts)):
+    for number, curve in enumerate(run_variants(variants, curves, starts)):
         step = curve.steps[-1]
         if number == 0:
             of_variants = [
-                step.settings | {name: getattr(variant.settings, name) for name in SETTINGS}
-                for variant in plan.variants
+                step.settings | {name: getattr(variant.settings, name) for name in SETTING_OPTIONS}
+                for variant in variants
             ]
             app.show(header(CALLERS, shared_settings(of_variants)))
             app.show(STEP_TITLES)
@@ -268,8 +244,9 @@ def _report(
     from zcluster.bench.sweep import curves_to_json, stall_warnings, summary_lines
 
     encoded = curves_to_json(curves) | report_stalls(app, stall_warnings(curves)) | report_other_work(app, is_temporary)
+    encoded |= report_caveats(app, {curve.label: curve.caveats for curve in curves})
     if cut_short is not None:
-        encoded["error"] = reason(cut_short)
+        encoded |= {"partial": True, "error": reason(cut_short)}
     elif not all(curve.steps[-1].operations for curve in curves):
         encoded["error"] = no_result("; ".join(failures))
     if any(curve.steps[0].operations for curve in curves):
@@ -280,8 +257,8 @@ def _report(
             warnings = [*result_warnings(encoded), *failures]
             if cut_short is not None:
                 warnings.append(f"the sweep is incomplete: {reason(cut_short)['message']}")
-            write_text(given["svg"], to_svg(curves, f"Throughput and latency: zcluster {what}", conditions, warnings))
+            write_picture(
+                app, given["svg"], to_svg(curves, f"Throughput and latency: zcluster {what}", conditions, warnings)
+            )
         app.show("\n".join(["", *to_text(curves), "", *summary_lines(curves)]))
-        if given["svg"] not in (None, STREAM):
-            app.say(escape(f"wrote the plot to {given['svg']}"))
     app.emit(encoded)

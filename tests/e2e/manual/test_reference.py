@@ -76,7 +76,8 @@ scale 3
 top
 metrics
 metrics --scrape-config
-bench kv --duration 200ms --warmup 0s -o a.json
+bench kv --duration 200ms --warmup 0s -o a.json --rate 200 --read-ratio 0.5 --keys 9
+bench tasks --duration 200ms --warmup 0s --function os:getpid
 bench tasks --duration 200ms --warmup 0s --rate 10
 bench sweep --duration 200ms --warmup 0s --callers-max 2
 bench compare a.json a.json
@@ -134,8 +135,8 @@ completion bash
 help put
 version
 """
-RARE = {"url", "port", "previous_base64"}
-"""The fields of `dashboard` and `watch`, which never exit."""
+RARE = {"url", "port", "previous_base64", "partial"}
+"""The fields of `dashboard` and `watch`, which never exit, and of an interrupted `bench`."""
 SHELL = """
 import os, sys
 import zcluster.admin.lifecycle, zcluster.api

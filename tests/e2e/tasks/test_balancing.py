@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,7 @@ from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
 from tests.reference_page import assert_documented
 from zcluster.bench import balancing
-from zcluster.bench.loops import Load
 from zcluster.cli.status import status_text
-from zcluster.config import make_settings
 
 
 def test_round_robin_takes_over_from_a_loan_and_survives_a_backup(tmp_path: Path) -> None:
@@ -73,8 +72,8 @@ def test_policy_places_tasks_until_its_file_is_gone(tmp_path: Path, monkeypatch:
 def test_benchmark_reports_a_failing_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.py").write_text("def nothing(task, workers):\n    pass\n")
-    settings = make_settings(nodes=1, durability="none", balance="mine:nothing")
-    report = balancing.trials_to_json([balancing.run_trial(settings, Load(callers=2, duration_s=0.2, warmup_s=0))])
+    words = "bench tasks --balance mine:nothing,random -w 2 --callers 2 --duration 200ms --warmup 0 --json"
+    report = json.loads(z(*words.split(), code=8).stdout)
     assert (report["errors"], report["settings"]["task"]) == (0, "mixed")
     assert "it returned None" in report["policies"]["mine:nothing"]["policy_error"]
     assert_documented("bench tasks", report)

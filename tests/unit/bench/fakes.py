@@ -1,17 +1,31 @@
-"""A fake client that records its requests, and answers them immediately or on demand."""
+"""Fake clients, clusters and processes on the virtual clock. They record their requests."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import json
+import signal
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock, patch
 
+import pytest
+
+from tests.unit.bench.clock import BOOTED_S, Clock
 from tests.unit.cli.conftest import FakeKV
-from zcluster.bench.loops import Load
+from zcluster import events
+from zcluster.bench import loops, processes
+from zcluster.bench.loops import Answers, Load, Result
+from zcluster.config import Settings
 from zcluster.errors import Unknown
 
 SHORT = Load(callers=4, duration_s=0.3, warmup_s=0.05)
-"""Long enough for a machine so busy that we miss some of it."""
+WRITE_S = 0.01
+READ_S = 0.002
 
 
 class FakeAsyncKv:
@@ -21,17 +35,17 @@ class FakeAsyncKv:
         self.outstanding = 0
         self.outstanding_max = 0
         self.fail_every = 0
-        self.hang_on: int | None = None
-        self.release = asyncio.Event()
+        self.write_s = WRITE_S
+        self.interrupt_at = 0
 
-    async def _served(self) -> None:
+    async def _served(self, seconds: float) -> None:
         count = len(self.puts) + len(self.gets)
         self.outstanding += 1
         self.outstanding_max = max(self.outstanding, self.outstanding_max)
         try:
-            await asyncio.sleep(0)
-            if self.hang_on is not None and count >= self.hang_on:
-                await self.release.wait()
+            await asyncio.sleep(seconds)
+            if count == self.interrupt_at:
+                signal.raise_signal(signal.SIGINT)
             if self.fail_every and count % self.fail_every == 0:
                 raise Unknown("planted")
         finally:
@@ -39,12 +53,12 @@ class FakeAsyncKv:
 
     async def put(self, key: str, value: bytes, /) -> int:
         self.puts.append((key, value))
-        await self._served()
+        await self._served(self.write_s)
         return len(self.puts)
 
     async def get(self, key: str, /, *, consistency: str = "linearizable") -> bytes | None:
         self.gets.append((key, consistency))
-        await self._served()
+        await self._served(READ_S)
         return None
 
 
@@ -53,10 +67,10 @@ class FakeAio:
         self.kv = FakeAsyncKv()
         self.submitted = 0
 
-    async def submit(self, function: Callable[[], None]) -> None:
+    async def submit(self, function: Callable[..., None], *arguments: object) -> None:
         self.submitted += 1
-        await asyncio.sleep(0)
-        function()
+        await asyncio.sleep(WRITE_S)
+        function(*arguments)
 
 
 class FakeClient:
@@ -66,11 +80,105 @@ class FakeClient:
         self.submitted = 0
         self.closed = False
 
-    def submit(self, function: Callable[[], None]) -> Future[None]:
+    def submit(self, function: Callable[..., None], *arguments: object) -> Future[None]:
         self.submitted += 1
+        loops.time.sleep(WRITE_S)
         future: Future[None] = Future()
-        future.set_result(function())
+        future.set_result(function(*arguments))
         return future
 
     def close(self) -> None:
         self.closed = True
+
+
+def as_processes(clock: Clock, load: Load, calls: list[processes.Call], answers: Answers | None = None) -> Result:
+    """Do `run_processes` without processes: the callers run one after the other, each from the same time."""
+    caller = processes.Caller(lambda number: nullcontext(calls[number]))
+
+    def pipe_to(number: int) -> SimpleNamespace:
+        messages = ["ready"]
+
+        def start(schedule: Any) -> None:
+            clock.seconds = schedule.started / 1e9
+            processes._run_caller(caller, number, Mock(send=messages.append, recv=lambda: schedule))
+            assert messages.pop(0) == "ready"
+
+        return SimpleNamespace(send=start, poll=lambda _: True, recv=lambda: messages.pop(0))
+
+    with patch.object(processes, "_launched", return_value=nullcontext(list(map(pipe_to, range(len(calls)))))):
+        return processes.run_processes("kv", load, caller, {}, answers=answers)
+
+
+def quiet_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the real machine's load and file system out of the warnings."""
+    monkeypatch.setattr("zcluster.bench.other_work.read_processes", dict)
+    monkeypatch.setattr("zcluster.bench.other_work.OtherWork.cores", lambda *_: None)
+    monkeypatch.setattr("zcluster.bench.caveats.file_system", lambda _: "ext4")
+
+
+class Temporary:
+    """A temporary cluster, and its leader. A write or an append takes WRITE_S for each node."""
+
+    def __init__(self, world: World, settings: Settings) -> None:
+        self._world = world
+        self.settings = settings
+        self.directory = world.directory / f"cluster{len(world.clusters)}"
+        (self.directory / events.FILE).parent.mkdir(parents=True)
+        self.policy_error: str | None = None
+        client = self.client = FakeClient()
+        client.spec = SimpleNamespace(settings=settings, shares_data=False, nodes=())
+        client.aio.kv.write_s *= settings.nodes
+        client.aio.stream = lambda name: SimpleNamespace(append_all=lambda batch: client.aio.kv.put(name, batch))
+        self.stream = Mock(fetch=self._fetch)
+        client.stream = lambda name: self.stream
+
+    def _fetch(self) -> SimpleNamespace:
+        self._world.clock.sleep(READ_S)
+        return SimpleNamespace(records=[b""], start=0, end=1)
+
+    def log(self, event: str, after_s: float = 0, **fields: object) -> None:
+        seconds = self._world.clock.seconds + after_s
+        times = {"time_ms": round((BOOTED_S + seconds) * 1000), "monotonic_ns": round(seconds * 1e9)}
+        with open(self.directory / events.FILE, "a") as file:
+            print(json.dumps({"event": event, "node": "n1"} | times | fields), file=file)
+
+    def connect(self) -> nullcontext[FakeClient]:
+        return nullcontext(self.client)
+
+    def status(self) -> dict[str, Any]:
+        return {"nodes": [], "router": {"policy": {"error": self.policy_error}}}
+
+    def wait_leader(self) -> Temporary:
+        return self
+
+    def kill(self) -> None:
+        self.log("killed")
+        self._world.story.append(f"{self.settings.engine} killed")
+
+    def start(self) -> None:
+        self._world.story.append(f"{self.settings.engine} started again")
+
+    def wait_healthy(self) -> None:
+        self._world.story.append(f"{self.settings.engine} healthy")
+
+
+class World:
+    """Stands for `start_private`. `prepare` gets each new cluster."""
+
+    def __init__(self, clock: Clock, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.clock = clock
+        self.directory = directory
+        self.story: list[str] = []
+        self.clusters: list[Temporary] = []
+        self.prepare: Callable[[Temporary], None] = lambda cluster: None
+        monkeypatch.setattr("zcluster.bench.variants.start_private", self._start)
+        quiet_machine(monkeypatch)
+
+    @contextmanager
+    def _start(self, settings: Settings) -> Iterator[Temporary]:
+        self.clusters.append(Temporary(self, settings))
+        self.prepare(self.clusters[-1])
+        try:
+            yield self.clusters[-1]
+        finally:
+            self.story.append(f"{settings.engine} gone")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from zcluster.bench.engines import Measured
 from zcluster.bench.failover import Outage
 from zcluster.bench.loops import Result
 from zcluster.bench.recorder import Summary
+from zcluster.bench.rounds import Measured
 
 SETTINGS: dict[str, Any] = {
     "engine": "raft",
@@ -53,7 +53,7 @@ CURVE = [step(1, 100, 1000.0), step(2, 190, 1050.0), step(4, 300, 1300.0), step(
 
 
 def measured_as(engine: str, per_s: int, p50: float, outages_ms: tuple[float, ...] = ()) -> Measured:
-    measured = Measured()
+    measured = Measured(engine)
     settings = result().settings | {"engine": engine}
     for factor in (9, 10, 11):
         measured.results.append(

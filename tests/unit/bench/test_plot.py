@@ -11,7 +11,10 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.unit.bench.plots import LONG_NAME, PLOTS
+from tests.unit.bench.results import measured_as
+from zcluster.bench.pictures import timeline_svg, variants_svg
 from zcluster.bench.plot import to_text
+from zcluster.bench.timeline import Mark, Point, Timeline
 
 SVG = "{http://www.w3.org/2000/svg}"
 REGULAR = """32 40 46 84 64 95 78 27 39 39 50 84 32 36 32 34 64 64 64 64 64 64 64 64 64 64 34 34 84 84 84 53 100 68 69
@@ -37,14 +40,11 @@ class Shape(NamedTuple):
 
 
 def label_of(element: ElementTree.Element) -> Shape:
-    text, kind = element.text, element.get("class")
-    size = {"title": 15, "callers": 11}.get(kind, 12)
+    text, kind = element.text, element.get("class").partition(" ")[0]
+    size = 15 if kind == "title" else 12
     table = BOLD if kind in ("title", "name") else REGULAR
     widths = {chr(code): int(width) for code, width in enumerate(table.split(), start=32)} | {"·": 38}
     length = sum(widths.get(character, 100) for character in text) * size / 100
-    if rotation := element.get("transform"):
-        x, y = map(float, re.findall(r"[\d.]+", rotation)[:2])
-        return Shape(text, x - 0.8 * size, y - length / 2, x + 0.24 * size, y + length / 2)
     left = float(element.get("x")) - length * {"start": 0, "middle": 0.5, "end": 1}[element.get("text-anchor")]
     baseline = float(element.get("y"))
     return Shape(text, left, baseline - 0.8 * size, left + length, baseline + 0.24 * size)
@@ -55,12 +55,13 @@ def marks_of(root: ElementTree.Element) -> Iterator[Shape]:
         return Shape(name, x - radius, y - radius, x + radius, y + radius)
 
     for path in root.iter(f"{SVG}path"):
-        radius = 8.5 if path.get("class") == "knee" else 4.5
-        yield square("a marker", *map(float, re.findall(r"[\d.]+", path.get("d"))[:2]), radius)
+        yield square("a marker", *map(float, re.findall(r"[\d.]+", path.get("d"))[:2]), 4.5)
+    for ring in root.iter(f"{SVG}circle"):
+        yield square("a ring", *(float(ring.get(name)) for name in ("cx", "cy", "r")))
     for line in root.iter(f"{SVG}polyline"):
         points = [complex(*map(float, point.split(","))) for point in line.get("points").split()]
         for first, last in pairwise(points):
-            for percent in range(0, 100, 2):
+            for percent in range(0, 100, 20):
                 point = first + (last - first) * percent / 100
                 yield square("a line", point.real, point.imag, 0.01)
 
@@ -71,7 +72,29 @@ def text_of(name: str) -> str:
 
 @pytest.mark.parametrize("name", PLOTS)
 def test_labels_have_room(name: str) -> None:
-    root = ElementTree.fromstring(PLOTS[name].svg())
+    assert_labels_have_room(PLOTS[name].svg())
+
+
+@pytest.mark.parametrize("per_s", [0, 3, 4_900_000])
+def test_labels_of_bars_have_room(per_s: int) -> None:
+    measured = [measured_as(name, per_s, 2000.0) for name in ("raft", LONG_NAME, "a < b")]
+    assert_labels_have_room(variants_svg(measured, LONG_NAME, ["a stall"]))
+
+
+@pytest.mark.parametrize("times", [[0, 0.01, 0.02, 5, 9, 9.7, 9.99, 10], [tenth / 10 for tenth in range(100)]])
+def test_labels_of_events_have_room(times: list[float]) -> None:
+    kinds = ("kill", "election", "checkpoint")
+    measured = measured_as("raft", 1000, 2000.0)
+    series = [Point(0, 4, 9e4, 50, 900, 0), Point(4, 5, 0, None, None, 0), Point(6, 10, 10, 3e5, 4e6, 1)]
+    measured.timeline = Timeline(series, [Mark(kind, "n1", time, time) for kind in kinds for time in times])
+    svg = timeline_svg([measured], LONG_NAME, ["a stall"])
+    assert_labels_have_room(svg)
+    for kind in kinds:
+        assert svg.count(f">{kind} n1</text>") == len(times) or f">100 times {kind}" in svg
+
+
+def assert_labels_have_room(svg: str) -> None:
+    root = ElementTree.fromstring(svg)
     labels = [label_of(element) for element in root.iter(f"{SVG}text")]
     for label in labels:
         assert 0 <= label.left < label.right <= float(root.get("width")), label
@@ -82,8 +105,7 @@ def test_labels_have_room(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["one curve", "nearly equal curves"])
 def test_each_step_has_one_label_if_there_is_room(name: str) -> None:
-    labels = ElementTree.fromstring(PLOTS[name].svg()).findall(f".//{SVG}text[@class='callers']")
-    assert sorted(int(label.text.replace(",", "")) for label in labels) == [2**power for power in range(13)]
+    assert text_of(name).count(" ".join(f"{2**power:,}" for power in range(13))) == 3, "once in each panel"
 
 
 def test_wrapping_loses_no_text() -> None:

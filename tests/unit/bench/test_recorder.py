@@ -85,3 +85,9 @@ def test_an_empty_recorder_summarises_to_zero() -> None:
 def test_summary_is_in_microseconds() -> None:
     summary = filled([1_000, 2_000, 3_000], 10).summary()
     assert summary == Summary(count=3, mean=2.0, p50=2.0, p90=3.0, p99=3.0, p999=3.0, max=3.0)
+
+
+def test_histogram_has_four_buckets_for_each_doubling() -> None:
+    for exact_max in (2, 100):
+        found = filled([1024, 1279, 1280, 2047, 2048, 2559], exact_max).histogram()
+        assert found == {1279: 2, 1535: 1, 2047: 1, 2559: 2}

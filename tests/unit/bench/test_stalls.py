@@ -3,56 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import selectors
-import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, TypeVar
 
 import pytest
 
+from tests.unit.bench.clock import Clock
+from tests.unit.bench.fakes import as_processes
 from tests.unit.bench.results import result
-from zcluster.bench.engines import median_result
 from zcluster.bench.failover import Outage, strike_under_load
 from zcluster.bench.loops import ANSWER_S, Load, Progress, Result, drive, run_blocking
 from zcluster.bench.recorder import Summary
 from zcluster.bench.report import check_objectives, parse_objective, progress_line, stall_warning, to_json
+from zcluster.bench.rounds import median_result
 from zcluster.bench.workload import KvWork
 from zcluster.errors import Timeout
 
-T = TypeVar("T")
 CALL_S = 0.01
 FOREVER = 1e6
-
-
-class Clock(selectors.SelectSelector):
-    """Advances whenever the program would wait."""
-
-    seconds = 0.0
-
-    def sleep(self, seconds: float) -> None:
-        self.seconds += seconds
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        self.sleep(timeout or 0)
-        return []
-
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        loop = asyncio.SelectorEventLoop(self)
-        loop.time = lambda: self.seconds
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            return runner.run(coroutine)
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    clock = Clock()
-    fake = SimpleNamespace(
-        perf_counter_ns=lambda: round(clock.seconds * 1e9), sleep=clock.sleep, process_time=time.process_time
-    )
-    for module in ("loops", "failover"):
-        monkeypatch.setattr(f"zcluster.bench.{module}.time", fake)
-    return clock
 
 
 class Target:
@@ -84,13 +52,15 @@ class Target:
 Measure = Callable[[Target], Result]
 
 
-@pytest.fixture(params=["closed", "open", "blocking"])
+@pytest.fixture(params=["closed", "open", "blocking", "process"])
 def measure(request: pytest.FixtureRequest, clock: Clock) -> Measure:
     """Warm up until second 1, and measure until second 9."""
+    if request.param == "process":
+        return lambda target: as_processes(clock, Load(callers=1, duration_s=8), [target.blocking_request])
     if request.param == "blocking":
         return lambda target: run_blocking("kv", Load(callers=1, duration_s=8), target.blocking_request, {}, None)
     load = Load(callers=2, duration_s=8, rate=50 if request.param == "open" else None)
-    return lambda target: clock.run(drive("kv", load, target.request, {}))
+    return lambda target: asyncio.run(drive("kv", load, target.request, {}))
 
 
 @pytest.mark.parametrize(
@@ -134,20 +104,20 @@ def test_quick_failures_are_a_stall(clock: Clock, measure: Measure) -> None:
 
 
 def test_low_rate_is_no_stall(clock: Clock) -> None:
-    found = clock.run(drive("kv", Load(rate=0.5), Target(clock).request, {}))
+    found = asyncio.run(drive("kv", Load(rate=0.5), Target(clock).request, {}))
     assert (found.operations, stall_warning(found)) == (5, None)
 
 
 def test_one_stalled_caller_among_others_gets_a_warning(clock: Clock) -> None:
     waits = iter([4.0])
-    found = clock.run(drive("kv", Load(callers=2), lambda: asyncio.sleep(next(waits, CALL_S)), {}))
+    found = asyncio.run(drive("kv", Load(callers=2), lambda: asyncio.sleep(next(waits, CALL_S)), {}))
     assert found.stall_s == 0
     assert stall_warning(found) == "some requests stalled: the longest wait was 4000 ms, although p99 is 10.0 ms"
 
 
 def test_progress_shows_the_stall(clock: Clock) -> None:
     seen: list[Progress] = []
-    clock.run(drive("kv", Load(callers=1, duration_s=4), Target(clock, (0, 2.5)).request, {}, seen.append))
+    asyncio.run(drive("kv", Load(callers=1, duration_s=4), Target(clock, (0, 2.5)).request, {}, seen.append))
     assert "p50" not in progress_line(seen[0])
     assert [each.max_us for each in seen[:3]] == pytest.approx([0, 2.5e6, CALL_S * 1e6])
 
@@ -165,16 +135,10 @@ def test_merged_rounds_keep_the_stall_of_an_empty_round() -> None:
         ([(1, 1.05), (2, 2.8)], "no request succeeded for 0.8 s"),
     ],
 )
-def test_recovery_time_hides_no_stall(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch, pauses: list[tuple[float, float]], warning: str | None
-) -> None:
-    async def without_thread(function: Callable[[], T]) -> T:
-        return function()
-
-    monkeypatch.setattr(asyncio, "to_thread", without_thread)
+def test_recovery_time_hides_no_stall(clock: Clock, pauses: list[tuple[float, float]], warning: str | None) -> None:
     client = SimpleNamespace(aio=SimpleNamespace(kv=SimpleNamespace(put=Target(clock, *pauses).request, get=None)))
     load = Load(callers=1, duration_s=3, warmup_s=0, gap_ms=20)
-    outage = clock.run(strike_under_load(client, load, KvWork(), 1, lambda: None))
+    outage = asyncio.run(strike_under_load(client, load, KvWork(), 1, lambda: None))
     if warning is None:
         assert (round(outage.ms), outage.warning()) == (700, None)
     else:
@@ -183,3 +147,19 @@ def test_recovery_time_hides_no_stall(
 
 def test_request_that_outlasts_the_outage_gets_a_warning() -> None:
     assert "a request waited 3.0 s" in Outage(20.0, result(latency=Summary(max=3e6))).warning()
+
+
+@pytest.mark.parametrize(("second", "stall_s"), [((0, 3), 2), ((2, 5), 1), ((4, 5), 0)])
+def test_stall_is_a_time_in_which_no_process_succeeds(clock: Clock, second: tuple[float, float], stall_s: int) -> None:
+    calls = [Target(clock, pause).blocking_request for pause in ((0, 3), second)]
+    found = as_processes(clock, Load(callers=2, duration_s=8), calls)
+    assert (found.stall_s, found.latency.max / 1e6) == pytest.approx((stall_s, 3), abs=0.02)
+
+
+def test_series_has_the_stall_and_its_failures(clock: Clock, measure: Measure) -> None:
+    found = measure(Target(clock, (3, 6), timeout_s=2))
+    empty = [each for each in found.slices if not each.count]
+    assert (empty[0].begin_ns / 1e9, empty[-1].end_ns / 1e9) == pytest.approx((3, 6), abs=0.05)
+    assert sum(each.errors for each in empty) == found.errors > 0
+    assert sum(each.count for each in found.slices) == pytest.approx(found.operations, abs=found.callers)
+    assert sum(found.histogram.values()) == found.operations

@@ -9,12 +9,19 @@ import pytest
 from tests.unit.bench.fakes import FakeClient
 from tests.unit.bench.results import CURVE, step
 from zcluster.bench.loops import Load, Result
-from zcluster.bench.plot import Scale, ticks, to_svg, to_text
+from zcluster.bench.plot import to_svg, to_text
 from zcluster.bench.report import PROMISED
+from zcluster.bench.svg import Scale, ticks
 from zcluster.bench.sweep import Curve, curve_to_json, find_knee, run_steps, run_sweep, summary_lines
+from zcluster.bench.variants import OwnTasks, Work
 from zcluster.bench.workload import KvWork
 
 SVG = "{http://www.w3.org/2000/svg}"
+PANELS = ("throughput", "p50", "p99")
+
+
+def points_of(root: ElementTree.Element, panel: str, curve: int) -> list[str]:
+    return root.find(f"{SVG}polyline[@class='{panel} curve{curve}']").get("points").split()
 
 
 @pytest.mark.parametrize(
@@ -45,6 +52,7 @@ def test_knee_has_most_throughput_per_latency() -> None:
     assert summary_lines([Curve("", CURVE)]) == [
         "knee  4 callers: 300/s, p50 1.30, p99 3.90 ms",
         "peak  8 callers: 310/s, p50 2.60, p99 7.80 ms",
+        "beyond 4 callers, only latency grows",
     ]
 
 
@@ -56,12 +64,30 @@ def test_a_sweep_that_still_rises_has_no_knee(steps: list[Result]) -> None:
     assert "┊" not in "".join(to_text(curves))
     assert "raise --callers-max" in summary_lines(curves)[0]
     svg = to_svg(curves, "", "")
-    assert 'class="knee"' not in svg and "the knee" not in svg
+    assert "<circle" not in svg and "only latency grows" not in svg and "saturation not reached" in svg
 
 
-def test_knee_is_marked_and_in_the_key() -> None:
+def test_saturation_is_ringed_and_in_the_key() -> None:
     svg = to_svg([Curve("rising", CURVE[:3]), Curve("level", CURVE)], "", "")
-    assert svg.count('<path class="knee"') == svg.count("cross: the knee") == 1
+    root = ElementTree.fromstring(svg)
+    rings = [f"{ring.get('cx')},{ring.get('cy')}" for ring in root.iter(f"{SVG}circle")]
+    assert rings == [points_of(root, panel, 1)[2] for panel in PANELS]
+    assert svg.count("ring: beyond it") == 1
+
+
+@pytest.mark.parametrize(
+    ("rates", "callers"),
+    [
+        ([100, 100, 100], 1),
+        ([50, 85, 95, 100, 99], 4),
+        ([50, 100, 60, 30], 2),
+        ([50, 100, 100], None),
+        ([50, 50, 50, 99], None),
+    ],
+)
+def test_saturation_needs_two_later_steps(rates: list[int], callers: int | None) -> None:
+    steps = [step(2**power, rate) for power, rate in enumerate(rates)]
+    assert curve_to_json(steps)["saturation"] == (callers and {"callers": callers})
 
 
 def test_curve_json() -> None:
@@ -71,13 +97,13 @@ def test_curve_json() -> None:
     assert [each["callers"] for each in found["steps"]] == [1, 2, 4, 8, 16]
 
 
-@pytest.mark.parametrize(("work", "kind"), [(KvWork(), "kv"), (None, "tasks")])
-def test_each_step_has_its_callers_under_way(work: KvWork | None, kind: str) -> None:
+@pytest.mark.parametrize(("work", "kind"), [(KvWork(), "kv"), (OwnTasks.NOOP, "tasks")])
+def test_each_step_has_its_callers_under_way(work: Work, kind: str) -> None:
     client = FakeClient()
     steps = list(run_sweep(client, Load(duration_s=0.3, warmup_s=0.0), work, 2))
     assert [(each.kind, each.callers) for each in steps] == [(kind, 1), (kind, 2)]
     assert client.submitted == 0, "one caller is measured by the same calls as many"
-    assert client.aio.kv.outstanding_max == (2 if work else 0)
+    assert client.aio.kv.outstanding_max == (2 if kind == "kv" else 0)
 
 
 def test_svg_shows_every_step_of_every_curve() -> None:
@@ -87,19 +113,18 @@ def test_svg_shows_every_step_of_every_curve() -> None:
         Curve("broken", [step(1, 0)]),
     ]
     root = ElementTree.fromstring(to_svg(curves, "a & c", "2 cores"))
-    assert {"a & c", "2 cores", "latency, ms"} <= {text.text for text in root.iter(f"{SVG}text")}
-    groups = list(root.iter(f"{SVG}g"))
-    assert [group.find(f"{SVG}text").text for group in groups] == [
-        "a < b: at most 310/s",
-        "faster: at most 9,000/s; no knee, still rising",
+    assert {"a & c", "2 cores", "median latency, ms"} <= {text.text for text in root.iter(f"{SVG}text")}
+    assert [text.text for text in root.iter(f"{SVG}text") if "name" in text.get("class")] == [
+        "a < b: at most 310/s; beyond 4 callers, only latency grows",
+        "faster: at most 9,000/s; saturation not reached by 2 callers",
         "broken: no result",
     ]
-    for name in ("p50", "p99"):
-        lines = [group.find(f"{SVG}polyline[@class='{name}']").get("points").split() for group in groups]
+    for name in PANELS:
+        lines = [points_of(root, name, curve) for curve in range(3)]
         assert [len(line) for line in lines] == [5, 2, 0]
         for point in (*lines[0], *lines[1]):
             x, y = map(float, point.split(","))
-            assert 64 <= x <= 730 and 125 <= y <= 455
+            assert 64 <= x <= 730 and 125 <= y <= float(root.get("height")) - 40
 
 
 def test_text_curve_shows_knee() -> None:
@@ -110,7 +135,7 @@ def test_text_curve_shows_knee() -> None:
 
 
 def test_one_step_is_a_curve_too() -> None:
-    assert to_svg([Curve("", CURVE[:1])], "", "").count("<title>") == 2
+    assert to_svg([Curve("", CURVE[:1])], "", "").count("<title>") == len(PANELS)
     assert to_text([Curve("", CURVE[:1])])
 
 

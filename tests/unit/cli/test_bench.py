@@ -12,16 +12,19 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from tests.unit.bench.clock import Clock
+from tests.unit.bench.fakes import World, quiet_machine
 from tests.unit.bench.results import CURVE, measured_as, step
-from tests.unit.cli.conftest import FakeCluster, Run
+from tests.unit.cli.conftest import FakeCluster, Run, a_status
 from zcluster.bench import Summary
-from zcluster.bench.balancing import Trial
-from zcluster.bench.engines import Measured, Plan
 from zcluster.bench.failover import Outage
 from zcluster.bench.loops import Load, Progress, Result
+from zcluster.bench.rounds import Measured, Plan
+from zcluster.bench.variants import OwnTasks, Work
 from zcluster.bench.workload import KvWork
 from zcluster.config import BALANCERS, Settings
 from zcluster.errors import Timeout
+from zcluster.status.records import Capacity
 
 SETTINGS = {
     "engine": "raft",
@@ -39,6 +42,11 @@ SETTINGS = {
     "python": "3.11",
     "libzmq": "4.3",
 }
+
+
+@pytest.fixture(autouse=True)
+def quiet(monkeypatch: pytest.MonkeyPatch) -> None:
+    quiet_machine(monkeypatch)
 
 
 class FakeBench:
@@ -77,8 +85,8 @@ class FakeBench:
 @pytest.fixture
 def bench(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeBench:
     fake = FakeBench()
-    monkeypatch.setattr("zcluster.bench.run_kv", fake.kv)
-    monkeypatch.setattr("zcluster.bench.run_tasks", fake.tasks)
+    monkeypatch.setattr("zcluster.bench.workload.run_kv", fake.kv)
+    monkeypatch.setattr("zcluster.bench.workload.run_tasks", fake.tasks)
     return fake
 
 
@@ -201,15 +209,15 @@ class FakeRounds:
         self.ends_with: BaseException | None = None
         self.ends_after = 2
 
-    def __call__(self, plan: Plan, measured: dict[str, Measured], watcher: Any) -> None:
+    def __call__(self, plan: Plan, measured: list[Measured], watcher: Any) -> None:
         self.plans.append(plan)
-        for engine in plan.engines[: self.ends_after]:
-            done = measured_as(engine, 1000, 2000.0, (4.0, 5.0) if plan.kills else ())
-            watcher.starts(1, engine)(Progress(1.0, 500, 500.0, 2100.0, 5000.0, 11_000.0, 0))
-            watcher.measured(1, engine, done.results[0], 1.5)
+        for variant in plan.variants[: self.ends_after]:
+            done = measured_as(variant.label, 1000, 2000.0, (4.0, 5.0) if plan.kills else ())
+            watcher.starts(1, variant)(Progress(1.0, 500, 500.0, 2100.0, 5000.0, 11_000.0, 0))
+            watcher.measured(done.results[0])
             for kill, outage in enumerate(done.outages, start=1):
-                watcher.killed(1, engine, kill, Outage(outage.ms, outage.result))
-            measured[engine] = done
+                watcher.killed(kill, Outage(outage.ms, outage.result))
+            measured.append(done)
         if self.ends_with is not None:
             raise self.ends_with
 
@@ -217,7 +225,7 @@ class FakeRounds:
 @pytest.fixture
 def rounds(monkeypatch: pytest.MonkeyPatch) -> FakeRounds:
     fake = FakeRounds()
-    monkeypatch.setattr("zcluster.bench.engines.run_rounds", fake)
+    monkeypatch.setattr("zcluster.bench.rounds.run_rounds", fake)
     monkeypatch.setattr("signal.signal", lambda number, handler: None)
     return fake
 
@@ -229,18 +237,19 @@ def test_options_become_a_plan(run: Run, rounds: FakeRounds) -> None:
     )
     assert run("bench", "kv", "--engine", "paxos", *options.split()).exit_code == 0
     usual, chosen = rounds.plans
-    assert (usual.engines, usual.rounds, usual.kills, usual.load) == (("raft", "paxos"), 3, 0, Load())
-    assert (usual.settings.nodes, usual.settings.workers, usual.settings.durability) == (3, 0, "fsync")
-    assert (chosen.engines, chosen.rounds, chosen.kills) == (("paxos",), 7, 4)
-    assert (chosen.load, chosen.work) == (Load(callers=64, duration_s=2.0), KvWork(read_ratio=0.9))
-    known = chosen.settings
-    assert (known.nodes, known.durability, known.transport) == (5, "none", "tcp")
+    assert (usual.rounds, usual.kills, chosen.rounds, chosen.kills) == (3, 0, 7, 4)
+    assert [(each.settings, each.load) for each in usual.variants] == [
+        (Settings(engine=engine, nodes=3, workers=0, durability="fsync"), Load()) for engine in ("raft", "paxos")
+    ]
+    (variant,) = chosen.variants
+    assert (variant.load, variant.work) == (Load(callers=64, duration_s=2.0), KvWork(read_ratio=0.9))
+    assert variant.settings == Settings(engine="paxos", nodes=5, workers=0, durability="none", transport="tcp")
 
 
 def test_a_repeated_option_is_never_dropped_in_silence(run: Run, rounds: FakeRounds) -> None:
     done = run("bench", "kv", "--engine", "raft", "--engine", "paxos", "-n", "3", "-n", "5")
-    assert (rounds.plans[0].engines, rounds.plans[0].settings.nodes) == (("raft", "paxos"), 5)
-    assert "to compare: bench sweep --nodes 3,5" in done.stderr
+    assert [(each.label, each.settings.nodes) for each in rounds.plans[0].variants] == [("raft", 5), ("paxos", 5)]
+    assert "to compare: --vary nodes=3,5" in done.stderr
 
 
 def test_defaults_of_one_engine(run: Run, rounds: FakeRounds) -> None:
@@ -328,7 +337,7 @@ class FakeSweep:
         self.steps = CURVE
         self.ends_with: BaseException | None = None
 
-    def __call__(self, _: Any, load: Load, work: KvWork | None, callers_max: int, on_progress: Any) -> Iterator[Result]:
+    def __call__(self, _: Any, load: Load, work: Work, callers_max: int, on_progress: Any) -> Iterator[Result]:
         self.calls.append((load.duration_s, work, callers_max))
         yield from self.steps
         if self.ends_with is not None:
@@ -351,7 +360,7 @@ def test_sweep_shows_writes_and_draws(run: Run, sweep: FakeSweep) -> None:
     assert Path("a.svg").read_text().startswith("<svg ")
     assert json.loads(run("bench", "sweep", "--json").stdout) == json.loads(Path("a.json").read_text())
     assert run("bench", "sweep", "tasks").exit_code == 0
-    assert sweep.calls[-1] == (2.0, None, 4096)
+    assert sweep.calls[-1] == (2.0, OwnTasks.NOOP, 4096)
 
 
 def test_interrupted_sweep_keeps_steps(run: Run, sweep: FakeSweep) -> None:
@@ -360,6 +369,7 @@ def test_interrupted_sweep_keeps_steps(run: Run, sweep: FakeSweep) -> None:
     assert done.exit_code == 130
     found = json.loads(done.stdout)
     assert (len(found["steps"]), found["error"]["type"]) == (5, "Interrupted")
+    assert found["partial"] is True
     assert json.loads(Path("a.json").read_text()) == found
     judged = run("bench", "compare", "a.json", "a.json", "--tolerance", "10%")
     assert (judged.exit_code, judged.stderr) == (8, "error: B is worse: it is incomplete: interrupted\n")
@@ -400,7 +410,7 @@ def test_wrong_options_are_2_before_anything_runs_of_sweep(run: Run, sweep: Fake
 
 def test_clusters_take_turns_and_share_one_plot(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def start(settings: Settings) -> Any:
-        return nullcontext(SimpleNamespace(connect=lambda: nullcontext(settings)))
+        return nullcontext(SimpleNamespace(directory=Path(), connect=lambda: nullcontext(settings)))
 
     def steps(settings: Settings, *_: Any) -> Iterator[Result]:
         for each in CURVE[: settings.nodes]:
@@ -408,7 +418,7 @@ def test_clusters_take_turns_and_share_one_plot(run: Run, monkeypatch: pytest.Mo
             yield replace(each, settings=each.settings | {"nodes": settings.nodes})
 
     turns: list[int] = []
-    monkeypatch.setattr("zcluster.bench.engines.start_private", start)
+    monkeypatch.setattr("zcluster.bench.variants.start_private", start)
     monkeypatch.setattr("zcluster.bench.sweep.run_sweep", steps)
     done = run("bench", "sweep", "-n", "3", "-n", "5", "--svg", "a.svg", "-o", "a.json")
     assert (done.exit_code, turns) == (0, [3, 5, 5, 3, 3, 5, 5, 5])
@@ -449,15 +459,17 @@ def test_compare_refuses_other_files(run: Run) -> None:
     assert run("bench", "compare", "a.txt", "absent").exit_code == 2
 
 
-def test_policies_are_compared(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    def trial(settings: Settings, load: Load, on_progress: Any) -> Trial:
+def test_policies_are_compared(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def mix(client: Any, load: Load, on_progress: Any) -> Result:
+        settings = client.spec.settings
         assert settings.workers == 3
         if settings.balance == "power_of_two" and load.callers == 1:
             raise KeyboardInterrupt
-        failure = "ValueError: \x1b[2J" if settings.balance == "mine:bad" else None
-        return Trial(settings.balance, FakeBench().tasks(None, load, on_progress), failure)
+        world.clusters[-1].policy_error = "ValueError: \x1b[2J" if settings.balance == "mine:bad" else None
+        return FakeBench().tasks(None, load, on_progress)
 
-    monkeypatch.setattr("zcluster.bench.balancing.run_trial", trial)
+    world = World(Clock().install(monkeypatch), tmp_path, monkeypatch)
+    monkeypatch.setattr("zcluster.bench.balancing.run_mix", mix)
     monkeypatch.setattr("zcluster.tasks.balancing.check_policy", lambda policy, paths: None)
     command = ("bench", "tasks", "-w", "3", "--balance")
     done = run(*command, "mine:good", "--json")
@@ -474,13 +486,14 @@ def test_policies_are_compared(run: Run, monkeypatch: pytest.MonkeyPatch) -> Non
     assert run("bench", "tasks", "--balance", "random", "-w", "1").exit_code == 2
 
 
-def test_all_policies_with_shares_and_round_trips(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    def trial(settings: Settings, load: Load, on_progress: Any) -> Trial:
-        mixed = replace(step(16, 100), tasks_by_worker={"n1.w1": 75, "n1.w2": 25}, direct_tasks=0)
-        round_trip = replace(step(1, 100), direct_tasks=100 if settings.balance == "auto" else 0)
-        return Trial(settings.balance, mixed, None, round_trip)
+def test_all_policies_with_shares_and_round_trips(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def round_trips(client: Any, load: Load) -> Result:
+        return replace(step(1, 100), direct_tasks=100 if client.spec.settings.balance == "auto" else 0)
 
-    monkeypatch.setattr("zcluster.bench.balancing.run_trial", trial)
+    World(Clock(), tmp_path, monkeypatch)
+    of_mix = replace(step(16, 100), tasks_by_worker={"n1.w1": 75, "n1.w2": 25}, direct_tasks=0)
+    monkeypatch.setattr("zcluster.bench.balancing.run_mix", lambda *_: of_mix)
+    monkeypatch.setattr("zcluster.bench.balancing.run_round_trips", round_trips)
     lines = run("bench", "tasks", "--balance", "all").stdout.splitlines()
     for policy in BALANCERS:
         mixed, round_trip = (line for line in lines if line.startswith(f"{policy} "))
@@ -495,7 +508,7 @@ def test_all_policies_with_shares_and_round_trips(run: Run, monkeypatch: pytest.
 
 def test_tasks_show_shares_path_and_a_hint(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     found = replace(step(1, 100), kind="tasks", tasks_by_worker={"n1.w1": 100, "n2.w1": 0}, direct_tasks=90)
-    monkeypatch.setattr("zcluster.bench.run_tasks", lambda *_: found)
+    monkeypatch.setattr("zcluster.bench.workload.run_tasks", lambda *_: found)
     path = "90% direct to a lent worker, 10% through the router"
     assert run("bench", "tasks", "-o", "a.json").stdout.splitlines()[-3:] == [
         f"path       {path}",
@@ -506,23 +519,24 @@ def test_tasks_show_shares_path_and_a_hint(run: Run, cluster: FakeCluster, monke
 
 
 def test_stall_is_reported_and_saved(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.bench.run_kv", lambda *_: replace(step(1, 100), stall_s=4.0))
+    monkeypatch.setattr("zcluster.bench.workload.run_kv", lambda *_: replace(step(1, 100), stall_s=4.0))
     done = run("bench", "kv", "--json", "-o", "a.json")
     (warning,) = json.loads(done.stdout)["stalls"]
     assert (done.exit_code, done.stderr) == (0, f"warning: {warning}\n")
     assert f"warning: B: {warning}" in run("bench", "compare", "a.json", "a.json").stderr
-    monkeypatch.setattr("zcluster.bench.run_kv", lambda *_: replace(step(1, 0), stall_s=4.0))
+    monkeypatch.setattr("zcluster.bench.workload.run_kv", lambda *_: replace(step(1, 0), stall_s=4.0))
     paused = run("bench", "kv")
     assert paused.exit_code == 8 and "4.0 s" in paused.stderr and "raise --duration" not in paused.stderr
 
 
 def test_stalls_of_rounds_and_kills_are_reported(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    def rounds(plan: Plan, measured: dict[str, Measured], watcher: Any) -> None:
-        done = measured["raft"] = measured_as("raft", 1000, 2000.0, (4.0, 5.0))
+    def rounds(plan: Plan, measured: list[Measured], watcher: Any) -> None:
+        done = measured_as("raft", 1000, 2000.0, (4.0, 5.0))
         done.results[1] = replace(done.results[1], stall_s=2.0)
         done.outages.append(Outage(9000.0, step(1, 0), has_ended=False))
+        measured.append(done)
 
-    monkeypatch.setattr("zcluster.bench.engines.run_rounds", rounds)
+    monkeypatch.setattr("zcluster.bench.rounds.run_rounds", rounds)
     stalls = json.loads(run("bench", "kv", "--engine", "raft", "--failover", "2", "--json").stdout)["stalls"]
     assert [warning.partition(":")[0] for warning in stalls] == ["raft, round 2", "raft, round 2, kill 1"]
 
@@ -564,6 +578,48 @@ def test_objective_met_by_a_stalled_closed_loop_gets_a_warning(
     code: int,
     is_warned: bool,
 ) -> None:
-    monkeypatch.setattr("zcluster.bench.run_kv", lambda *_: replace(step(1, 100), stall_s=stall_s))
+    found = replace(step(1, 100), stall_s=stall_s, mode="open" if "--rate" in words else "closed")
+    monkeypatch.setattr("zcluster.bench.workload.run_kv", lambda *_: found)
     done = run("bench", "kv", *words.split())
     assert (done.exit_code, "hides the stall" in done.stderr) == (code, is_warned)
+
+
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        ("kv --keys 7", 0),
+        ("kv --keys 9", 2),
+        ("kv", 2),
+        ("sweep", 2),
+        ("streams --batch 9", 2),
+        ("kv --rate 0.5", 0),
+        ("kv --rate 0.5 --warmup 9 --keys 10000", 2),
+        ("kv --rate 0.5 --read-ratio 0.5", 2),
+    ],
+)
+def test_load_must_fit_the_free_room(run: Run, cluster: FakeCluster, bench: FakeBench, words: str, code: int) -> None:
+    limits = {"store_bytes": "quota_bytes", "streams_bytes": "streams_bytes_max"}
+    cluster.found = a_status(
+        capacities=[Capacity(*names, used=99_000_000, limit=100_000_000) for names in limits.items()]
+    )
+    done = run("bench", *words.split(), "--value-size", "100000")
+    assert (done.exit_code, bool(bench.calls), "may take 80%" in done.stderr) == (code, not code, bool(code))
+
+
+def test_ample_room_gets_fewer_keys_unless_they_are_given(run: Run, cluster: FakeCluster, bench: FakeBench) -> None:
+    cluster.found = a_status(capacities=[Capacity("store_bytes", "quota_bytes", 0, 500 << 20)])
+    assert "using --keys 399" in run("bench", "kv", "--value-size", "1M").stderr
+    assert run("bench", "kv", "--value-size", "1M", "--keys", "400").exit_code == 2
+    assert [work.key_space for *_, work in bench.calls] == [399]
+
+
+@pytest.mark.parametrize("kind", ["kv", "sweep"])
+def test_caveats_reach_files_and_comparisons(
+    run: Run, cluster: FakeCluster, bench: FakeBench, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    cluster.found = a_status(problems=["n2 is down"])
+    monkeypatch.setattr("zcluster.bench.caveats.file_system", lambda _: "tmpfs")
+    done = run("bench", kind, "-o", "a.json", "--svg", "a.svg")
+    assert done.exit_code == 0
+    for text in (done.stderr, Path("a.svg").read_text(), run("bench", "compare", "a.json", "a.json").stderr):
+        assert "n2 is down" in text and "in memory (tmpfs)" in text

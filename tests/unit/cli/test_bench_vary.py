@@ -1,0 +1,299 @@
+"""`bench` measures variants in rounds. Only the clusters and the clock are fakes, so the true figures are known."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from tests.unit.bench.clock import Clock
+from tests.unit.bench.fakes import Temporary, World
+from tests.unit.cli.conftest import Run
+from zcluster.bench.loops import Load
+from zcluster.bench.quota import fit_keys
+from zcluster.bench.workload import KvWork
+from zcluster.config import BALANCERS, Settings
+
+BRIEFLY = "--callers 1 --duration 0.3 --warmup 0"
+
+
+@pytest.fixture(autouse=True)
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    yield World(Clock().install(monkeypatch), tmp_path, monkeypatch)
+    signal.signal(signal.SIGINT, before)
+
+
+def bench(run: Run, words: str, code: int = 0) -> tuple[dict[str, Any], str]:
+    """Return the saved result, and all that was printed."""
+    done = run("bench", *words.split(), "-o", "out.json", catch_exceptions=False)
+    assert done.exit_code == code, done.stderr
+    return json.loads(Path("out.json").read_text()), done.stdout + done.stderr
+
+
+def column(found: dict[str, Any], name: str) -> list[Any]:
+    return [variant[name] for variant in found["variants"]]
+
+
+@pytest.mark.parametrize("kind", ["kv", "streams"])
+def test_each_variant_is_judged_against_the_first(run: Run, world: World, kind: str) -> None:
+    found, text = bench(run, f"{kind} --vary nodes=3,2,5,3 {BRIEFLY} --svg a.svg")
+    assert [each.settings.nodes for each in world.clusters] == [3, 2, 5, 3, 3, 5, 2, 3] * 4
+    assert column(found, "label") == ["3 nodes", "2 nodes", "5 nodes", "3 nodes (2)"]
+    assert column(found, "verdict") == [None, "faster", "slower", "undecided"]
+    assert column(found, "ratio") == pytest.approx([1, 1.5, 0.6, 1])
+    assert found["throughput_per_s"] == 33.333 and "partial" not in found
+    assert found["histogram"] == [{"up_to_us": (2**25 - 1) / 1000, "count": found["operations"]}]
+    sentence = "5 nodes is slower than 3 nodes: 0.60 times the throughput (99% interval: 0.59 to 0.61)."
+    assert sentence in text and sentence in Path("a.svg").read_text()
+
+
+def test_settings_and_options_are_combined(run: Run, world: World) -> None:
+    found, text = bench(run, f"kv --vary engine=both --vary value-size=8,1K --vary nodes=5 --rounds 1 {BRIEFLY}")
+    expected = [("raft", 8, 5), ("raft", 1024, 5), ("paxos", 8, 5), ("paxos", 1024, 5)]
+    assert [
+        (each.settings.engine, len(each.client.aio.kv.puts[0][1]), each.settings.nodes) for each in world.clusters
+    ] == expected
+    assert [tuple(values.values()) for values in column(found, "values")] == expected
+    assert "paxos, value_size 1K against raft, value_size 8 is undecided: one round cannot tell" in text
+
+
+def test_streams_are_judged_by_records_and_keep_within_their_limit(run: Run, world: World) -> None:
+    found, _ = bench(run, f"streams --vary batch=1,10 --vary streams_bytes_max=64M --rounds 2 {BRIEFLY}")
+    assert column(found, "ratio") == pytest.approx([1, 10])
+    world.clusters[0].stream.configure.assert_any_call(max_bytes=16 << 20)
+
+
+def test_policies_are_varied_on_mixed_tasks(run: Run) -> None:
+    found, _ = bench(run, f"tasks --vary balance=all --rounds 1 {BRIEFLY}")
+    assert [(each["balance"], each["task"]) for each in column(found, "settings")] == [
+        (name, "mixed") for name in BALANCERS
+    ]
+
+
+def test_engines_alternate_and_the_time_left_is_shown(run: Run, world: World) -> None:
+    world.prepare = lambda cluster: world.clock.sleep(19.7)
+    found, text = bench(run, f"kv --engine both {BRIEFLY}")
+    assert [each.settings.engine for each in world.clusters] == ["raft", "paxos", "paxos", "raft", "raft", "paxos"]
+    assert list(map(len, column(found, "rounds"))) == [3, 3]
+    assert re.findall(r"(\S+) left", text)[1:] == ["1:20", "1:00", "0:40", "0:20", "0:00"]
+
+
+def test_each_round_has_its_own_cluster_and_kills(run: Run, world: World) -> None:
+    found, text = bench(run, f"kv --engine paxos -n 5 --transport tcp --rounds 2 --failover 2 {BRIEFLY}")
+    assert world.story == (["paxos killed", "paxos started again", "paxos healthy"] * 2 + ["paxos gone"]) * 2
+    assert [each.settings for each in world.clusters] == [
+        Settings(nodes=5, workers=0, engine="paxos", transport="tcp")
+    ] * 2
+    assert found["failover"]["kills"] == text.count("without service") == 4
+    assert [each["begin_s"] for each in found["timeline"]["events"]] == pytest.approx([0.8, 2.3])
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("kv --vary nodes=3 -o a --svg a", "a file of their own"),
+        ("kv --vary nodes", "NAME=a,b"),
+        ("kv --vary node=1,3", "did you mean nodes?"),
+        ("kv --vary batch=1,3", "read_ratio"),
+        ("kv --vary engine=raft,zab", "paxos"),
+        ("kv --vary distribution=zipf,normal", "uniform"),
+        ("kv --vary nodes=3,10", "nodes must be"),
+        ("kv --vary durability=none,maybe", "durability 'maybe'"),
+        ("kv --vary callers=1,0", "callers must be"),
+        ("kv --vary value_size=1,2M", "value_bytes_max"),
+        ("kv --vary quota_bytes=1G,2M", "quota_bytes leaves"),
+        ("kv --vary nodes=3,2 --failover", "needs 3 nodes or more"),
+        ("kv --vary nodes=3 --rounds 0", "rounds must be from 1"),
+        ("kv --vary nodes=3 --failover 1001", "fail-overs must be from 0"),
+        ("kv --vary nodes=3 --vary nodes=5", "given twice"),
+        ("kv --vary keys=1,2 --keys 3", "given twice"),
+        ("kv --vary keys=1,2,3,4,5,6 --vary callers=1,2,3,4,5,6", "at most 32"),
+        ("kv --vary nodes=3 -c mine", "leave out -c"),
+        ("kv --vary consistency=lease,eventual", "--read-ratio"),
+        ("tasks --vary workers=1,0", "at least 1"),
+        ("tasks --vary balance=random,best", "round_robin"),
+        ("tasks --vary arg=1,2", "needs --function"),
+        ("tasks --vary workers=1,2 --function math:absent", "absent"),
+        ("streams --vary batch=1,0", "batch must be"),
+    ],
+)
+def test_mistakes_are_refused_before_a_cluster_starts(run: Run, world: World, words: str, said: str) -> None:
+    done = run("bench", *words.split())
+    assert (done.exit_code, world.clusters) == (2, [])
+    assert said in done.stderr
+
+
+@pytest.mark.parametrize(("words", "under_way"), [("", 60), ("--callers 5", 5), ("--value-size 1M --keys 1", 32)])
+def test_open_loop_has_as_many_under_way_as_needed(run: Run, world: World, words: str, under_way: int) -> None:
+    bench(run, f"kv --engine raft --rate 1990 --duration 0.1 --warmup 0 {words}")
+    assert world.clusters[0].client.aio.kv.outstanding_max == under_way
+
+
+def test_open_loop_that_keeps_up_blames_nobody(run: Run) -> None:
+    found, _ = bench(run, "kv --engine raft --rate 200 --duration 1 --warmup 0")
+    assert (found["operations"], found["unsent"], found["latency_us"]["max"]) == (200, 0, pytest.approx(30_000))
+    assert found["caveats"] == []
+
+
+@pytest.mark.parametrize("loop", ["", "--rate 30"])
+def test_reads_and_writes_have_their_own_latencies(run: Run, loop: str) -> None:
+    found, text = bench(run, f"kv --engine raft --rounds 2 --read-ratio 0.5 --keys 5 {BRIEFLY} {loop}")
+    read, write = found["read_latency_us"], found["write_latency_us"]
+    assert (read["max"], write["p50"], read["count"] + write["count"]) == pytest.approx(
+        (2000, 30_000, found["operations"])
+    )
+    assert re.search(r"\nread +2.00 .*\nwrite +30.0 ", text)
+
+
+def test_timeline_has_the_events_of_the_measured_time(run: Run, world: World) -> None:
+    def prepare(cluster: Temporary) -> None:
+        cluster.log("leader", 0.5)
+        cluster.log("leader", 1.1, time_ms=1)  # of an earlier boot
+        cluster.log("leader", 1.2)
+        cluster.log("checkpoint", 1.5, took_ms=100)
+        cluster.log("checkpoint", 2.5, took_ms=600)
+        cluster.log("killed", 2.5)
+
+    world.prepare = prepare
+    found, text = bench(run, "kv --engine raft -n 1 --callers 1 --duration 1 --timeline a.svg")
+    marks = [(each["kind"], each["begin_s"], each["end_s"]) for each in found["timeline"]["events"]]
+    assert marks == [("election", 0.2, 0.2), ("checkpoint", 0.4, 0.5), ("checkpoint", 0.9, 1)]
+    assert {(each["throughput_per_s"], each["mean_us"]) for each in found["timeline"]["series"][:-1]} == {(100, 10_000)}
+    assert "checkpoints of all nodes: 2" in text and ">election n1<" in Path("a.svg").read_text()
+
+
+def test_fault_is_named_with_its_variant(run: Run, world: World) -> None:
+    world.prepare = lambda cluster: cluster.log("paused", 0.1 if cluster.settings.nodes == 5 else 9)
+    found, _ = bench(run, f"kv --vary nodes=3,5 --rounds 2 {BRIEFLY}")
+    assert found["caveats"] == ["5 nodes: during the measurement, n1 was paused"]
+
+
+@pytest.mark.parametrize("words", ["kv", "kv --rate 30", "streams"])
+@pytest.mark.parametrize(("turn", "rounds"), [(1, [1]), (3, [1, 1]), (4, [1, 2])])
+def test_ctrl_c_saves_a_partial_result(run: Run, world: World, words: str, turn: int, rounds: list[int]) -> None:
+    def prepare(cluster: Temporary) -> None:
+        if len(world.clusters) == turn:
+            cluster.client.aio.kv.interrupt_at = 3
+
+    world.prepare = prepare
+    found, _ = bench(run, f"{words} --vary engine=both {BRIEFLY} --svg a.svg", code=130)
+    assert (found["partial"], found["error"]["type"], found.get("unsent", 0)) == (True, "Interrupted", 0)
+    assert list(map(len, column(found, "rounds"))) == rounds
+    assert len(world.story) == turn, "every cluster is gone"
+    assert "the result is partial" in Path("a.svg").read_text()
+
+
+@pytest.fixture
+def work(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setitem(sys.modules, "work", ModuleType("work"))
+    return sys.modules["work"]
+
+
+def test_function_is_measured_beside_a_plain_loop(run: Run, world: World, work: ModuleType) -> None:
+    def nap(seconds: float, text: str) -> None:
+        print(text)
+        world.clock.sleep(seconds)
+
+    work.nap = nap
+    words = f"bench tasks --function work:nap --arg 0.01 --arg hello --vary workers=2 {BRIEFLY}".split()
+    found = json.loads(run(*words, "--json").stdout)
+    assert (found["plain_loop_per_s"], found["throughput_per_s"]) == (100, 50)
+    assert (found["settings"]["task"], found["settings"]["arguments"]) == ("work:nap", [0.01, "hello"])
+    assert "plain loop 100/s in one process · the workers do 0.50 times that" in run(*words).stdout
+
+
+def test_failures_of_a_function_are_counted_unless_they_come_first(run: Run, world: World, work: ModuleType) -> None:
+    def tiring() -> None:
+        world.clock.sleep(0.01)
+        if world.clock.seconds > 0.3:
+            raise ValueError("tired")
+
+    work.tiring = tiring
+    words = f"tasks --function work:tiring --vary workers=1 --rounds 1 {BRIEFLY}"
+    assert list(bench(run, words)[0]["errors_by_type"]) == ["TaskRaised"]
+    assert "work:tiring() failed in a plain loop: ValueError: tired" in bench(run, words, code=2)[1]
+
+
+def test_slow_first_call_and_rare_failures_do_not_bend_the_plain_loop(run: Run, world: World, work: ModuleType) -> None:
+    calls = itertools.count()
+
+    def lazy() -> None:
+        number = next(calls)
+        world.clock.sleep(0.001 if number else 5)
+        if number % 50 == 1:
+            raise ValueError("rare")
+
+    work.lazy = lazy
+    found, _ = bench(run, f"tasks --function work:lazy --vary workers=1 --rounds 1 {BRIEFLY}")
+    assert found["plain_loop_per_s"] == pytest.approx(980, abs=10)
+
+
+def test_call_that_outlasts_the_run_is_measured_and_is_no_stall(run: Run, world: World, work: ModuleType) -> None:
+    work.slow = lambda: world.clock.sleep(4)
+    found, text = bench(run, "tasks --function work:slow --vary workers=1 --rounds 1 --callers 1")
+    assert (found["throughput_per_s"], found["stalls"]) == (pytest.approx(0.25, abs=0.002), [])
+    assert "raise --duration" in text
+
+
+def test_large_results_limit_an_open_loop(run: Run, world: World, work: ModuleType) -> None:
+    work.large = lambda size: world.clock.sleep(0.01) or bytes(size[0])
+    found, _ = bench(run, "tasks --function work:large --vary arg=[1000000,0] --rate 10 --rounds 1")
+    assert found["settings"]["under_way_max"] == 33
+
+
+def test_unsent_requests_miss_an_objective(run: Run) -> None:
+    _, text = bench(run, f"kv --engine raft --rate 1000 --slo p50=9s {BRIEFLY}", code=8)
+    assert "of 300 requests were never sent" in text
+
+
+def test_rates_that_both_variants_keep_give_no_verdict(run: Run) -> None:
+    found, text = bench(run, "kv --vary rate=20,40 --rounds 3 --duration 1")
+    assert column(found, "verdict") == [None, "undecided"] and "both kept up" in text
+
+
+def test_fault_of_the_warm_up_is_named(run: Run, world: World) -> None:
+    world.prepare = lambda cluster: cluster.log("slow", 0.5)
+    assert "links were slowed" in bench(run, "kv --engine raft --callers 1 --duration 0.1")[1]
+
+
+def test_default_keys_yield_to_a_quota_that_holds_most_of_them() -> None:
+    assert fit_keys(KvWork(), Load(), 4 << 20, may_use_fewer=True).key_space == 7489  # 80% in keys of 448 bytes
+
+
+def test_saved_variants_are_paired_by_their_values(run: Run) -> None:
+    found, _ = bench(run, f"kv --vary checkpoint_bytes=1M,2M --rounds 2 {BRIEFLY}")
+    assert [each["checkpoint_bytes"] for each in column(found, "settings")] == [1 << 20, 2 << 20]
+    Path("out.json").rename("a.json")
+    bench(run, f"kv --vary checkpoint_bytes=2M,1M --rounds 2 {BRIEFLY}")
+    runs = json.loads(run("bench", "compare", "a.json", "out.json", "--established", "--json").stdout)["runs"]
+    assert [(each["a"]["label"][-2:], each["b"]["label"][-2:]) for each in runs] == [("1M", "1M"), ("2M", "2M")]
+
+
+@pytest.mark.parametrize(
+    ("name", "words", "runs"),
+    [
+        ("kv", "kv --engine raft --failover 2", 1),
+        ("engines", "kv --engine both --rounds 2", 2),
+        ("sweep", "sweep --engine raft --callers-max 2", 2),
+        ("policies", "tasks --balance random,round_robin -w 2", 2),
+    ],
+)
+def test_files_of_0_7_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch, name: str, words: str, runs: int) -> None:
+    """That release wrote the files with these words, on two cores."""
+    monkeypatch.setattr("zcluster.bench.workload.allowed_processors", lambda: 2)
+    old = str(Path(__file__).parents[1] / "bench" / "saved_0_7_0" / f"{name}.json")
+    new, _ = bench(run, f"{words} --duration 0.3 --warmup 0.1")
+    assert json.loads(Path(old).read_text()).keys() - {"tasks_by_worker", "direct_tasks"} <= new.keys()
+    found = json.loads(run("bench", "compare", old, "out.json", "--json").stdout)
+    assert (found["alike"], len(found["runs"])) == (True, runs), found["differences"]
+    assert run("bench", "compare", old, old, "--tolerance", "1%").exit_code == 0

@@ -1,0 +1,84 @@
+"""The conditions that bend a result, each as a sentence. `other_work` adds a busy machine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from zcluster.bench.loops import Result
+from zcluster.bench.timeline import events_during
+from zcluster.events import Event
+from zcluster.system.mounts import IN_MEMORY, file_system
+
+FAULTS: Final = {
+    "died": "{} exited",
+    "paused": "{} was paused",
+    "election": "{} began an election",
+    "partition": "the network was partitioned",
+    "slow": "links were slowed",
+    "flaky": "links were made flaky",
+    "setting_changed": "a setting was changed",
+    "membership": "the members changed",
+}
+SHORTFALL: Final = 0.02
+"""An open loop has kept up if it lacks no more than this share of its requests."""
+GENERATOR_FULL: Final = 0.9
+GENERATOR_BUSY: Final = 0.5
+"""From this share of a core on, the generator's cost per request says how many it could send."""
+CALLS_MIN: Final = 10
+
+
+def caveats_of(result: Result, directory: Path, events: Sequence[Event]) -> Iterator[str]:
+    """Yield the caveats of a run on the cluster in `directory`, which has logged `events`."""
+    if result.kind != "tasks" and (kind := file_system(directory)) in IN_MEMORY:
+        yield f"the cluster's files are in memory ({kind}), where a sync costs nothing; set ZCLUSTER_HOME to a disk"
+    faults = [
+        FAULTS[event["event"]].format(event.get("process") or event.get("node"))
+        for event in events_during([result], events, result.settings.get("warmup_s", 0))
+        if event["event"] in FAULTS
+    ]
+    if faults:
+        yield f"during the measurement, {', '.join(dict.fromkeys(faults))}"
+    if limit := limit_of(result):
+        yield limit
+    plain_per_s = result.rates.get("plain_loop_per_s")
+    if plain_per_s and plain_per_s * result.settings["duration_s"] < CALLS_MIN:
+        yield f"a worker finishes fewer than {CALLS_MIN} calls in one run, so the figures are coarse; raise --duration"
+
+
+def has_kept_up(result: Result) -> bool:
+    """Return whether an open loop has reached its rate: overall or, if it has lost nothing, in its second half."""
+    rate = result.settings.get("rate")
+    if rate is None:
+        return False
+
+    def suffices(count: float, seconds: float) -> bool:
+        return bool(rate * seconds - count <= max(2, SHORTFALL * rate * seconds))
+
+    if suffices(result.throughput_per_s * result.seconds, result.seconds):
+        return True
+    if result.unsent or result.errors or not result.slices:
+        return False
+    end_ns = result.slices[0].begin_ns + result.operations / rate * 1e9
+    window = [each for each in result.slices if each.end_ns <= end_ns] or result.slices
+    later = window[len(window) // 2 :]
+    return suffices(sum(each.count for each in later), (later[-1].end_ns - later[0].begin_ns) / 1e9)
+
+
+def limit_of(result: Result) -> str | None:
+    """Say what has kept an open loop from its rate, or that the generator has limited a closed one."""
+    rate = result.settings.get("rate")
+    generator = "the load generator was the limit, so the cluster may do more"
+    if rate is None:
+        is_full = result.generator_cpu >= GENERATOR_FULL and result.callers > 1 and "processes" not in result.settings
+        return f"{generator}: one process used a whole core" if is_full else None
+    if not result.operations or has_kept_up(result):
+        return None
+    if result.generator_cpu >= GENERATOR_BUSY and result.throughput_per_s / result.generator_cpu < rate:
+        return f"{generator}: one process cannot send {rate:,.10g} requests per second"
+    if result.held_at and "under_way_max" not in result.settings:
+        return f"the limit of {result.callers:,} requests under way held the load back; raise --callers, or omit it"
+    if result.service is not None and result.service.mean < result.latency.mean / 2 and not result.held_at:
+        return f"{generator}: it fell behind its schedule"
+    return f"the cluster completed fewer than the {rate:,.10g} requests per second that were offered"

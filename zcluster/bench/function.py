@@ -1,0 +1,124 @@
+"""A user's own function as the task of a benchmark, and the plain loop that it is compared with."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+import math
+import os
+import reprlib
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stdout
+from typing import Any, Final, NamedTuple
+
+import cloudpickle
+from msgspec.structs import replace
+
+from zcluster.bench.loops import UNDER_WAY_BYTES_MAX, Load, OnProgress, Result, drive, run_load
+from zcluster.bench.workload import run_settings
+from zcluster.errors import Error, InvalidInput
+
+TRIES: Final = 3
+PLAIN_S: Final = 1.0
+QUEUED_S: Final = 10.0
+"""An open loop keeps at most this much work under way, so that the run can wait for it."""
+
+
+class FunctionWork(NamedTuple):
+    """Calls of `function(*arguments)`. `name` is its `module:function`."""
+
+    name: str
+    function: Callable[..., Any]
+    arguments: tuple[Any, ...] = ()
+
+
+class TaskRaised(Error):
+    """The user's function has raised an exception, which counts as a failed request."""
+
+
+def _refusal(work: FunctionWork, place: str, error: BaseException | None) -> InvalidInput:
+    call = f"{work.name}({', '.join(map(reprlib.repr, work.arguments))})"
+    return InvalidInput(f"{call} failed {place}: {type(error).__name__}: {error}; mend it, or check --arg")
+
+
+@contextmanager
+def _dropping_output() -> Iterator[None]:
+    """Keep what the function or its subprocesses print out of the result."""
+    sys.stdout.flush()
+    kept = os.dup(1)
+    try:
+        with open(os.devnull, "w", encoding="utf-8") as nowhere, redirect_stdout(nowhere):
+            os.dup2(nowhere.fileno(), 1)
+            yield
+    finally:
+        os.dup2(kept, 1)
+        os.close(kept)
+
+
+def plain_rate(work: FunctionWork, seconds: float) -> float:
+    """Return the successful calls per second in this process. The first call may load things, and does not count."""
+    calls = successes = 0
+    spent_s = 0.0
+    end = math.inf
+    failure = None
+    with asyncio.Runner() as runner:
+        while time.perf_counter() < end or (not successes and calls < TRIES):
+            arguments = copy.deepcopy(work.arguments)
+            began = time.perf_counter()
+            try:
+                if inspect.iscoroutine(returned := work.function(*arguments)):
+                    runner.run(returned)
+                successes += 1
+            except (Exception, SystemExit) as error:
+                failure = error
+            spent_s += time.perf_counter() - began
+            calls += 1
+            if calls == 1:
+                successes, spent_s, end = 0, 0.0, time.perf_counter() + seconds
+    if not successes:
+        raise _refusal(work, "in a plain loop", failure) from failure
+    return successes / max(spent_s, 1e-9)
+
+
+def _start_runners(client: Any, work: FunctionWork, workers: int) -> int:
+    """Let the workers import the function. Return the size of a call's arguments and result."""
+    for _ in range(TRIES):
+        futures = [client.submit(work.function, *work.arguments) for _ in range(workers)]
+        if results := [future.result() for future in futures if future.exception() is None]:
+            return len(cloudpickle.dumps((work.arguments, results[0])))
+    raise _refusal(work, "on a worker", futures[0].exception())
+
+
+def function_settings(client: Any, load: Load, work: FunctionWork) -> dict[str, Any]:
+    return run_settings(client, load, task=work.name, arguments=list(work.arguments))
+
+
+def run_function(client: Any, load: Load, work: FunctionWork, on_progress: OnProgress | None = None) -> Result:
+    """Measure the plain loop, and then the workers. The function has no wrapper, so it reports no placement.
+
+    Raises:
+        InvalidInput: All of the first calls fail. Other failures are counted.
+    """
+
+    async def call() -> None:
+        try:
+            await client.aio.submit(work.function, *work.arguments)
+        except Error:
+            raise
+        except (Exception, SystemExit) as error:
+            raise TaskRaised(str(error)) from None
+
+    workers = client.spec.settings.workers * client.spec.settings.nodes
+    with _dropping_output():
+        plain_per_s = plain_rate(work, min(PLAIN_S, load.duration_s / 4))
+        call_bytes = _start_runners(client, work, workers)
+        load = load.limited_to(max(2 * workers, min(int(QUEUED_S * plain_per_s), UNDER_WAY_BYTES_MAX // call_bytes)))
+        settings = function_settings(client, load, work)
+        if load.warmup_s * plain_per_s > 1:  # a run of its own, or long calls would reach into the measured one
+            asyncio.run(drive("tasks", replace(load, duration_s=load.warmup_s, warmup_s=0), call, settings))
+        result = run_load("tasks", replace(load, warmup_s=0), call, settings, on_progress)
+    stall_s = result.stall_s if result.stall_s > 2 / plain_per_s else 0
+    return replace(result, stall_s=stall_s, rates={"plain_loop_per_s": round(plain_per_s, 3)})

@@ -1,0 +1,232 @@
+"""Measure variants in rounds, each time on a fresh temporary cluster.
+
+    round 1    raft    paxos
+    round 2    paxos   raft         the order is reversed in every round, so that a drifting machine favours neither
+    round 3    raft    paxos
+
+A variant's figures are medians over its rounds: on a shared machine one round may be off by a third.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import median
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from zcluster.bench import balancing, variants
+from zcluster.bench.caveats import caveats_of
+from zcluster.bench.failover import Outage, kill_leader
+from zcluster.bench.loops import OnProgress, Result, result_so_far
+from zcluster.bench.recorder import Summary
+from zcluster.bench.report import to_json
+from zcluster.bench.scratch import PRIVATE_PREFIX
+from zcluster.bench.timeline import Timeline, await_checkpoints, read_events, timeline_of
+from zcluster.bench.variants import Variant
+from zcluster.bench.workload import KvWork, run_kv_under
+from zcluster.errors import InvalidInput
+
+K = TypeVar("K")
+ROUNDS_TO_DECIDE: Final = 8
+ROUNDS_MAX: Final = 1000
+KILLS_MAX: Final = 1000
+NODES_TO_LOSE_ONE: Final = 3
+
+
+class Plan(NamedTuple):
+    """After its load, each round has `kills` of the leader, or with `round_trips` no-op tasks, one at a time."""
+
+    variants: Sequence[Variant]
+    rounds: int = 1
+    kills: int = 0
+    round_trips: bool = False
+    draws_timeline: bool = False
+
+    def check(self) -> Plan:
+        """Return the plan. Raise InvalidInput if a number is out of range, or a fail-over cannot be measured."""
+        if not 1 <= self.rounds <= ROUNDS_MAX:
+            raise InvalidInput(f"rounds must be from 1 to {ROUNDS_MAX}, not {self.rounds}")
+        if not 0 <= self.kills <= KILLS_MAX:
+            raise InvalidInput(f"fail-overs must be from 0 to {KILLS_MAX} per round, not {self.kills}")
+        for variant in self.variants if self.kills else ():
+            if variant.settings.nodes < NODES_TO_LOSE_ONE:
+                raise InvalidInput(
+                    f"a fail-over needs {NODES_TO_LOSE_ONE} nodes or more: with fewer, no node can take over"
+                )
+            if variant.load.in_processes:
+                raise InvalidInput("a fail-over is measured from one process; use --failover with --callers")
+        return self
+
+
+@dataclass
+class Measured:
+    """The rounds of one variant so far, or the one run of a running cluster, which has no label.
+
+    Attributes:
+        timeline: That of the first round.
+        policy_error: The last error of the balancing policy, if the fallback has placed any task.
+    """
+
+    label: str = ""
+    values: Mapping[str, Any] = field(default_factory=dict)
+    results: list[Result] = field(default_factory=list)
+    outages: list[Outage] = field(default_factory=list)
+    round_trips: list[Result] = field(default_factory=list)
+    caveats: list[str] = field(default_factory=list)
+    timeline: Timeline = field(default_factory=Timeline)
+    policy_error: str | None = None
+    is_cut_short: bool = False
+
+    @property
+    def complete_rounds(self) -> int:
+        return 0 if self.is_cut_short else len(self.results)
+
+    def result(self) -> Result:
+        """Merge all rounds into one result. There must be at least one."""
+        return median_result(self.results)
+
+    @property
+    def recovery_ms(self) -> list[float]:
+        return [outage.ms for outage in self.outages]
+
+    @contextmanager
+    def observing(self, directory: Path) -> Iterator[None]:
+        """Note the caveats and timeline of the round that the block adds. Only a first one counts if cut short."""
+        earlier = len(self.results)
+        try:
+            yield
+        except KeyboardInterrupt as interrupt:
+            if not self.results and (partial := result_so_far(interrupt)):
+                self.results.append(partial)
+                self.is_cut_short = True
+            raise
+        finally:
+            logged = read_events(directory)
+            for result in self.results[earlier:]:
+                self.caveats += caveats_of(result, directory, logged)
+            if not earlier:
+                self.timeline = timeline_of([*self.results, *(outage.result for outage in self.outages)], logged)
+
+
+def median_result(results: Sequence[Result]) -> Result:
+    """Merge several runs of the same load into one result.
+
+    Operations, errors, seconds and unsent requests are added up; `max` and the stall are the longest of all runs.
+    Throughput, each percentile and the generator's processor share are medians over the runs that completed a request.
+    """
+    assert results
+    if len(results) == 1:
+        return results[0]
+    measured = [result for result in results if result.operations] or results
+    services = [result.service for result in measured if result.service is not None]
+    direct = [result.direct_tasks for result in results if result.direct_tasks is not None]
+    parts: dict[str, list[Summary]] = {}
+    for result in results:
+        for name, summary in result.parts.items():
+            parts.setdefault(name, []).append(summary)
+    latency = _median_summary([result.latency for result in measured])
+    return msgspec.structs.replace(
+        results[0],
+        seconds=sum(result.seconds for result in results),
+        operations=sum(result.operations for result in results),
+        errors=sum(result.errors for result in results),
+        latency=msgspec.structs.replace(latency, max=max(result.latency.max for result in results)),
+        service=_median_summary(services) if services else None,
+        unsent=sum(result.unsent for result in results),
+        generator_cpu=median(result.generator_cpu for result in results),
+        errors_by_type=_added([result.errors_by_type for result in results]),
+        histogram=_added([result.histogram for result in results]),
+        tasks_by_worker=_added([result.tasks_by_worker for result in results]),
+        direct_tasks=sum(direct) if direct else None,
+        parts={name: _median_summary(summaries) for name, summaries in parts.items()},
+        rates={name: median(result.rates[name] for result in results) for name in results[0].rates},
+        slices=(),
+        gaps=(),
+        stall_s=max(result.stall_s for result in results),
+        per_s=median(result.throughput_per_s for result in measured),
+    )
+
+
+def _median_summary(summaries: Sequence[Summary]) -> Summary:
+    values = {name: median(getattr(each, name) for each in summaries) for name in ("mean", "p50", "p90", "p99", "p999")}
+    return Summary(count=sum(each.count for each in summaries), max=max(each.max for each in summaries), **values)
+
+
+def _added(counts: Sequence[Mapping[K, int]]) -> dict[K, int]:
+    total: Counter[K] = Counter()
+    for each in counts:
+        total.update(each)
+    return dict(total)
+
+
+class Watcher(Protocol):
+    """Receives the progress of `run_rounds`. Rounds and kills count from 1."""
+
+    def starts(self, number: int, variant: Variant) -> OnProgress:
+        """Report that a variant's round starts. Return the callback for the load's progress."""
+
+    def measured(self, result: Result) -> None: ...
+
+    def killed(self, kill: int, outage: Outage) -> None: ...
+
+
+def run_rounds(plan: Plan, measured: list[Measured], watcher: Watcher) -> None:
+    """Do what is planned. `measured` gets an item for each variant, and each result at once, however this ends.
+
+    Raises:
+        Exception: The errors of starting a cluster. Failed requests are counted.
+    """
+    measured.extend(Measured(variant.label, variant.values) for variant in plan.variants)
+    turns = list(zip(plan.variants, measured, strict=True))
+    for number in range(1, plan.rounds + 1):
+        for variant, into in turns:
+            _run_round(plan, variant, into, watcher, watcher.starts(number, variant))
+        turns.reverse()
+
+
+def _run_round(plan: Plan, variant: Variant, into: Measured, watcher: Watcher, on_progress: OnProgress) -> None:
+    load, work = variant.load, variant.work
+    with (
+        variants.start_private(variant.settings) as cluster,
+        cluster.connect() as client,
+        into.observing(cluster.directory),
+    ):
+        if isinstance(work, KvWork):
+            result = run_kv_under(PRIVATE_PREFIX, client, load, work, on_progress)
+        else:
+            result = variants.run_work(client, load, work, on_progress)
+        into.results.append(msgspec.structs.replace(result, settings=variant.chosen_settings() | result.settings))
+        watcher.measured(result)
+        for kill in range(1, plan.kills + 1):
+            assert isinstance(work, KvWork)
+            into.outages.append(kill_leader(cluster, client, load, work))
+            watcher.killed(kill, into.outages[-1])
+        if plan.draws_timeline and len(into.results) == 1:
+            await_checkpoints(cluster)
+        if plan.round_trips:
+            into.round_trips.append(balancing.run_round_trips(client, load))
+        if result.kind == "tasks":
+            into.policy_error = balancing.policy_error(cluster) or into.policy_error
+
+
+def to_json_of(measured: Measured) -> dict[str, Any]:
+    """Return the merged result's JSON, with `rounds`, `histogram`, `timeline`, and any `failover`."""
+    result = measured.result()
+    encoded = to_json(result) | {
+        "rounds": [to_json(each) for each in measured.results],
+        "histogram": [{"up_to_us": top / 1000, "count": count} for top, count in sorted(result.histogram.items())],
+        "timeline": msgspec.to_builtins(measured.timeline),
+    }
+    if measured.outages:
+        encoded["failover"] = {
+            "kills": len(measured.outages),
+            "recovery_ms": round(median(measured.recovery_ms), 3),
+            "each_ms": [round(ms, 3) for ms in measured.recovery_ms],
+            "errors": sum(outage.result.errors for outage in measured.outages),
+        }
+    return encoded

@@ -1,0 +1,64 @@
+"""The requests of a run by the time at which they ended, in a bounded number of slices."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final
+
+import msgspec
+
+SLICES: Final = 200
+SLICE_NS_MIN: Final = 20_000_000
+
+
+class Slice(msgspec.Struct):
+    """`count` requests have succeeded, after `total_ns` in all. `max_ns` also covers those that have failed."""
+
+    begin_ns: int = 0
+    end_ns: int = 0
+    count: int = 0
+    errors: int = 0
+    total_ns: int = 0
+    max_ns: int = 0
+
+    def include(self, other: Slice) -> None:
+        self.count += other.count
+        self.errors += other.errors
+        self.total_ns += other.total_ns
+        self.max_ns = max(self.max_ns, other.max_ns)
+
+
+class Series:
+    """Ignores the requests that end before `begin_ns`. Those that end after `end_ns` get further slices."""
+
+    def __init__(self, begin_ns: int, end_ns: int) -> None:
+        self._begin_ns = begin_ns
+        self._width_ns = max(SLICE_NS_MIN, (end_ns - begin_ns) // SLICES)
+        self._slices: defaultdict[int, Slice] = defaultdict(Slice)
+
+    def succeeded(self, start: int, now: int) -> None:
+        if now >= self._begin_ns:
+            current = self._slices[(now - self._begin_ns) // self._width_ns]
+            wait_ns = now - start
+            current.count += 1
+            current.total_ns += wait_ns
+            current.max_ns = max(current.max_ns, wait_ns)
+
+    def failed(self, start: int, now: int) -> None:
+        if now >= self._begin_ns:
+            self._slices[(now - self._begin_ns) // self._width_ns].include(Slice(errors=1, max_ns=now - start))
+
+    def include(self, other: Series) -> None:
+        """Add the requests of another process of the same run."""
+        for index, part in other._slices.items():
+            self._slices[index].include(part)
+
+    def until(self, end_ns: int) -> tuple[Slice, ...]:
+        """Return every slice, empty ones too. The last takes in the remainder, which alone would be too short."""
+        count = max(1, (end_ns - self._begin_ns) // self._width_ns)
+        begins = (self._begin_ns + index * self._width_ns for index in range(count))
+        slices = tuple(Slice(begin, begin + self._width_ns) for begin in begins)
+        slices[-1].end_ns = max(end_ns, self._begin_ns + 1)
+        for index, part in self._slices.items():
+            slices[min(index, count - 1)].include(part)
+        return slices

@@ -1,0 +1,122 @@
+"""Throughput and latency over time, beside the cluster's kills, elections and checkpoints.
+
+Loads and events are timed by the same clock. `pictures` draws a timeline.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from zcluster.bench.loops import Result
+from zcluster.bench.report import ms_text
+from zcluster.events import Event, read
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+
+CHECKPOINT_S: Final = 15.0
+KINDS: Final = {"killed": "kill", "paused": "pause", "leader": "election", "checkpoint": "checkpoint"}
+"""By the name in the event log."""
+
+
+class Point(msgspec.Struct, frozen=True):
+    """The requests that have ended between two times. A latency is None if there was none."""
+
+    begin_s: float
+    end_s: float
+    throughput_per_s: float
+    mean_us: float | None
+    max_us: float | None
+    errors: int
+
+
+class Mark(msgspec.Struct, frozen=True):
+    """An event. Only a checkpoint takes time. An election is marked when its winner serves."""
+
+    kind: str
+    node: str
+    begin_s: float
+    end_s: float
+
+
+class Timeline(msgspec.Struct, frozen=True):
+    """Times count from the end of the warm-up. `series` leaves out the pauses between loads."""
+
+    series: list[Point] = []
+    events: list[Mark] = []
+
+
+def await_checkpoints(cluster: Cluster) -> None:
+    """Let the checkpoints end that are being written, because only then are they logged."""
+    deadline = time.monotonic() + CHECKPOINT_S
+    while any(node.get("checkpointing") for node in cluster.status()["nodes"]) and time.monotonic() < deadline:
+        time.sleep(0.1)
+
+
+def read_events(directory: Path) -> list[Event]:
+    """Return a cluster's events since the last boot. The monotonic times of earlier ones mean nothing now."""
+    booted_ms = (time.time() - time.monotonic()) * 1000
+    return [event for event in read(directory) if event["time_ms"] >= booted_ms and "monotonic_ns" in event]
+
+
+def events_during(results: Sequence[Result], events: Sequence[Event], before_s: float = 0) -> list[Event]:
+    """Return the events from `before_s` before the first run to the end of the last."""
+    slices = [each for result in results for each in result.slices]
+    if not slices:
+        return []
+    begin_ns, end_ns = slices[0].begin_ns - before_s * 1e9, slices[-1].end_ns
+    return [event for event in events if begin_ns <= event["monotonic_ns"] and _begin_ns(event) <= end_ns]
+
+
+def _begin_ns(event: Event) -> float:
+    return float(event["monotonic_ns"] - event.get("took_ms", 0) * 1e6)
+
+
+def timeline_of(results: Sequence[Result], events: Sequence[Event]) -> Timeline:
+    """Join runs that followed each other on one cluster."""
+    slices = [each for result in results for each in result.slices]
+
+    def seconds(moment_ns: float) -> float:
+        return round(max(0, min(moment_ns, slices[-1].end_ns) - slices[0].begin_ns) / 1e9, 4)
+
+    series = [
+        Point(
+            begin_s=seconds(each.begin_ns),
+            end_s=seconds(each.end_ns),
+            throughput_per_s=round(each.count * 1e9 / (each.end_ns - each.begin_ns), 1),
+            mean_us=round(each.total_ns / each.count / 1000, 3) if each.count else None,
+            max_us=each.max_ns / 1000 or None,
+            errors=each.errors,
+        )
+        for each in slices
+    ]
+    marks = []
+    for event in events_during(results, events):
+        if event["event"] in KINDS and not event.get("resumed"):
+            node = event.get("process") or event.get("node", "")
+            marks.append(Mark(KINDS[event["event"]], node, seconds(_begin_ns(event)), seconds(event["monotonic_ns"])))
+    return Timeline(series, marks)
+
+
+def checkpoint_sentence(timeline: Timeline, until_s: float) -> str:
+    """Compare the time in which some node wrote a checkpoint with the rest, up to the end of the first run."""
+    marks = [mark for mark in timeline.events if mark.kind == "checkpoint" and mark.begin_s < until_s]
+    if not marks:
+        return "no checkpoint was written during the load; raise --duration, or add --vary checkpoint_bytes=1M"
+    groups: dict[str, list[Point]] = {"during them": [], "otherwise": []}
+    for point in timeline.series:
+        if point.begin_s < until_s:
+            overlaps = any(mark.begin_s <= point.end_s and point.begin_s <= mark.end_s for mark in marks)
+            groups["during them" if overlaps else "otherwise"].append(point)
+    parts = [f"checkpoints of all nodes: {len(marks)}"]
+    for name, points in groups.items():
+        if points:
+            per_s = sum(point.throughput_per_s for point in points) / len(points)
+            longest_us = max(point.max_us or 0 for point in points)
+            parts.append(f"{name} {per_s:,.0f}/s, longest wait {ms_text(longest_us)} ms")
+    return " · ".join(parts)

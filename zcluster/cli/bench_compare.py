@@ -1,0 +1,87 @@
+"""The command `bench compare`, which judges two saved results."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import click
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app
+from zcluster.cli.shared.arguments import SHARE
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import plain_table
+
+RESULT: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
+
+
+@verb("compare")
+@click.argument("a", type=RESULT)
+@click.argument("b", type=RESULT)
+@click.option(
+    "--tolerance", type=SHARE, metavar="SHARE", help="Exit 8 if B is worse than A by more than this, such as 10%."
+)
+@click.option(
+    "--established",
+    is_flag=True,
+    help="Exit 8 only if a figure's whole 99% interval is worse, by more than any --tolerance. Judges failovers too.",
+)
+@pass_app
+@click.pass_context
+def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float | None, established: bool) -> None:
+    """Compare two result files of `bench … -o FILE`, and show how their settings differ.
+
+    "Worse" means lower throughput, a higher p50 or p99, more failed requests, or a measurement that did not finish.
+    Sweeps are compared by the median over the caller counts that both have. Results of several rounds get intervals.
+
+    The runs may differ in one setting of the cluster, such as the engine, the number of nodes or the balancing policy.
+    Runs that differ in more, or in their load, are shown but not judged; with --tolerance they are an error.
+    """
+    from zcluster.bench import comparison
+    from zcluster.errors import InvalidInput
+
+    if established and tolerance is None:
+        tolerance = 0.0
+    saved = {"A": comparison.read_saved(a), "B": comparison.read_saved(b)}
+    files = {"A": (a, saved["A"].runs), "B": (b, saved["B"].runs)}
+    for name, (path, runs) in files.items():
+        is_judged = name == "B" and tolerance is not None  # then it is worse than any A
+        if not is_judged and not any(run.operations for run in runs):
+            raise InvalidInput(f"{path} is no result, because no request succeeded in it; measure it again")
+    pairs = comparison.pair_runs(*(runs for _, runs in files.values()))
+    for name, (path, runs) in files.items():
+        title = f"{name}  {path}"
+        if len(runs) > len(pairs):
+            title += f"   {len(pairs)} of its {len(runs)} runs"
+        app.show(title)
+        if saved[name].error:
+            app.show(escape(f"   incomplete: {saved[name].error}"))
+    busy = [name for name, each in saved.items() if each.machine_busy]
+    for name in busy:
+        app.warn(f"{name} was measured while the machine was busy with other work; measure it again")
+    for name, each in saved.items():
+        for warning in each.warnings:
+            app.warn(escape(f"{name}: {warning}"))
+    for line in [*comparison.difference_lines(comparison.differences(pairs)), *comparison.path_lines(pairs)]:
+        app.show(escape(line))
+    header, *rows = comparison.comparison_table(pairs)
+    worse = []
+    if tolerance is not None:
+        worse = comparison.find_worse(pairs, tolerance, established=established)
+        if saved["B"].error:
+            worse.append(escape(f"it is incomplete: {saved['B'].error}"))
+    app.outcome = CHECK_FAILED if worse else 0
+    app.show("\n".join(["", *plain_table(header, rows)]))
+    header, *rows = comparison.interval_table(pairs)
+    if rows:
+        app.show("\n".join(["", *plain_table(header, rows)]))
+    doubts = comparison.doubts(pairs, tolerance, established=established)
+    for doubt in doubts:
+        (app.warn if established else app.show)(escape(doubt))
+    verdict = {"doubts": doubts, "tolerance": tolerance, "worse": worse, "machine_busy": bool(busy)}
+    app.emit({"a": str(a), "b": str(b), **comparison.comparison_to_json(pairs), **verdict})
+    if not app.json:
+        for sentence in worse:
+            app.error(f"B is worse: {sentence}")
+    ctx.exit(app.outcome)
