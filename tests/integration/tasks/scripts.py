@@ -21,7 +21,7 @@ def script(directory: Path, text: str, *command: str, stdin: str | None = None) 
         [sys.executable, *(command or [str(file)])],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=240,  # against a hang: the longest script computes for ten seconds, and may share its processor
         cwd=directory,
         env=environment,
         input=stdin,
