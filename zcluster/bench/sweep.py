@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,6 +34,8 @@ from zcluster.text.formatting import plural
 GROWTH_MIN: Final = 1.05
 """A step counts as growth if it exceeds the best throughput so far by this factor. Less may be noise."""
 STEPS_WITHOUT_GROWTH: Final = 2
+REPEATS: Final = 2
+"""The step that would end a sweep gets so many more tries, because a checkpoint can slow two steps in a row."""
 SATURATED: Final = 0.9
 """The share of the peak throughput that a saturated step has."""
 
@@ -115,6 +118,9 @@ def run_steps(measure: Callable[[int], Result], callers_max: int) -> Iterator[Re
     steps_without_growth = 0
     while callers <= callers_max and steps_without_growth < STEPS_WITHOUT_GROWTH:
         result = measure(callers)
+        if result.operations and steps_without_growth == STEPS_WITHOUT_GROWTH - 1:
+            tries = chain([result], map(measure, [callers] * REPEATS))
+            result = next((each for each in tries if each.throughput_per_s > best * GROWTH_MIN), result)
         yield result
         if not result.operations:
             return

@@ -45,7 +45,8 @@ PROGRAMS = {
 
 
 def shortened(commands: str) -> str:
-    """Give each benchmark among the commands short steps."""
+    """Give each benchmark among the commands short steps, and each sweep few of them."""
+    commands = re.sub(r"bench sweep( --callers-max \d+)?", "bench sweep --callers-max 16", commands)
     commands = re.sub(r" --duration \d+s", "", commands)
     return re.sub(r"zcluster bench \w+", r"\g<0> --duration 300ms --warmup 100ms", commands)
 

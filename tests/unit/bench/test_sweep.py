@@ -34,9 +34,14 @@ def points_of(root: ElementTree.Element, panel: str, curve: int) -> list[str]:
     ],
 )
 def test_load_doubles_until_throughput_stalls(rates: list[int], callers_max: int, measured: list[int]) -> None:
-    following = iter(rates)
-    steps = run_steps(lambda callers: step(callers, next(following)), callers_max)
+    steps = run_steps(lambda callers: step(callers, rates[callers.bit_length() - 1]), callers_max)
     assert [each.callers for each in steps] == measured
+
+
+def test_short_slowdown_does_not_end_a_sweep() -> None:
+    rates = iter([100, 90, 95, 400, 800])
+    steps = run_steps(lambda callers: step(callers, next(rates)), 8)
+    assert [(each.callers, each.operations) for each in steps] == [(1, 100), (2, 90), (4, 400), (8, 800)]
 
 
 def test_steps_are_yielded_at_once() -> None:
