@@ -215,7 +215,7 @@ class RunState:
         self.stall_ns = 0
         self.next_slot = 0
         self.held_at = 0
-        self.under_way: set[asyncio.Task[None]] = set()  # the callers of a closed loop, or the requests of an open one
+        self.under_way: set[asyncio.Task[None]] = set()  # the callers, each with one request
         self.processor_s = time.process_time()
         self._reported = self.begin
         self._reported_count = 0
@@ -396,7 +396,7 @@ async def _send_on_schedule(run: RunState, operation: Operation, requests: async
             if now() >= run.begin:
                 run.held_at = limit
         else:
-            request = requests.create_task(_open_request(run, operation, due))
+            request = requests.create_task(_open_caller(run, operation, due))
             run.under_way.add(request)
             request.add_done_callback(ended)
             run.next_slot += 1
@@ -405,27 +405,33 @@ async def _send_on_schedule(run: RunState, operation: Operation, requests: async
     await asyncio.sleep((run.end - now()) / 1e9)
 
 
-async def _open_request(run: RunState, operation: Operation, due: int) -> None:
+async def _open_caller(run: RunState, operation: Operation, due: int) -> None:
+    """Send the request that was `due`, and then any that is overdue, which saves the cost of a new task."""
     now = time.perf_counter_ns
     assert run.service is not None
-    start = now()
-    try:
-        answer = await operation()
-    except Error as error:
-        run.failed(error, due, now())
-        return
-    except asyncio.CancelledError:
-        run.waited(due, now())
-        raise
-    done = now()
-    run.succeeded(due, done)
-    if due >= run.begin:
-        run.latency.add(done - due)
-        run.service.add(done - start)
-        if run.answers is not None:
-            run.answers.count(answer, done - due)
-    else:
-        run.waited(due, done)
+    while True:
+        start = now()
+        try:
+            answer = await operation()
+        except Error as error:
+            run.failed(error, due, now())
+            return
+        except asyncio.CancelledError:
+            run.waited(due, now())
+            raise
+        done = now()
+        run.succeeded(due, done)
+        if due >= run.begin:
+            run.latency.add(done - due)
+            run.service.add(done - start)
+            if run.answers is not None:
+                run.answers.count(answer, done - due)
+        else:
+            run.waited(due, done)
+        due = run.slot_time(run.next_slot)
+        if not due <= done < run.end or due < run.begin <= done or done - start < _IMMEDIATE_NS:
+            return
+        run.next_slot += 1
 
 
 async def _observe(run: RunState, on_progress: OnProgress | None) -> None:

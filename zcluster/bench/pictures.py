@@ -13,7 +13,7 @@ from zcluster.bench.svg import FONTS, LEFT, LINE_HEIGHT, MARGIN, RIGHT, WIDTH, P
 from zcluster.bench.timeline import Mark, Point, Timeline
 from zcluster.bench.verdicts import sentences, throughputs, unit_of
 
-COLOURS: Final = {"kill": 4, "pause": 4, "election": 2, "checkpoint": 3}
+COLOURS: Final = {"kill": 4, "pause": 4, "election": 2, "checkpoint": 3, "slow sync": 5}
 GREY: Final = 5
 LABEL_ROWS: Final = 6
 

@@ -35,14 +35,19 @@ class Series:
         self._begin_ns = begin_ns
         self._width_ns = max(SLICE_NS_MIN, (end_ns - begin_ns) // SLICES)
         self._slices: defaultdict[int, Slice] = defaultdict(Slice)
+        self._current = Slice(end_ns=begin_ns)  # that of the warm-up, which is not kept
 
     def succeeded(self, start: int, now: int) -> None:
-        if now >= self._begin_ns:
-            current = self._slices[(now - self._begin_ns) // self._width_ns]
-            wait_ns = now - start
-            current.count += 1
-            current.total_ns += wait_ns
-            current.max_ns = max(current.max_ns, wait_ns)
+        """Count a request. This is in the generator's hot path, and `now` never goes back."""
+        current = self._current
+        if now >= current.end_ns:
+            index = (now - self._begin_ns) // self._width_ns
+            current = self._current = self._slices[index]
+            current.end_ns = self._begin_ns + (index + 1) * self._width_ns
+        wait_ns = now - start
+        current.count += 1
+        current.total_ns += wait_ns
+        current.max_ns = wait_ns if wait_ns > current.max_ns else current.max_ns
 
     def failed(self, start: int, now: int) -> None:
         if now >= self._begin_ns:

@@ -20,7 +20,13 @@ if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
 
 CHECKPOINT_S: Final = 15.0
-KINDS: Final = {"killed": "kill", "paused": "pause", "leader": "election", "checkpoint": "checkpoint"}
+KINDS: Final = {
+    "killed": "kill",
+    "paused": "pause",
+    "leader": "election",
+    "checkpoint": "checkpoint",
+    "slow_sync": "slow sync",
+}
 """By the name in the event log."""
 
 

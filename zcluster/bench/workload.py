@@ -11,9 +11,10 @@ import math
 import platform
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
+from itertools import count, cycle, islice
 from pathlib import Path
 from typing import Any, Final, Literal, Protocol
 
@@ -34,7 +35,7 @@ from zcluster.bench.loops import (
 )
 from zcluster.bench.placement import Placement, Placements, placed_noop
 from zcluster.bench.processes import CLIENT_MODULES, Call, Caller, run_processes
-from zcluster.bench.recorder import Recorder
+from zcluster.bench.recorder import EXACT_MAX, Recorder
 from zcluster.bench.scratch import KEY_BYTES, scratch_prefix
 from zcluster.client.requests import Consistency
 from zcluster.config import Settings
@@ -46,6 +47,8 @@ FIRST_ANSWER_S: Final = 5.0
 FILL_BYTES: Final = 1 << 20
 FILL_OVERHEAD_BYTES: Final = 1024
 """Counted for each put, so that one pipeline has at most 1,024."""
+REPLAYED_KEYS_MAX: Final = 10_000
+"""A plan with up to so many keys repeats itself, because drawing a request is a fifth of the generator's work."""
 SCATTER: Final = 2_654_435_761
 """A prime above every number of keys. So it maps ranks to keys one to one, and neighbours far apart."""
 
@@ -83,16 +86,21 @@ class KvWork(msgspec.Struct, frozen=True, kw_only=True):
     def plan(self, prefix: str = "bench/") -> Iterator[tuple[str, bool]]:
         """Return an endless sequence of (key, whether to read it). The same seed gives the same sequence."""
         draw = random.Random(self.seed).random
-        keys, read_ratio, is_filled = self.key_space, self.read_ratio, self.is_filled
-        rank = int(draw() * keys)
-        while True:
-            if not is_filled:
-                rank += 1
-            elif self.distribution == "zipf":
-                rank = _zipf_rank(keys, draw)
-            else:
-                rank = int(draw() * keys)
-            yield f"{prefix}{rank * SCATTER % keys:08d}", draw() < read_ratio
+        keys, read_ratio = self.key_space, self.read_ratio
+
+        def key_of(rank: int) -> str:
+            return f"{prefix}{rank * SCATTER % keys:08d}"
+
+        ranks: Iterable[int] = count(int(draw() * keys))
+        if self.distribution == "zipf":
+            ranks = iter(lambda: _zipf_rank(keys, draw), None)
+        elif self.is_filled:
+            ranks = iter(lambda: int(draw() * keys), None)
+        if keys > REPLAYED_KEYS_MAX:
+            return ((key_of(rank), draw() < read_ratio) for rank in ranks)
+        request = cache(lambda rank, is_read: (key_of(rank), is_read))
+        length = 10 * REPLAYED_KEYS_MAX if self.is_filled else keys
+        return cycle(request(rank, draw() < read_ratio) for rank in islice(ranks, length))
 
     def value(self) -> bytes:
         return random.Random(self.seed).randbytes(self.value_size)
@@ -115,7 +123,8 @@ class ReadsAndWrites:
     def count(self, answer: object, latency_ns: int) -> None:
         recorder = self._recorders["write" if isinstance(answer, int) else "read"]
         recorder.add(latency_ns)
-        recorder.bound()
+        if len(recorder.samples) > EXACT_MAX:
+            recorder.bound()
 
     def added_to(self, result: Result) -> Result:
         parts = {name: recorder.summary() for name, recorder in self._recorders.items() if len(recorder)}
@@ -282,11 +291,13 @@ def run_kv_under(prefix: str, client: Any, load: Load, work: KvWork, on_progress
     """Do `run_kv` with keys under this prefix, and leave them there."""
     settings = kv_settings(client, load, work)
     fill(client, work, prefix, on_progress)
-    answers = ReadsAndWrites() if work.read_ratio else None
+    answers = ReadsAndWrites() if 0 < work.read_ratio < 1 else None
     if load.in_processes:
         connect = partial(_blocking_caller, client.spec.path, work, prefix)
-        return run_processes("kv", load, Caller(connect, CLIENT_MODULES), settings, on_progress, answers)
-    return run_load("kv", load, kv_operation(client.aio.kv, work, prefix), settings, on_progress, answers)
+        result = run_processes("kv", load, Caller(connect, CLIENT_MODULES), settings, on_progress, answers)
+    else:
+        result = run_load("kv", load, kv_operation(client.aio.kv, work, prefix), settings, on_progress, answers)
+    return msgspec.structs.replace(result, parts={"read": result.latency}) if work.read_ratio == 1 else result
 
 
 def noop() -> None:

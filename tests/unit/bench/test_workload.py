@@ -125,7 +125,7 @@ def test_processes_time_reads_and_writes_apart(clock: Clock) -> None:
 
 def test_reads_of_an_open_loop_count_from_their_due_time() -> None:
     found = run_kv(
-        FakeClient(), Load(callers=1, rate=1000, duration_s=0.02, warmup_s=0), KvWork(read_ratio=1, key_space=1)
+        FakeClient(), Load(callers=1, rate=1000, duration_s=0.02, warmup_s=0), KvWork(read_ratio=0.999, key_space=1)
     )
     assert found.parts["read"].max == found.latency.max > found.service.max
 
