@@ -47,7 +47,7 @@ from zcluster.storage.writer import Completion, LogWriter
 MAINTAIN_EVERY: Final[Nanoseconds] = 5 * MS
 """The interval at which an idle machine is asked for background work."""
 LONG_TURN: Final[Nanoseconds] = 10 * MS
-"""A quick turn that takes this long gets a second half, which tells the handover policy of it."""
+"""A part of a turn that takes this long gets a second half, which tells the handover policy of it."""
 _READS_AND_WRITES: Final = frozenset({wire.READ, wire.WRITE})
 _kind_of: Final = itemgetter(1)
 
@@ -197,7 +197,7 @@ class Loop:
                 self._second_half(late)
             if completion.unsynced_since or completion.seq != self._submitted_seq:
                 self._whole_turn_due = min(self._whole_turn_due, self._writer.next_deadline())
-        elif has_more or self._late is not None:
+        elif has_more or self._late is not None or late >= LONG_TURN:
             late += self._late or 0
             self._late = None
             self._second_half(late)
