@@ -3,7 +3,7 @@
 Each run compares 16 callers with 16 again, and with --more callers. Choose those for about 1.5 times the throughput.
 The target is the right verdict in 18 of 20 runs; the first one also beside other load. A run takes over a minute.
 
-    python benchmarks/verdicts.py [--runs 20] [--more 32]
+    python benchmarks/verdicts.py [--runs 20] [--more 27]
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from statistics import median
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=int, default=20)
-    parser.add_argument("--more", type=int, default=32)
+    parser.add_argument("--more", type=int, default=27)
     options = parser.parse_args()
     command = [sys.executable, "-m", "zcluster", "bench", "kv", "-q", "--json", f"--vary=callers=16,16,{options.more}"]
     runs = []

@@ -135,7 +135,10 @@ def test_reconnecting_goes_on_after_a_server_that_dies_before_the_handshake(
         connected(f"{servers.address}?{query(files)}") as link,
     ):
         servers.kill()
-        with socket.create_server(("127.0.0.1", servers.ports[0])) as listener, listener.accept()[0] as peer:
+        with socket.create_server(("127.0.0.1", servers.ports[0])) as listener:
+            listener.settimeout(60)
+            peer = listener.accept()[0]
+        with peer:
             time.sleep(0.05)  # an earlier reset would only fail the client's `connect`
             peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
             with suppress(ConnectionError):

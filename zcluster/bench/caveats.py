@@ -43,6 +43,12 @@ def caveats_of(result: Result, directory: Path, events: Sequence[Event]) -> Iter
     if limit := limit_of(result):
         yield limit
     plain_per_s = result.rates.get("plain_loop_per_s")
+    if (
+        plain_per_s
+        and result.mode == "closed"
+        and result.callers < result.settings["workers"] * result.settings["nodes"]
+    ):
+        yield "there are more workers than callers, so some were idle; raise --callers"
     if plain_per_s and plain_per_s * result.settings["duration_s"] < CALLS_MIN:
         yield f"a worker finishes fewer than {CALLS_MIN} calls in one run, so the figures are coarse; raise --duration"
 

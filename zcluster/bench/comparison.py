@@ -19,7 +19,7 @@ import msgspec
 from zcluster.bench.intervals import CONFIDENCE, Ratio, interval_text, unpaired_ratio, verdict
 from zcluster.bench.loops import Result
 from zcluster.bench.placement import path_text
-from zcluster.bench.report import PERCENTILES, TITLES, ms_text, variant_label
+from zcluster.bench.report import PERCENTILES, TITLES, ms_text, rate_text, variant_label
 from zcluster.config import Settings, decode_text, program
 from zcluster.errors import InvalidInput
 from zcluster.system.inputs import check_nesting, read_limited
@@ -29,7 +29,7 @@ VERSION: Final = 1
 RESULT_BYTES_MAX: Final = 64 << 20
 MAY_DIFFER: Final = frozenset(("zcluster", "python", "libzmq", "duration_s", "warmup_s", "under_way_max"))
 """Settings that never prevent a comparison: versions are its usual subject, and the duration changes no figure.
-An open loop that its limit has held back says so itself."""
+`doubts` names the limit of an open loop."""
 CLUSTER_SETTINGS: Final = ("engine", "nodes", "durability", "transport", "balance", "workers")
 """A difference in one of these is the subject of a comparison. With two, a ratio has no single cause."""
 OF_TASKS_ONLY: Final = frozenset(("balance", "workers"))
@@ -91,10 +91,10 @@ class Run(msgspec.Struct, frozen=True):
         return float(getattr(self.latency_us, name))
 
     def samples(self, name: str) -> list[float]:
-        """Return the figure of each round, or of each kill."""
+        """Return the figure of each round, or of each kill. A 0 means that nothing was measured."""
         if name == RECOVERY:
-            return [ms * 1000 for ms in self.failover.each_ms]
-        return [run.figure(name) for run in self.rounds or [self]]
+            return [ms * 1000 for ms in self.failover.each_ms if ms]
+        return [run.figure(name) for run in self.rounds or [self] if run.operations]
 
     def conditions(self) -> dict[str, Any]:
         """Return all that the figures depend on."""
@@ -324,11 +324,13 @@ def doubts(pairs: Sequence[Pair], tolerance: float | None, *, established: bool)
     """Return a sentence for each thing that the comparison cannot tell, or that its exit code leaves out."""
     found = []
     runs = [run for pair in pairs for run in pair]
-    if any(len(run.rounds) < 2 for run in runs):
+    if any(len(run.samples(THROUGHPUT)) < 2 for run in runs):
         advice = f"bench {runs[0].kind} --vary nodes={runs[0].settings.get('nodes', 3)}"
         found.append(f"one round cannot tell a difference from noise; measure both in rounds, as with: {advice}")
-    if any(len(run.failover.each_ms) == 1 for run in runs):
+    if any(run.failover.each_ms and len(run.samples(RECOVERY)) < 2 for run in runs):
         found.append("one kill cannot tell a difference in recovery from noise; measure both with --failover 5")
+    if None in differences(pairs).get("under_way_max", ()):
+        found.append("--callers has limited only one of the open loops; give both the same --callers")
     if tolerance is not None and not established:
         for label, alike in group_pairs(pairs).items():
             if (factor := ratio(alike, RECOVERY)) and factor > 1 + tolerance:
@@ -456,7 +458,7 @@ def figure_text(run: Run, name: str) -> str:
     if not run.operations or not run.figure(name):
         return "-"
     if name == THROUGHPUT:
-        return f"{run.figure(name):,.0f}"
+        return rate_text(run.figure(name))
     return ms_text(run.figure(name))
 
 

@@ -82,6 +82,8 @@ GAP_MS = 0.5
 def kill_leader(cluster: Any, client: Any, load: Load, work: KvWork) -> Outage:
     """Kill the leader under load, and measure the outage. Then restart it, and wait until all are healthy."""
     leader = cluster.wait_leader()
+    if work.consistency != "linearizable":  # such reads can succeed without a leader, and would hide the outage
+        work = msgspec.structs.replace(work, read_ratio=0.0)
     load = msgspec.structs.replace(
         load, duration_s=BEFORE_S + AFTER_S, warmup_s=min(load.warmup_s, WARMUP_S), gap_ms=GAP_MS
     )

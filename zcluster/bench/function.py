@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import cloudpickle
 from msgspec.structs import replace
 
-from zcluster.bench.loops import UNDER_WAY_BYTES_MAX, Load, OnProgress, Result, drive, run_load
+from zcluster.bench.loops import UNDER_WAY_BYTES_MAX, Interrupted, Load, OnProgress, Result, drive, run_load
 from zcluster.bench.workload import run_settings
 from zcluster.errors import Error, InvalidInput
 
@@ -116,9 +116,18 @@ def run_function(client: Any, load: Load, work: FunctionWork, on_progress: OnPro
         plain_per_s = plain_rate(work, min(PLAIN_S, load.duration_s / 4))
         call_bytes = _start_runners(client, work, workers)
         load = load.limited_to(max(2 * workers, min(int(QUEUED_S * plain_per_s), UNDER_WAY_BYTES_MAX // call_bytes)))
+        load = replace(load, backlog_s=max(load.callers, load.under_way_max) / plain_per_s)
         settings = function_settings(client, load, work)
         if load.warmup_s * plain_per_s > 1:  # a run of its own, or long calls would reach into the measured one
             asyncio.run(drive("tasks", replace(load, duration_s=load.warmup_s, warmup_s=0), call, settings))
-        result = run_load("tasks", replace(load, warmup_s=0), call, settings, on_progress)
+        try:
+            result = run_load("tasks", replace(load, warmup_s=0), call, settings, on_progress)
+        except Interrupted as interrupt:
+            raise Interrupted(_beside_plain_loop(interrupt.result, plain_per_s)) from None
+    return _beside_plain_loop(result, plain_per_s)
+
+
+def _beside_plain_loop(result: Result, plain_per_s: float) -> Result:
+    """Add the plain loop's rate. The length of a call is no stall."""
     stall_s = result.stall_s if result.stall_s > 2 / plain_per_s else 0
     return replace(result, stall_s=stall_s, rates={"plain_loop_per_s": round(plain_per_s, 3)})

@@ -169,6 +169,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     `rate` (requests per second) makes the loop open. `gap_ms`: report stretches without a success that last at least
     this long; 0 reports none. With `in_processes`, `run_kv` gives each caller a process and a blocking client.
     An open loop has at most `callers` requests under way, or `under_way_max` if that is more.
+    The last answers may take `backlog_s` longer than ANSWER_S.
     """
 
     callers: int = 16
@@ -178,6 +179,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     gap_ms: float = 0.0
     in_processes: bool = False
     under_way_max: int = 0
+    backlog_s: float = 0.0
 
     def limited_to(self, under_way_max: int) -> Load:
         return msgspec.structs.replace(self, under_way_max=min(self.under_way_max, max(1, under_way_max)))
@@ -475,7 +477,7 @@ async def _send_all(run: RunState, operation: Operation, on_progress: OnProgress
     work = asyncio.ensure_future(asyncio.wait(callers, return_when=asyncio.FIRST_EXCEPTION))
     observer.add_done_callback(lambda _: work.cancel())  # the observer ends only if `on_progress` raises
     try:
-        limit = asyncio.timeout((run.end - run.started) / 1e9 + ANSWER_S)
+        limit = asyncio.timeout((run.end - run.started) / 1e9 + ANSWER_S + run.load.backlog_s)
         try:
             async with limit:
                 ended, _ = await work

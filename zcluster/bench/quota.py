@@ -32,6 +32,7 @@ def fit_keys(work: KvWork, load: Load, free_bytes: int, *, may_use_fewer: bool) 
         return work
     problem = _too_much(f"{keys:,} keys", keys * key_bytes, free_bytes, "quota_bytes")
     if may_use_fewer and (free_bytes >= AMPLE_BYTES or fitting >= keys / 2):
+        fitting -= fitting % 10 ** (len(str(fitting)) - 1)  # a round number, so that later runs compare with this one
         LOGGER.warning("warning: %s; using --keys %d", problem, fitting)
         return replace(work, key_space=fitting)
     advice = f"use --keys {fitting} or a smaller --value-size" if fitting > 0 else "delete keys"

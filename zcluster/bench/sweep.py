@@ -36,6 +36,7 @@ GROWTH_MIN: Final = 1.05
 STEPS_WITHOUT_GROWTH: Final = 2
 REPEATS: Final = 2
 """The step that would end a sweep gets so many more tries, because a checkpoint can slow two steps in a row."""
+COLLAPSED: Final = 0.7
 SATURATED: Final = 0.9
 """The share of the peak throughput that a saturated step has."""
 
@@ -154,6 +155,8 @@ def find_knee(steps: Sequence[Result]) -> Result | None:
 
 def find_saturation(steps: Sequence[Result]) -> Result | None:
     """Return the first step with nearly the peak throughput, if enough steps after it confirm the peak."""
+    if find_knee(steps) is None:
+        return None
     for step in successful(steps)[:-STEPS_WITHOUT_GROWTH]:
         if step.throughput_per_s >= SATURATED * find_peak(steps).throughput_per_s:
             return step
@@ -164,7 +167,9 @@ def saturation_text(steps: Sequence[Result]) -> str:
     step = find_saturation(steps)
     if step is None:
         return f"saturation not reached by {plural(successful(steps)[-1].callers, 'caller')}"
-    return f"beyond {plural(step.callers, 'caller')}, only latency grows"
+    text = f"beyond {plural(step.callers, 'caller')}, only latency grows"
+    share = steps[-1].throughput_per_s / find_peak(steps).throughput_per_s
+    return text if share >= COLLAPSED else f"{text}, and throughput falls to {share:.0%}"
 
 
 def curve_to_json(steps: Sequence[Result]) -> dict[str, Any]:

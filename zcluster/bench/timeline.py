@@ -14,7 +14,7 @@ import msgspec
 
 from zcluster.bench.loops import Result
 from zcluster.bench.report import ms_text
-from zcluster.events import Event, read
+from zcluster.events import Event, is_of_this_boot, read
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
@@ -66,8 +66,7 @@ def await_checkpoints(cluster: Cluster) -> None:
 
 def read_events(directory: Path) -> list[Event]:
     """Return a cluster's events since the last boot. The monotonic times of earlier ones mean nothing now."""
-    booted_ms = (time.time() - time.monotonic()) * 1000
-    return [event for event in read(directory) if event["time_ms"] >= booted_ms and "monotonic_ns" in event]
+    return list(filter(is_of_this_boot, read(directory)))
 
 
 def events_during(results: Sequence[Result], events: Sequence[Event], before_s: float = 0) -> list[Event]:

@@ -65,9 +65,9 @@ def choices_of(options: Options) -> dict[str, list[Choice]]:
             values = options[name] if isinstance(options[name], tuple) else [options[name]]
             choices[name] = list(dict.fromkeys(choice for value in values for choice in _parsed(name, str(value))))
     for text in options.get("vary", ()):
-        name, has_values, listed = text.partition("=")
+        name, _, listed = text.partition("=")
         name = name.strip().lstrip("-").replace("-", "_")
-        if not has_values:
+        if not listed.strip():
             raise click.UsageError(f"--vary {text!r}: write NAME=a,b, such as nodes=1,3,5")
         parsed = [choice for part in _split(name, listed) for choice in _parsed(name, part.strip())]
         if name in choices or name in options:
@@ -80,6 +80,8 @@ def _split(name: str, listed: str) -> list[str]:
     """Split at commas, but not at those inside the JSON of an argument."""
     if name == "arg" and isinstance(values := parse_argument(f"[{listed}]"), list):
         return [json.dumps(value) for value in values]
+    if name == "arg" and ("[" in listed or "{" in listed):
+        raise click.UsageError("--vary arg: beside a list or an object, write each value as JSON, with text in quotes")
     return listed.split(",")
 
 

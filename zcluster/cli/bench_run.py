@@ -13,7 +13,7 @@ import click
 from zcluster.bench import balancing, rounds
 from zcluster.bench.failover import Outage
 from zcluster.bench.loops import Load, OnProgress, Progress, Result
-from zcluster.bench.report import header, ms_text, progress_line
+from zcluster.bench.report import header, ms_text, progress_line, rate_text
 from zcluster.bench.rounds import Measured, Plan
 from zcluster.bench.timeline import await_checkpoints
 from zcluster.bench.variants import OwnTasks, Variant, Work, run_work, settings_of
@@ -121,6 +121,8 @@ def _run_on_running(app: App, kind: str, options: Options, load: Load, work: Wor
             f"--workers needs --balance or --vary; to change the cluster: {app.command} scale --workers N"
         )
     with report.keeping_results(), app.connect(workers=kind == "tasks") as client:
+        if "timeline" in options:
+            app.cluster_with_files("draw its events")
         work, caveats = examine_running(app, client, options, load, work)
         measured = Measured(caveats=caveats)
         report.measured.append(measured)
@@ -171,7 +173,7 @@ class Teller:
 
     def measured(self, result: Result) -> None:
         latency = result.latency
-        figures = f"{result.throughput_per_s:9,.0f}/s  p50 {ms_text(latency.p50)}  p99 {ms_text(latency.p99)}"
+        figures = f"{rate_text(result.throughput_per_s):>9}/s  p50 {ms_text(latency.p50)}  p99 {ms_text(latency.p99)}"
         figures += f"  max {ms_text(latency.max)} ms"
         if not result.operations:
             figures = "no result"

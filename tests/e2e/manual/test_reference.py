@@ -76,7 +76,7 @@ scale 3
 top
 metrics
 metrics --scrape-config
-bench kv --duration 200ms --warmup 0s -o a.json --rate 200 --read-ratio 0.5 --keys 9
+bench kv --duration 500ms --warmup 0s -o a.json --read-ratio 0.5 --keys 9
 bench tasks --duration 200ms --warmup 0s --function os:getpid
 bench tasks --duration 200ms --warmup 0s --rate 10
 bench sweep --duration 200ms --warmup 0s --callers-max 2

@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-BOOTED_S = 1000
-
 
 class Clock:
     """Advances whenever the program would wait."""
@@ -34,7 +32,6 @@ class Clock:
             perf_counter_ns=lambda: round(self.seconds * 1e9),
             perf_counter=self.now,
             monotonic=self.now,
-            time=lambda: BOOTED_S + self.seconds,
             sleep=self.sleep,
             process_time=lambda: self.processor_s,
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
@@ -15,7 +16,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from tests.unit.bench.clock import BOOTED_S, Clock
+from tests.unit.bench.clock import Clock
 from tests.unit.cli.conftest import FakeKV
 from zcluster import events
 from zcluster.bench import loops, processes
@@ -138,7 +139,10 @@ class Temporary:
 
     def log(self, event: str, after_s: float = 0, **fields: object) -> None:
         seconds = self._world.clock.seconds + after_s
-        times = {"time_ms": round((BOOTED_S + seconds) * 1000), "monotonic_ns": round(seconds * 1e9)}
+        times = {
+            "time_ms": round((time.time() - time.monotonic() + seconds) * 1000),
+            "monotonic_ns": round(seconds * 1e9),
+        }
         with open(self.directory / events.FILE, "a") as file:
             print(json.dumps({"event": event, "node": "n1"} | times | fields), file=file)
 

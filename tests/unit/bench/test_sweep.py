@@ -150,3 +150,10 @@ def test_ticks_enclose_what_is_shown(low: float, high: float) -> None:
     assert found[0] <= low <= high <= found[-1]
     scale = Scale(found[0], found[-1], 0.0, 100.0)
     assert 0 <= scale(low) <= scale(high) <= 100
+
+
+@pytest.mark.parametrize(
+    ("rates", "said"), [([100, 200, 290, 300, 320], "not reached"), ([100, 200, 400, 200, 80], "falls to 20%")]
+)
+def test_rising_or_falling_end_is_named(rates: list[int], said: str) -> None:
+    assert said in summary_lines([Curve("", [step(2**power, rate) for power, rate in enumerate(rates)])])[-1]

@@ -608,9 +608,9 @@ def test_load_must_fit_the_free_room(run: Run, cluster: FakeCluster, bench: Fake
 
 def test_ample_room_gets_fewer_keys_unless_they_are_given(run: Run, cluster: FakeCluster, bench: FakeBench) -> None:
     cluster.found = a_status(capacities=[Capacity("store_bytes", "quota_bytes", 0, 500 << 20)])
-    assert "using --keys 399" in run("bench", "kv", "--value-size", "1M").stderr
+    assert "using --keys 300" in run("bench", "kv", "--value-size", "1M").stderr
     assert run("bench", "kv", "--value-size", "1M", "--keys", "400").exit_code == 2
-    assert [work.key_space for *_, work in bench.calls] == [399]
+    assert [work.key_space for *_, work in bench.calls] == [300]
 
 
 @pytest.mark.parametrize("kind", ["kv", "sweep"])

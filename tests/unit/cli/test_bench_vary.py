@@ -101,6 +101,8 @@ def test_each_round_has_its_own_cluster_and_kills(run: Run, world: World) -> Non
     ("words", "said"),
     [
         ("kv --vary nodes=3 -o a --svg a", "a file of their own"),
+        ("tasks --function math:sqrt --vary arg=", "NAME=a,b"),
+        ("tasks --function math:sqrt --vary arg=[1,2],abc", "as JSON"),
         ("kv --vary nodes", "NAME=a,b"),
         ("kv --vary node=1,3", "did you mean nodes?"),
         ("kv --vary batch=1,3", "read_ratio"),
@@ -267,7 +269,27 @@ def test_fault_of_the_warm_up_is_named(run: Run, world: World) -> None:
 
 
 def test_default_keys_yield_to_a_quota_that_holds_most_of_them() -> None:
-    assert fit_keys(KvWork(), Load(), 4 << 20, may_use_fewer=True).key_space == 7489  # 80% in keys of 448 bytes
+    assert (
+        fit_keys(KvWork(), Load(), 4 << 20, may_use_fewer=True).key_space == 7000
+    )  # 80% holds 7,489 keys of 448 bytes
+
+
+def test_weak_reads_do_not_hide_a_failover(run: Run, world: World) -> None:
+    bench(run, f"kv --engine raft --failover 1 --read-ratio 1 --consistency eventual --keys 1 {BRIEFLY}")
+    assert len(world.clusters[0].client.aio.kv.puts) == 50, "1.5 s of writes that take 30 ms"
+
+
+def test_backlog_of_long_calls_is_awaited(run: Run, world: World, work: ModuleType) -> None:
+    work.slow = lambda: world.clock.sleep(40)
+    found, text = bench(run, "tasks --function work:slow --vary workers=3 --rounds 1 --callers 2")
+    assert found["errors"] == 0 and "more workers than callers" in text
+
+
+def test_kill_without_a_gap_does_not_hide_slower_failovers(run: Run) -> None:
+    found, _ = bench(run, f"kv --engine raft {BRIEFLY}")
+    for name, each_ms in (("a", [0, 20, 21, 22]), ("b", [400, 410, 420])):
+        Path(name).write_text(json.dumps(found | {"failover": {"each_ms": each_ms}}))
+    assert run("bench", "compare", "a", "b", "--established").exit_code == 8
 
 
 def test_saved_variants_are_paired_by_their_values(run: Run) -> None:
