@@ -449,9 +449,11 @@ def path_lines(pairs: Sequence[Pair]) -> list[str]:
 
 
 def figure_title(name: str) -> str:
+    if name == RECOVERY:
+        return "recovery ms"
     if name == THROUGHPUT:
         return "operations/s"
-    return f"{TITLES.get(name, name.removesuffix('_ms'))} ms"
+    return f"{TITLES.get(name, name)} ms"
 
 
 def figure_text(run: Run, name: str) -> str:

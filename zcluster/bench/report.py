@@ -22,6 +22,7 @@ SHARE_BEYOND: Final = {"p50": 0.5, "p90": 0.1, "p99": 0.01, "p999": 0.001, "max"
 UNSENT_SHARE: Final = 0.1
 """The waits of unsent requests are lower bounds. Beyond this share, they cannot show that an objective was met."""
 TITLES: Final = {"p999": "p99.9"}
+PART_FIELDS: Final = {"read": "read_latency_us", "write": "write_latency_us"}
 PROMISED: Final = (
     "kind",
     "mode",
@@ -252,7 +253,7 @@ def to_json(result: Result) -> dict[str, Any]:
         encoded["unsent"] = result.unsent
         encoded["offered_per_s"] = result.settings.get("rate")
     for name, part in result.parts.items():
-        encoded[f"{name}_latency_us"] = _percentiles(part) | {"count": part.count}
+        encoded[PART_FIELDS[name]] = _percentiles(part) | {"count": part.count}
     if result.direct_tasks is not None:
         encoded["tasks_by_worker"] = result.tasks_by_worker
         encoded["direct_tasks"] = result.direct_tasks
