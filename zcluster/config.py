@@ -123,6 +123,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     record_bytes_max: int = 1 << 20  # key and value of one record of a stream
     stream_segment_bytes: int = 4 << 20  # a stream's newest records move from memory to a file at this size
     queue_max: int = 100_000  # tasks waiting in the router; then `submit` blocks
+    queue_order: str = "turns"  # of programs with equal priority; or "arrival"
     attempts_max: int = 3  # starts of one task whose worker died under it
     worker_memory_bytes: int = 0  # a task that makes its processes need more is ended; 0: no limit
 
@@ -328,7 +329,11 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "attempts_max": (1, 100),
     "worker_memory_bytes": (0, 1 << 50),
 }
-_CHOICES: Final[dict[str, tuple[str, ...]]] = {"engine": ENGINES, "transport": TRANSPORTS}
+_CHOICES: Final[dict[str, tuple[str, ...]]] = {
+    "engine": ENGINES,
+    "transport": TRANSPORTS,
+    "queue_order": ("turns", "arrival"),
+}
 
 
 def highest_value(setting: str) -> int:

@@ -86,6 +86,7 @@ class OtherSettings(TypedDict, total=False):
     record_bytes_max: int
     stream_segment_bytes: int
     queue_max: int
+    queue_order: str
     attempts_max: int
     worker_memory_bytes: int
     quota_bytes: int

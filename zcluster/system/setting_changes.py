@@ -47,6 +47,7 @@ BY_RESTART: Final[Mapping[str, tuple[str, ...]]] = {
     "archive_keep_seconds": ("archiver",),
     "balance": ("router",),
     "queue_max": ("router",),
+    "queue_order": ("router",),
     "attempts_max": ("router", "jobs"),
     "worker_memory_bytes": ("worker", "jobs"),
 }

@@ -60,7 +60,7 @@ Guarantees:
   * The router may die at any time. Its successor adopts the running tasks instead of starting them again. Clients keep
     each task's arguments until its result arrives, and resubmit the rest.
   * Each call of a `map` fails on its own, although many calls travel in one task.
-  * `submit` blocks while the queue is full. The queued tasks of a dead client are dropped.
+  * `submit` blocks while the queue is full. The tasks of a closed or dead client are dropped.
   * A task with futures among its arguments waits in its client until they are done (`client.dependants`).
   * A task may wait for other tasks. It runs those that have not started itself, so even one worker never deadlocks.
 """

@@ -47,6 +47,7 @@ BY_RESTART = {
     "history_changes": (16, ["n1"]),
     "balance": ("random", ["router"]),
     "queue_max": (100, ["router"]),
+    "queue_order": ("arrival", ["router"]),
     "attempts_max": (1, ["router"]),
     "worker_memory_bytes": (1 << 30, ["n1.w1"]),
 }

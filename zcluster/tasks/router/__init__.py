@@ -11,7 +11,8 @@ of modules below touches sockets, processes or the clock.
                        user_policy    asks the process that runs a user's balancing policy
     decisions          task           the task record, its states and the table of transitions. Start here
                        dispatcher     events in, `actions` out
-                       queue          the order of tasks, and the clients' credit
+                       lines          the order of tasks: priorities, and the programs' turns
+                       queue          handing tasks out, and the clients' credit
                        placement      which workers can take a task; `policy` chooses among them
                        definitions    the definition cache
                        loans          lending a worker to a client

@@ -15,9 +15,9 @@ Sockets, the evidence that a process is dead or stopped, and the workers' runnin
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable
-from itertools import chain
+from collections import defaultdict, deque
+from collections.abc import Hashable, Iterable
+from itertools import chain, count
 from typing import Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
@@ -61,14 +61,26 @@ class Dispatcher:
         queue_max: maximum number of tasks waiting in the router.
         attempts_max: a task is given up when this many processes have died under it.
         is_auto: whether to take the shortcuts of the policy `auto`; see `placement`.
+        takes_turns: whether programs of equal priority take turns; see `lines`.
     """
 
     STARTED_NS: Final = 5 * MS
     """A client is told that its task has started once the task has run this long."""
     CLEAN_NS: Final = 10_000 * MS
     """Definitions and output from before a router restart are kept this long for clients to come back."""
+    ABANDONED_NS: Final = 2_000 * MS
+    """A task may run on for this long after its client has gone."""
 
-    def __init__(self, idle: Policy, busy: Policy, *, queue_max: int, attempts_max: int, is_auto: bool = True) -> None:
+    def __init__(
+        self,
+        idle: Policy,
+        busy: Policy,
+        *,
+        queue_max: int,
+        attempts_max: int,
+        is_auto: bool = True,
+        takes_turns: bool = True,
+    ) -> None:
         self.clients: dict[int, Client] = {}
         self.workers: dict[int, Worker] = {}
         self.cache = DefinitionCache()
@@ -77,11 +89,13 @@ class Dispatcher:
         self.recovery = RouterRecovery()
         self._out = Outgoing()
         self._durations = Durations()
-        self.queue = Queue(self.workers, self.placement, self._durations, self._out, self.cache)
+        self.queue = Queue(self.workers, self.placement, self._durations, self._out, self.cache, takes_turns)
         self.loans = Loans(self.workers, self.placement, self.queue, self._out, self.accounts)
         self._grants = Grants(queue_max)
         self._attempts_max = attempts_max
         self._last_label = 0
+        self._arrivals = count(1)
+        self._abandoned: deque[tuple[Nanoseconds, Task]] = deque()  # with the times at which their runs are ended
         self._poll_at: Nanoseconds = NEVER
         self._clean_at: Nanoseconds = NEVER
 
@@ -96,17 +110,17 @@ class Dispatcher:
         return self._out.done_total
 
     # -- clients ------------------------------------------------------------------------------------------------------
-    def client_joined(self, client_id: int) -> None:
+    def client_joined(self, client_id: int, process: Hashable = None) -> None:
         """Register a client, or its new connection. Its credit starts again from zero."""
         client = self.clients.get(client_id)
         if client is None:
-            client = self.clients[client_id] = Client(client_id)
+            client = self.clients[client_id] = Client(client_id, process)
             client.out.output += self.recovery.pop_output(client_id)
         self._grants.joined(client)
         self._out.mark_client(client)
 
-    def client_gone(self, client_id: int) -> None:
-        """Forget a client that has died or left. Its queued tasks are dropped; running ones are not stopped."""
+    def client_gone(self, client_id: int, now: Nanoseconds = 0) -> None:
+        """Forget a client that has died or left. Its tasks are dropped, running ones after ABANDONED_NS."""
         client = self.clients.pop(client_id, None)
         if client is None:
             return
@@ -119,6 +133,9 @@ class Dispatcher:
             else:
                 self._out.recall(task.worker, [task.id])
                 task.move(ABANDONED, task.worker)
+                program = task.context and self.cache.definitions.get(task.context.program)
+                if program is None or program.name != p.SHARED:  # `zcluster submit --timeout` only stops waiting
+                    self._abandoned.append((now + self.ABANDONED_NS, task))
         self._evict(self.cache.release(client, list(client.known)))
         self.recovery.client_gone(client_id)
 
@@ -206,7 +223,7 @@ class Dispatcher:
             task_id = TaskId(client_id, number)
             own_flags = flags & _KEPT_FLAGS
             task = tasks[number] = Task(
-                task_id, client, function, context, submission.arguments, own_flags, own_buffers
+                task_id, client, function, context, submission.arguments, own_flags, own_buffers, next(self._arrivals)
             )
             if flags & LOANED:
                 task.lender = lender
@@ -215,7 +232,7 @@ class Dispatcher:
             elif flags & RESUBMITTED:
                 self._resubmit(task)
             elif flags & p.AHEAD:
-                queue.put_back([task])
+                queue.put_ahead(task)
             else:
                 arrivals.append(task)
         queue.extend(arrivals)
@@ -565,17 +582,21 @@ class Dispatcher:
             self._out.flush_deferred()
         if now >= self._clean_at:
             self._clean()
+        while self._abandoned and now >= self._abandoned[0][0]:
+            _, task = self._abandoned.popleft()
+            if task.worker is not None:
+                self._out.end(task.worker, task.id)
         if now >= self.recovery.deadline:
             for task in self.recovery.overdue(now):
                 self._place_unreported(task)
 
     def next_deadline(self) -> Nanoseconds:
         """Return when to call `deadline` and `take` even if nothing happens."""
-        due = min(self.recovery.deadline, self._out.deferred_until, self._clean_at)
+        due = min(self.recovery.deadline, self._out.deferred_until, self._clean_at, self.queue.recall_at)
         if self.queue.in_backoff:
             due = min(due, self.queue.next_due())
-        if not self.queue.queued:
-            due = min(due, self.placement.next_stuck())
+        if self._abandoned:
+            due = min(due, self._abandoned[0][0])
         return due
 
     # -- which tasks have started -------------------------------------------------------------------------------------

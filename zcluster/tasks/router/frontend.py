@@ -165,7 +165,7 @@ class Frontend(PeerSocket):
         self._by_identity.pop(peer.identity, None)
         peer.identity = identity
         self._by_identity[identity] = peer
-        self.dispatcher.client_joined(peer.id)
+        self.dispatcher.client_joined(peer.id, (hello.namespace, hello.pid))
         peer.unread_bytes = 0
         self._send_waiting(peer)
 
@@ -174,7 +174,7 @@ class Frontend(PeerSocket):
         peer.watch.close()
         self._by_identity.pop(peer.identity, None)
         self._peers.pop(peer.id, None)
-        self.dispatcher.client_gone(peer.id)
+        self.dispatcher.client_gone(peer.id, time.monotonic_ns())
         remove_endpoint(self.spec, peer.id)
 
     def _answer_queries(self, identity: bytes, message: Message) -> None:

@@ -77,6 +77,7 @@ class Router:
             queue_max=settings.queue_max,
             attempts_max=settings.attempts_max,
             is_auto=built_in == AUTO_BALANCE,
+            takes_turns=settings.queue_order == "turns",
         )
         self._spec = spec
         self._stopping = False

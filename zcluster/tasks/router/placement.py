@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, Protocol
 
-from zcluster.base.types import MS, NEVER, Nanoseconds
+from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.protocol import CHUNK
 from zcluster.tasks.router.policy import LeastLoaded, Policy
 from zcluster.tasks.router.task import Task, Worker
@@ -77,7 +77,9 @@ class Placement:
     PREFETCH_NS: Final = 2 * MS
     PREFETCH_MAX: Final = 512
     STUCK_NS: Final = 5 * MS
-    """A prefetching worker that sends nothing for this long is running a task that is longer than expected."""
+    """A prefetching worker that has been given nothing for this long runs tasks that are longer than expected."""
+    YIELD_NS: Final = 20 * MS
+    """The same while all workers are busy. A flood should not be recalled whenever the system delays a worker."""
     RUNNERS_SEARCHED_MAX: Final = 16
 
     def __init__(self, idle: Policy, busy: Policy, is_auto: bool) -> None:
@@ -161,20 +163,5 @@ class Placement:
         by_time = (self.PREFETCH_NS - worker.work_ns) // max(duration_ns, 1000)
         return min(self.PREFETCH_MAX - len(worker.assigned), by_time)
 
-    def _can_rebalance(self) -> bool:
-        """Return whether one worker holds several tasks while another is idle, and no user's policy is in charge."""
-        if not self.prefetching or self.chooser is not None:
-            return False
+    def has_idle(self) -> bool:
         return len(self.idle) + len(self._lent) > 0
-
-    def stuck(self, now: Nanoseconds) -> list[Worker]:
-        """Return the workers whose prefetched tasks wait behind a long one while another worker is idle."""
-        if not self._can_rebalance():
-            return []
-        return [w for w in self.prefetching.values() if not w.recalling and now - w.heard >= self.STUCK_NS]
-
-    def next_stuck(self) -> Nanoseconds:
-        """Return when to call `stuck` again if nothing happens."""
-        if not self._can_rebalance():
-            return NEVER
-        return min((w.heard + self.STUCK_NS for w in self.prefetching.values() if not w.recalling), default=NEVER)

@@ -1,10 +1,9 @@
-"""The task queue: the order in which tasks are handed out (`Queue`), and the credit that bounds it (`Grants`). Pure."""
+"""The task queue: hands tasks out to workers (`Queue`), and grants the credit that bounds it (`Grants`). Pure."""
 
 from __future__ import annotations
 
 import heapq
-from bisect import insort
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
@@ -12,6 +11,7 @@ from typing import Final, NamedTuple
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.tasks.protocol import DIRECT, LOANED, Assignment
 from zcluster.tasks.router.definitions import DefinitionCache
+from zcluster.tasks.router.lines import Line, Lines
 from zcluster.tasks.router.outgoing import Outgoing
 from zcluster.tasks.router.placement import Durations, Placement
 from zcluster.tasks.router.task import ASSIGNED, BACKOFF, QUEUED, Client, Task, Worker
@@ -24,16 +24,18 @@ class _Backoff(NamedTuple):
 
 
 class Queue:
-    """Holds the QUEUED and BACKOFF tasks and assigns them: higher priorities first, then in order of arrival.
+    """Holds the QUEUED and BACKOFF tasks, and assigns them in the order of `lines`.
 
     A worker gets several short tasks at once only while the queue is long, so that no worker ends up with all of the
-    last ones. Tasks that are stuck behind an unexpectedly long one are recalled as soon as another worker is idle.
+    last ones. Tasks that are stuck behind an unexpectedly long one are recalled as soon as another worker is idle,
+    or a queued task has the turn.
 
     Removal is lazy: a task that ends while it is here stays in its line or in the heap, and is skipped by its state.
 
     Attributes:
         queued: number of QUEUED tasks.
         in_backoff: number of BACKOFF tasks.
+        recall_at: when `hand_out` must look for stuck tasks again.
     """
 
     DROPPED_MAX: Final = 1000
@@ -45,11 +47,12 @@ class Queue:
         durations: Durations,
         out: Outgoing,
         cache: DefinitionCache,
+        takes_turns: bool,
     ) -> None:
         self.queued = 0
         self.in_backoff = 0
-        self._lines: dict[int, deque[Task]] = {}  # by priority
-        self._priorities: list[int] = []  # the keys of `_lines`, the highest last
+        self.recall_at: Nanoseconds = NEVER
+        self._lines = Lines(takes_turns)
         self._backoffs: list[_Backoff] = []  # a heap
         self._serial = 0
         self._dropped = 0  # since the last sweep; an upper bound on the stale entries
@@ -58,31 +61,31 @@ class Queue:
         # After a direct answer, the client's next task would arrive while the worker still counts as busy.
         self._kept_flags = ~0 if placement.is_auto else ~DIRECT
 
-    def _line(self, task: Task) -> deque[Task]:
-        assert task.context is not None
-        priority = task.context.options.priority
-        line = self._lines.get(priority)
-        if line is None:
-            line = self._lines[priority] = deque()
-            insort(self._priorities, priority)
-        return line
-
     def extend(self, tasks: list[Task]) -> None:
-        """Queue tasks at the ends of their lines."""
+        """Queue one client's tasks at the ends of their lines."""
         context = None
         for task in tasks:
             if task.context is not context:
-                context, line = task.context, self._line(task)
+                context, line = task.context, self._lines.line_of(task)
             task.move(QUEUED)
             line.append(task)
         self.queued += len(tasks)
 
     def put_back(self, tasks: list[Task]) -> None:
-        """Queue tasks at the front of their lines, keeping their order."""
-        for task in reversed(tasks):
+        """Queue tasks ahead of those that arrived after them."""
+        for task in tasks:
             task.move(QUEUED)
-            self._line(task).appendleft(task)
+            self._lines.insert(task)
         self.queued += len(tasks)
+
+    def put_ahead(self, task: Task) -> None:
+        """Queue a new task at the front of its line. It counts as having arrived with the task that was there."""
+        line = self._lines.line_of(task)
+        if line:
+            task.arrival = line[0].arrival
+        task.move(QUEUED)
+        line.appendleft(task)
+        self.queued += 1
 
     def back_off(self, task: Task, now: Nanoseconds) -> None:
         """Queue a task again once its `backoff_ns` has passed."""
@@ -99,13 +102,12 @@ class Queue:
         return self._backoffs[0].due if self._backoffs else NEVER
 
     def first(self, count: int) -> list[Task]:
-        """Return the next `count` tasks to be handed out."""
-        return list(islice((task for task in self if task.state is QUEUED), count))
+        """Return the first `count` QUEUED tasks."""
+        return list(islice(self._lines, count))
 
     def __iter__(self) -> Iterator[Task]:
         """Yield the QUEUED tasks in their order, then the BACKOFF tasks."""
-        for priority in reversed(self._priorities):
-            yield from (task for task in self._lines[priority] if task.state is QUEUED)
+        yield from self._lines
         yield from (entry.task for entry in self._backoffs if entry.task.state is BACKOFF)
 
     def remove(self, task: Task) -> None:
@@ -119,82 +121,74 @@ class Queue:
     def _sweep(self) -> None:
         """Discard stale entries. While all workers are busy, nothing else gets to those behind a live task."""
         self._dropped = 0
-        for priority, line in self._lines.items():
-            self._lines[priority] = deque(task for task in line if task.state is QUEUED)
+        self._lines.sweep()
         self._backoffs = [entry for entry in self._backoffs if entry.task.state is BACKOFF]
         heapq.heapify(self._backoffs)
 
     def hand_out(self, now: Nanoseconds) -> None:
-        """Assign as many tasks as the workers can take. If none is left, recall the stuck ones."""
+        """Assign as many tasks as the workers can take, and recall the stuck ones."""
         if self._dropped > self.DROPPED_MAX + self.queued + self.in_backoff:
             self._sweep()
         if self._backoffs:
             while self.next_due() <= now:
                 self.in_backoff -= 1
                 self.put_back([heapq.heappop(self._backoffs).task])
-        if self.queued:
-            self._dispatch()
-        else:
-            self._peek()  # discards stale entries
-        if not self.queued:
-            self._recall_stuck(now)
+        waiting = self._dispatch(now)
+        self.recall_at = NEVER
+        if self._placement.prefetching and self._placement.chooser is None:
+            self._recall_stuck(waiting, now)
 
-    def _peek(self) -> Task | None:
-        """Return the next QUEUED task without removing it, or None. Stale entries before it are discarded."""
-        priorities = self._priorities
-        while priorities:
-            line = self._lines[priorities[-1]]
-            while line:
-                if line[0].state is QUEUED:
-                    return line[0]
-                line.popleft()
-            if len(priorities) == 1:  # the last line will probably be needed again
-                break
-            del self._lines[priorities.pop()]
-        return None
-
-    def _dispatch(self) -> None:
-        """Assign tasks in order until the first one has to wait. Only short tasks go to busy workers, or in batches."""
-        placement, cache, short_ns = self._placement, self._cache, self._durations.SHORT_NS
-        while (task := self._peek()) is not None:
-            context = task.context
-            assert context is not None
-            if task.function not in cache.definitions or context.key not in cache.contexts:
-                self._line(task).popleft()
+    def _dispatch(self, now: Nanoseconds) -> Task | None:
+        """Assign tasks until the one that has the turn must wait, and return that one. Short tasks go in batches."""
+        placement, cache = self._placement, self._cache
+        while True:
+            line, rival_arrival = self._lines.next_turn(self._workers.values())
+            if line is None:
+                return None
+            task = line[0]
+            assert task.context is not None
+            if task.function not in cache.definitions or task.context.key not in cache.contexts:
                 self.queued -= 1
                 self._out.finish_unknown(task)
                 continue
             expected_ns = self._durations.expected(task)
-            if placement.chooser is not None:
-                chosen = placement.chooser.choose(task, expected_ns)
-                if chosen is None:
-                    return
-                self._assign_batch(chosen, 1, task, expected_ns)
-                continue
-            key = placement.pick_idle(context.program)
-            if key is None:
-                if expected_ns >= short_ns:
-                    return
-                key = placement.busy.pick()
-                if key is None:
-                    return
-            worker = self._workers[key]
+            overtakes = task.arrival > rival_arrival
+            worker = self._choose_worker(task, expected_ns, overtakes)
+            if worker is None:
+                return task
             count = 1
-            if expected_ns < short_ns and placement.is_auto:
+            if expected_ns < Durations.SHORT_NS and placement.is_auto and placement.chooser is None:
                 count = max(1, min(placement.room(worker, expected_ns), self.queued // (2 * len(self._workers))))
-            self._assign_batch(worker, count, task, expected_ns)
+            worker.assigned_at = now
+            self._assign_batch(worker, count, line, NEVER if overtakes else rival_arrival, expected_ns)
 
-    def _assign_batch(self, worker: Worker, count: int, first: Task, expected_ns: Nanoseconds) -> None:
-        """Assign up to `count` tasks from the front of a line, all with the function and context of `first`."""
-        line = self._line(first)
-        function, context = first.function, first.context
+    def _choose_worker(self, task: Task, expected_ns: Nanoseconds, overtakes: bool) -> Worker | None:
+        """Return the worker for a task, if there is one. A busy worker takes only short tasks, in order of arrival."""
+        placement = self._placement
+        if placement.chooser is not None:
+            return placement.chooser.choose(task, expected_ns)
+        assert task.context is not None
+        key = placement.pick_idle(task.context.program)
+        if key is not None:
+            return self._workers[key]
+        if expected_ns >= Durations.SHORT_NS or overtakes:
+            return None
+        key = placement.busy.pick()
+        if key is None or self._workers[key].last_task().arrival > task.arrival:
+            return None
+        return self._workers[key]
+
+    def _assign_batch(self, worker: Worker, count: int, line: Line, arrival_max: int, expected_ns: Nanoseconds) -> None:
+        """Assign up to `count` tasks from the front of a line, all with the function and context of the first."""
+        function, context = line[0].function, line[0].context
         assert context is not None
+        self._lines.end_turn(line[0])
         self._placement.add_runner(context.program, worker.key)
         self._cache.send_missing(worker, context, function)
         while count and line:
             task = line[0]
             if task.state is QUEUED:
-                if task.function != function or task.context is not context:
+                if task.function != function or task.context is not context or task.arrival > arrival_max:
                     break
                 _assign(worker, task, context.key, task.flags & self._kept_flags, expected_ns)
                 self.queued -= 1
@@ -211,12 +205,27 @@ class Queue:
         self._out.mark_worker(worker)
         self._placement.update(worker)
 
-    def _recall_stuck(self, now: Nanoseconds) -> None:
-        """Recall the later half of each stuck worker's tasks."""
-        for worker in self._placement.stuck(now):
-            held = list(worker.assigned)
-            self._out.recall(worker, held[-(len(held) // 2) :])
-            worker.recalling = True
+    def _recall_stuck(self, waiting: Task | None, now: Nanoseconds) -> None:
+        """Recall stuck tasks: the later half for an idle worker, and all of them if a task is `waiting`."""
+        placement = self._placement
+        if waiting is None and not placement.has_idle():
+            return
+        patience_ns = placement.STUCK_NS if waiting is None else placement.YIELD_NS
+        for worker in list(placement.prefetching.values()):
+            if worker.recalling:
+                continue
+            stuck_at = worker.assigned_at + patience_ns
+            if now < stuck_at:
+                self.recall_at = min(self.recall_at, stuck_at)
+                continue
+            running, *behind = worker.assigned.values()
+            if waiting is None:
+                behind = behind[len(behind) // 2 :]
+            self._out.recall(worker, [task.id for task in behind])
+            worker.recalling, worker.assigned_at = True, now
+            running.expected_ns += placement.PREFETCH_NS  # so that no further task is put behind it
+            worker.work_ns += placement.PREFETCH_NS
+            placement.update(worker)
 
 
 def _assign(worker: Worker, task: Task, context: bytes, flags: int, expected_ns: Nanoseconds) -> None:
@@ -266,7 +275,7 @@ class Grants:
         self._unused -= client.granted - client.submitted
 
     def grant(self, backlog: int, client_count: int) -> list[Client]:
-        """Grant credit while there is room, first come first served. Return the clients that got some."""
+        """Grant credit while there is room, to the clients in turns. Return the clients that got some."""
         if not self._needs_credit:
             return []
         served = []
@@ -285,6 +294,8 @@ class Grants:
             served.append(client)
             if left + more > share // 2:
                 del self._needs_credit[client.id]
+            else:
+                self._needs_credit.move_to_end(client.id)
         return served
 
     def _share(self, client_count: int) -> int:

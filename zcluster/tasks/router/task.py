@@ -11,7 +11,7 @@ The diagram shows the main paths; `TRANSITIONS` is complete. `Task.move` is the 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from enum import IntEnum, auto
 from typing import Final
 
@@ -76,6 +76,7 @@ class Task(msgspec.Struct, eq=False, gc=False):
     arguments: bytes = b""
     flags: int = 0
     buffers: Buffers = None
+    arrival: int = 0  # counts the tasks of all clients
     state: State = NEW
     worker: Worker | None = None
     cancel: Cancel = Cancel.NONE
@@ -115,10 +116,11 @@ class Task(msgspec.Struct, eq=False, gc=False):
 class Client:
     """The dispatcher's record of one client."""
 
-    __slots__ = ("dirty", "granted", "id", "known", "out", "submitted", "tasks")
+    __slots__ = ("dirty", "granted", "id", "known", "out", "process", "submitted", "tasks")
 
-    def __init__(self, client_id: int) -> None:
+    def __init__(self, client_id: int, process: Hashable = None) -> None:
         self.id = client_id
+        self.process = process or client_id  # equal for the clients of one program
         self.tasks: dict[int, Task] = {}  # unfinished tasks by number
         self.known: set[bytes] = set()  # keys of the definitions and contexts that it relies on
         self.granted = 0
@@ -132,6 +134,7 @@ class Worker:
 
     __slots__ = (
         "assigned",
+        "assigned_at",
         "borrower",
         "dirty",
         "done",
@@ -154,6 +157,7 @@ class Worker:
         self.known: set[bytes] = set()  # keys of the definitions and contexts that this router has sent it
         self.inherited: set[bytes] = set()  # keys that it reported; they are sent again when a task needs them
         self.work_ns = 0  # expected duration of `assigned`
+        self.assigned_at = now  # when the queue last gave it tasks, or recalled some
         self.heard = now
         self.done = 0
         self.silent = False  # stopped, unresponsive or leaving: it gets no new tasks
@@ -162,3 +166,6 @@ class Worker:
         self.borrower = 0  # id of the client that it is lent to
         self.dirty = False  # `out` is sent at the end of this turn
         self.out = ToWorker(key)
+
+    def last_task(self) -> Task:
+        return next(reversed(self.assigned.values()))

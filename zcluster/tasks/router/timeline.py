@@ -20,7 +20,7 @@ import msgspec
 
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.failures import FailedRun, FailureGroup
-from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, RunResult, TaskId
+from zcluster.tasks.protocol import ANSWERED, DIED, ENDED, RAISED, RETURNED, RunResult, TaskId
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.task import Task
 
@@ -141,6 +141,8 @@ class Timeline:
         began: Nanoseconds,
         ended: Nanoseconds,
     ) -> Bar:
+        if status == DIED and task.client is None and task.context is not None:  # it was ended with its program
+            status = ENDED
         name = dispatcher.cache.name(task) or self._names.get(task.function)
         return Bar(worker, name, self.programs.get(client, 0), status, task.attempt, began, ended)
 

@@ -1,0 +1,94 @@
+"""The order of the QUEUED tasks: higher priorities first, and within a priority the programs in turns. Pure.
+
+Each program has a line for each priority, in order of arrival. The turn goes to the line that has the fewest workers.
+Among those, the line with the oldest task comes first, and then the one that has waited longest for a turn.
+
+So the program with the oldest waiting task always keeps a worker. Tasks that wait for earlier ones can therefore never
+occupy all workers, provided that no worker holds a task behind a younger one; `Queue` ensures that.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections import Counter, deque
+from collections.abc import Hashable, Iterable, Iterator
+from itertools import chain, zip_longest
+from operator import attrgetter
+
+from zcluster.base.types import NEVER
+from zcluster.tasks.router.task import QUEUED, Task, Worker
+
+Line = deque[Task]
+
+
+class Lines:
+    """The lines of all programs. A task that ends while it is here stays in its line, and is skipped by its state.
+
+    Args:
+        takes_turns: False puts all programs of a priority into one line.
+    """
+
+    def __init__(self, takes_turns: bool) -> None:
+        self._takes_turns = takes_turns
+        self._lines: dict[int, dict[Hashable, Line]] = {}  # by priority and program; the latest turn last
+        self._priorities: list[int] = []  # the keys of `_lines`, the highest last
+
+    def key_of(self, task: Task) -> tuple[int, Hashable]:
+        """Return the priority and the program of a task's line. A task without a client belongs to no program."""
+        if task.client is None or task.context is None:
+            return 0, None
+        return task.context.options.priority, task.client.process if self._takes_turns else None
+
+    def line_of(self, task: Task) -> Line:
+        priority, program = self.key_of(task)
+        if priority not in self._lines:
+            self._lines[priority] = {}
+            insort(self._priorities, priority)
+        return self._lines[priority].setdefault(program, deque())
+
+    def insert(self, task: Task) -> None:
+        """Put a task into its line, behind those that arrived before it."""
+        insort(self.line_of(task), task, key=attrgetter("arrival"))
+
+    def __iter__(self) -> Iterator[Task]:
+        """Yield the tasks by priority, one of each program at a time."""
+        for priority in reversed(self._priorities):
+            entries = chain.from_iterable(zip_longest(*self._lines[priority].values()))
+            yield from (task for task in entries if task is not None and task.state is QUEUED)
+
+    def sweep(self) -> None:
+        """Discard all stale entries."""
+        for lines in self._lines.values():
+            for program, line in lines.items():
+                lines[program] = deque(task for task in line if task.state is QUEUED)
+
+    def next_turn(self, workers: Iterable[Worker]) -> tuple[Line | None, int]:
+        """Return the line that has the turn, and the arrival of the oldest task in the other lines of its priority."""
+        lines = self._most_urgent()
+        if len(lines) <= 1:
+            return next(iter(lines), None), NEVER
+        held = Counter(self.key_of(worker.last_task()) for worker in workers if worker.assigned and not worker.silent)
+        oldest, second, *_ = sorted(lines, key=lambda line: line[0].arrival)
+        chosen = min((oldest, *lines), key=lambda line: held[self.key_of(line[0])])
+        rival = second if chosen is oldest else oldest
+        return chosen, rival[0].arrival
+
+    def end_turn(self, task: Task) -> None:
+        """Note that the line of this task has had its turn."""
+        priority, program = self.key_of(task)
+        lines = self._lines[priority]
+        lines[program] = lines.pop(program)
+
+    def _most_urgent(self) -> list[Line]:
+        """Return the lines of the highest priority that has a task. Each begins with a QUEUED task."""
+        while self._priorities:
+            lines = self._lines[self._priorities[-1]]
+            for program, line in list(lines.items()):
+                while line and line[0].state is not QUEUED:
+                    line.popleft()
+                if not line:
+                    del lines[program]
+            if lines:
+                return list(lines.values())
+            del self._lines[self._priorities.pop()]
+        return []
