@@ -632,6 +632,8 @@ class Program:
             selection.contexts, selection.common = {}, common
         context = selection.contexts.get(options)
         if context is None:
+            if len(selection.contexts) >= TARGETS_MAX:  # each task may have its own priority
+                selection.contexts.clear()
             own = [v.definition for v in selection.variables.values() if v.definition is not None]
             sent = {h.definition.key: h.definition for v in selection.variables.values() for h in v.handles}
             if selection.scripts[0] != MAIN:

@@ -16,7 +16,7 @@ from zcluster.shipping import description, payload
 from zcluster.shipping.definitions import UNNAMED, Kind, PreparedCall, pack
 from zcluster.shipping.pickling.futures import Futures
 from zcluster.shipping.pickling.plain import plain_pickle
-from zcluster.shipping.program import Compared, Program
+from zcluster.shipping.program import TARGETS_MAX, Compared, Program
 from zcluster.shipping.setup.environment import Environment
 from zcluster.tasks.protocol import DEFAULT, FORKED, Buffers, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles
@@ -36,6 +36,7 @@ class UnchangingProgram(Program):
         super().__init__(tasks_max=tasks_max)
         self.preparation: Callable[[], None] | None = None
         self._prepared: dict[tuple[Callable[..., Any], Options], PreparedCall] = {}
+        self._functions: dict[tuple[Callable[..., Any], str], Definition] = {}
 
     def before_fork(self, address: str) -> None:
         """Note the fork server's address, and mark it so that runners take the forked process as it is."""
@@ -50,11 +51,14 @@ class UnchangingProgram(Program):
         return msgspec.structs.replace(definition, blob=blob, name=FORKED + self._fork_address[1:])
 
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
-        """Return a call that names the function by import and needs no other definitions. It is cached for good."""
+        """Return a call that names the function by import and needs no other definitions."""
         prepared = self._prepared.get((function, options))
         if prepared is None:
+            if len(self._prepared) > len(self._functions) + TARGETS_MAX:  # each job may have its own priority
+                self._prepared.clear()
             blob = pack(Kind.FUNCTION, UNNAMED, plain_pickle(function))
             target = Definition(self._variables.key(), blob, options.name)
+            target = self._functions.setdefault((function, options.name), target)
             prepared = self._prepared[function, options] = PreparedCall(target, self._make_context([], options))
         return prepared
 

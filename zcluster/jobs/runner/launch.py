@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 Claims = Sequence[tuple[str, bytes]]
 """The ids of jobs with their claimed records."""
+Submit = Callable[[Claims, int], Iterable["TaskFuture[bytes]"]]
+"""Starts runs that have this priority, and returns the futures of their reports."""
 
 
 class Fork:
@@ -138,14 +140,13 @@ class Launcher(NamedTuple):
     """The means to run the jobs of one function in one queue.
 
     Attributes:
-        submit: starts runs, and returns the futures of their reports.
-        submit_alone: the same, but each run gets a new process to itself.
+        submit_alone: as `submit`, but each run gets a new process to itself.
         check: raises if no process can be started any more.
     """
 
     spec: JobSpec
-    submit: Callable[[Claims], Iterable[TaskFuture[bytes]]]
-    submit_alone: Callable[[Claims], Iterable[TaskFuture[bytes]]]
+    submit: Submit
+    submit_alone: Submit
     check: Callable[[], None]
 
 
@@ -236,17 +237,20 @@ class Launchers:
             launchers[name] = Launcher(spec, submit, submit_alone, fork.check_alive if fork else lambda: None)
         return launchers
 
-    def _as_tasks(self, spec: JobSpec, fields: tuple[Any, ...]) -> Callable[[Claims], Iterable[TaskFuture[bytes]]]:
+    def _as_tasks(self, spec: JobSpec, fields: tuple[Any, ...]) -> Submit:
         """Return a `submit` that starts runs as tasks. `fields` are those of the function's `Target`."""
         try:
             pool = self._pool.options(name=spec.name, timeout=spec.timeout / SECOND, retries=0)
         except NotSupported as error:
             raise NotSupported(f"{spec.name} cannot run here: {error}") from None
         flags = REPORT_DEATH if spec.rerun else REPORT_DEATH | MUST_FINISH
-        if self._fork:
-            return partial(pool.submit_calls, partial(execute.execute, fields), flags=flags)
-        task = execute.make_task(spec.name, fields)
-        return partial(pool.submit_calls, task, flags=flags)
+        task = partial(execute.execute, fields) if self._fork else execute.make_task(spec.name, fields)
+
+        @lru_cache
+        def pool_for(priority: int) -> TaskPool:
+            return pool.options(priority=priority) if priority and self._cluster is not None else pool
+
+        return lambda claims, priority: pool_for(priority).submit_calls(task, claims, flags)
 
     def close(self) -> None:
         """End the processes that are the job runner's own, after their clean-up."""
@@ -267,5 +271,5 @@ def _need_one_thread(functions: Mapping[str, Function | tuple[str, str]]) -> boo
     return any(isinstance(function, tuple) or required_spec(function).overlap == 1 for function in jobs)
 
 
-def _submit(group: OwnProcesses, function: str, claims: Claims) -> Iterable[TaskFuture[bytes]]:
+def _submit(group: OwnProcesses, function: str, claims: Claims, priority: int) -> Iterable[TaskFuture[bytes]]:
     return group.submit(host.Start(function, job_id, claim) for job_id, claim in claims)

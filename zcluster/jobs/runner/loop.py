@@ -516,10 +516,12 @@ class QueueLoop:
         """Submit the claimed jobs of one function. Those that cannot be submitted are finished as not started."""
         launcher = self._launchers[function]
         try:
-            for is_alone, group in groupby(entries, lambda entry: entry.id in self._alone):
+            for (is_alone, priority), group in groupby(
+                entries, lambda one: (one.id in self._alone, one.record.priority)
+            ):
                 claims = [(entry.id, entry.value) for entry in group]
-                futures = launcher.submit_alone(claims) if is_alone else launcher.submit(claims)
-                for (job_id, _), future in zip(claims, futures, strict=True):
+                submit = launcher.submit_alone if is_alone else launcher.submit
+                for (job_id, _), future in zip(claims, submit(claims, priority), strict=True):
                     self._futures[job_id] = future
                     if self._scheduler.site and launcher.spec.rerun:
                         self._repeatable[job_id] = future
