@@ -29,8 +29,9 @@ from zcluster.errors import Degraded
 from zcluster.events import Event
 from zcluster.status import overview
 from zcluster.status.plain import Record, plain
+from zcluster.status.programs import policy_text, program_name
 from zcluster.status.records import JobFunction, Status
-from zcluster.status.replies import FunctionAccount, RouterReply, RunningTask
+from zcluster.status.replies import FunctionAccount, ProgramTasks, RouterReply, RunningTask
 from zcluster.text import engine_words as words
 from zcluster.text.formatting import plain_table, span_text
 
@@ -75,6 +76,9 @@ class Activity(Record, kw_only=True):
     leaders: int
     last_leader: Event | None
     events: list[Event]
+    queue_order: str = "turns"
+    programs: list[ProgramTasks] = []
+    worker_shares: dict[str, float] = {}
 
 
 @verb("top")
@@ -149,6 +153,9 @@ class Meter:
             leaders=len(self._leaders),
             last_leader=self._leaders[-1] if self._leaders else None,
             events=list(self._events),
+            queue_order=self._cluster.spec.settings.queue_order,
+            programs=router.programs,
+            worker_shares=router.worker_shares(),
         )
 
     def _measure_function(self, account: FunctionAccount) -> FunctionLoad:
@@ -207,7 +214,7 @@ def activity(current: Activity) -> list[str]:
 
 
 def summary(current: Activity) -> list[str]:
-    """Return the lines about the write rate and the elections."""
+    """Return the lines about the write rate, the elections and the router."""
     lines = []
     if current.writes_per_s is not None:
         lines.append(f"Writes: {current.writes_per_s:,.0f}/s")
@@ -216,11 +223,15 @@ def summary(current: Activity) -> list[str]:
         since = time.strftime("%H:%M:%S", time.localtime(last["time_ms"] / 1000))
         title = f"{words.leader_word(current.status.engine).capitalize()}s"
         lines.append(f"{title}: {current.leaders:,} so far, the last one {last.get('node')} since {since}")
+    if current.status.router is not None:
+        lines.append(f"Router: {policy_text(current.status.balance, current.queue_order)}")
+    if current.worker_shares:
+        lines.append("Shares: " + " · ".join(f"{name} {share:.0%}" for name, share in current.worker_shares.items()))
     return lines
 
 
 def tables(current: Activity) -> list[list[str]]:
-    """Return the tables of job functions, running tasks (longest first) and the busiest functions, if not empty."""
+    """Return the non-empty tables: job functions, programs, running tasks (longest first), busiest functions."""
     running = [
         [
             name,
@@ -244,6 +255,9 @@ def tables(current: Activity) -> list[list[str]]:
     found = []
     if current.job_functions:
         found.append(job_table(current.job_functions))
+    if current.programs:
+        programs = [[program_name(one.pid), f"{one.waiting:,}", str(one.running)] for one in current.programs]
+        found.append(plain_table(("PROGRAM", "WAITING", "RUNNING"), programs))
     if running:
         found.append(plain_table(RUNNING, running))
     if functions:

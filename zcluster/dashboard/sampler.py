@@ -9,22 +9,20 @@ question answers without what was asked for: the page says so, and shows the res
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import islice, pairwise, zip_longest
+from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any, Final
 
-from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.release.starting import without_snapshot
 from zcluster.status.plain import Json, plain
+from zcluster.status.programs import policy_text, program_name
 from zcluster.status.replies import NodeReply, RouterReply, RunningTask, Timeline
 from zcluster.system.ask import ask
 from zcluster.tasks.failures import FailureGroup
@@ -95,6 +93,7 @@ class TaskSampler:
             {"next", "bars": [[worker, function, program, outcome, attempt, began ms, ended ms, count], ...], "now_ms",
                 "since_ms": of the router's clock, since when it records; "running": {worker: task}, "workers",
                 "functions": [{"name", "returned", "failed", "running", "waiting", "mean_ms"}, ...], "problem",
+                "policy", "programs": [[name, waiting, running], ...], "shares": {worker: from 0 to 1},
                 "failures": [failures.FailureGroup, with "at" in ms, ...]}. A failed bar has two more items: the id of
                 its group of failures, and the exception.
         """
@@ -138,6 +137,9 @@ class TaskSampler:
             "running": running,
             "functions": describe_functions(timeline, list(running.values()), self._lent),
             "failures": [describe_failure(group) for group in timeline.failures],
+            "policy": policy_text(spec.settings.balance, spec.settings.queue_order),
+            "programs": [[program_name(one.pid), one.waiting, one.running] for one in router.programs],
+            "shares": router.worker_shares(),
             "problem": None,
         }
 
@@ -171,24 +173,8 @@ class TaskSampler:
         if pid not in self._programs:
             if len(self._programs) > 1000:
                 self._programs.clear()
-            self._programs[pid] = f"{escape(script_name(pid))} ({pid})".lstrip() if pid else ""
+            self._programs[pid] = program_name(pid) if pid else ""
         return self._programs[pid]
-
-
-def script_name(pid: int) -> str:
-    """Return the file or module that a Python process runs, or "" if it has ended or is not Python.
-
-    Of the other arguments nothing is shown: a secret may be among them.
-    """
-    arguments = [os.fsencode(argument).decode(errors="replace") for argument in platform.command_line(pid)]
-    for before, argument in pairwise(without_snapshot(arguments)):
-        if before == "-c":
-            return "python -c"
-        if before == "-m":
-            return f"python -m {argument}"
-        if argument and not argument.startswith("-"):
-            return Path(argument).name
-    return ""
 
 
 def describe_failure(group: FailureGroup) -> Json:

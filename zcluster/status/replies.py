@@ -285,6 +285,14 @@ class RunningTask(Task, kw_only=True):
     seconds: float
 
 
+class ProgramTasks(Struct, kw_only=True):
+    """The unfinished tasks of a program. `pid` is None for the programs that have ended."""
+
+    pid: int | None
+    waiting: int
+    running: int
+
+
 class FunctionAccount(Struct, kw_only=True):
     """The run time of a function: `seconds` in its finished `runs`, and `running_seconds` in the others so far."""
 
@@ -335,7 +343,13 @@ class RouterReply(Reply, kw_only=True):
     policy: BalancingPolicy | None = None
     tasks: dict[str, RunningTask] = {}
     queue: list[Task] = []
+    programs: list[ProgramTasks] = []
     cancelled: Task | None = None
     functions: list[FunctionAccount] = []
     metrics: TaskMetrics | None = None
     timeline: Timeline | None = None
+
+    def worker_shares(self) -> dict[str, float]:
+        """Return each worker's part of the tasks that the present workers have finished."""
+        total = sum(worker.done for worker in self.workers)
+        return {worker.name: round(worker.done / total, 4) for worker in self.workers if total}

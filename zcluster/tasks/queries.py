@@ -29,7 +29,8 @@ LISTED_MAX: Final = 1000
 class ListTasks(msgspec.Struct, frozen=True, tag=True):
     """Ask for the running tasks, and the first `count` queued ones (at most LISTED_MAX).
 
-    Answer: {"tasks": {worker: task with "seconds" since its start}, "queue": [task, ...]}
+    Answer: {"tasks": {worker: task with "seconds" since its start}, "queue": [task, ...],
+        "programs": [{"pid", "waiting", "running"}, for each program with tasks]}
     """
 
     count: Annotated[int, msgspec.Meta(ge=0)]

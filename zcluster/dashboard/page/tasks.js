@@ -32,8 +32,19 @@ function takeTasks(found) {
     if (!bars.length) tasks.bars.delete(worker);
   }
   if (found.failures) drawFailures(found.failures);
+  drawRouter(found);
   drawFunctions();
   drawTimeline();
+}
+
+function drawRouter({policy, programs = [], shares = {}, problem}) {
+  $("router").hidden = !policy || Boolean(problem);
+  $("router-policy").textContent = policy;
+  $("programs").hidden = !programs.length;
+  $("programs").tBodies[0].replaceChildren(...programs.map(([name, ...numbers]) =>
+    make("tr", {}, make("th", {scope: "row"}, make("bdi", {}, name)), ...numbers.map(number => make("td", {}, count(number))))));
+  const parts = Object.keys(shares).sort(inOrder.compare).map(name => make("span", {}, `${name} ${Math.round(100 * shares[name])} %`));
+  $("shares").replaceChildren(parts.length ? "Share of the finished tasks:" : "", ...parts);
 }
 
 /** `module:name`, the name first; what a program has named itself is left whole. */

@@ -105,7 +105,15 @@ class Reporter:
             for run in self._runs(now)
         }
         queued = self._dispatcher.queue.first(min(count, queries.LISTED_MAX))
-        return {"tasks": running, "queue": [self._describe(task, pids) for task in queued]}
+        unfinished: Counter[int | None] = Counter()
+        for client in self._dispatcher.clients.values():
+            unfinished[pids.get(client.id)] += len(client.tasks)
+        started = Counter(task["client_pid"] for task in running.values())
+        programs = [
+            {"pid": pid, "waiting": total - started[pid], "running": started[pid]}
+            for pid, total in (unfinished | started).most_common()
+        ]
+        return {"tasks": running, "queue": [self._describe(task, pids) for task in queued], "programs": programs}
 
     def _cancel_task(self, label: int, pids: Pids) -> Answer:
         task = self._dispatcher.labelled(label)

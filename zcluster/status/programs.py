@@ -1,0 +1,35 @@
+"""Name the programs that use the router, and the order in which it serves them, for `top` and the dashboard."""
+
+import os
+from itertools import pairwise
+from pathlib import Path
+
+from zcluster import platform
+from zcluster.release.starting import without_snapshot
+from zcluster.text.escaping import escape
+
+
+def policy_text(balance: str, queue_order: str) -> str:
+    order = "programs take turns" if queue_order == "turns" else "tasks start in order of arrival"
+    return f"policy {balance} · {order}"
+
+
+def program_name(pid: int | None) -> str:
+    """Return a display name such as `report.py (4711)`."""
+    return f"{escape(_script_name(pid))} ({pid})".lstrip() if pid else "(ended)"
+
+
+def _script_name(pid: int) -> str:
+    """Return the file or module that a Python process runs, or "" if it has ended or is not Python.
+
+    Of the other arguments nothing is shown: a secret may be among them.
+    """
+    arguments = [os.fsencode(argument).decode(errors="replace") for argument in platform.command_line(pid)]
+    for before, argument in pairwise(without_snapshot(arguments)):
+        if before == "-c":
+            return "python -c"
+        if before == "-m":
+            return f"python -m {argument}"
+        if argument and not argument.startswith("-"):
+            return Path(argument).name
+    return ""
