@@ -58,7 +58,7 @@ from zcluster.guest.leaving import after_last_client
 from zcluster.guest.threads import keep_running
 from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
-from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver
+from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver, LargeReceiver
 from zcluster.transport.limits import CONNECTION_DESCRIPTORS, check_descriptors, no_threads
 from zcluster.transport.sockets import (
     MESSAGE_BYTES_MAX,
@@ -239,7 +239,7 @@ class SocketSet:
         Raises:
             OSError: No descriptor is free, or the address is in use.
         """
-        receiver = self._receivers[key] = DatagramReceiver(endpoint)
+        receiver = self._receivers[key] = LargeReceiver(endpoint)
         self._register(key, receiver.fileno())
 
     def _register(self, key: int, descriptor: int) -> None:

@@ -5,7 +5,7 @@ be pickled.
 
 A task with the `CHUNK` flag is several calls of one function. They succeed or fail separately and share nothing: their
 arguments are pickled separately (`payload.Separate`), and each result is pickled before the next call begins
-(`payload.PickledResult`). Immutable values need neither.
+(`payload.PickledResult`). Immutable values need neither, and simple ones travel `together`.
 """
 
 from __future__ import annotations
@@ -34,11 +34,13 @@ from zcluster.shipping.payload import (
     dump_by_value,
     dump_exception,
     dump_parts,
+    join_medium,
     load,
 )
+from zcluster.shipping.together import copy_result
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.interrupt import Interrupted
-from zcluster.tasks.protocol import CHUNK, KEYWORDS, RAISED, REFERENCE, RETURNED, TRACED, Buffers
+from zcluster.tasks.protocol import CHUNK, KEYWORDS, MEDIUM, RAISED, REFERENCE, RETURNED, TRACED, Buffers
 from zcluster.tasks.shared_files import RunnerFiles
 from zcluster.transport import liveness
 
@@ -131,6 +133,8 @@ def run_call(
         data, views = dump_parts(value, dump_by_value)
         if views is None:
             return _new_tuple(Outcome, (RETURNED, data, None))
+        if flags & MEDIUM and (joined := join_medium(data, views)) is not None:
+            return Outcome(RETURNED, joined, None)
         reference = None if files is None else files.keep([data, *views], depends_on_runner(data))
         if reference is None:
             return Outcome(RETURNED, b"", [data, *map(bytes, views)])
@@ -205,6 +209,8 @@ def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool, forks: int) -
         exit_fork()
     if alone or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
         return value
+    if (copy := copy_result(value)) is not None:
+        return copy
     try:
         return PickledResult(value, dump_by_value)
     except Exception as error:

@@ -24,10 +24,11 @@ import msgspec
 from zcluster import errors
 from zcluster.errors import Unpicklable
 from zcluster.release.moved import keep_pickled_names
-from zcluster.shipping.pickling.plain import Keep, dump_plain
+from zcluster.shipping.pickling.plain import Evaluated, Keep, dump_plain
 from zcluster.tasks.protocol import (
     ENDED,
     INLINE_BYTES_MAX,
+    MEDIUM_BYTES_MAX,
     OVER_MEMORY,
     RAISED,
     RETURNED,
@@ -115,8 +116,7 @@ def dump_parts(
 
     try:
         data = dump_plain(value, keep_inline, "argument" if is_arguments else "result")
-        finds_names = data.find(BY_NAME) < 0 or (is_arguments and _has_one_script())  # faster than `in`
-        loadable = finds_names and data.find(_CONNECTION) < 0 and data.find(b"<run_path>") < 0
+        loadable = names_nothing(data) or finds_names(data, is_arguments)
     except Exception:
         loadable = False
     if not loadable:  # if the name was merely mentioned in a string, pickling by value does no harm
@@ -125,6 +125,24 @@ def dump_parts(
     if not buffers and len(data) < INLINE_BYTES_MAX:
         return data, None
     return data, [buffer.raw() for buffer in buffers]
+
+
+def names_nothing(data: bytes) -> bool:
+    """Return whether a pickle certainly names no class or function. One byte is found far faster than a word."""
+    return data.find(pickle.STACK_GLOBAL) < 0
+
+
+def finds_names(data: bytes, is_arguments: bool) -> bool:
+    """Return whether the names in a standard pickle mean the same in its receiver."""
+    has_script = data.find(BY_NAME) < 0 or (is_arguments and _has_one_script())  # faster than `in`
+    return has_script and data.find(_CONNECTION) < 0 and data.find(b"<run_path>") < 0
+
+
+def join_medium(data: bytes, views: list[memoryview]) -> bytes | None:
+    """Return the parts from `dump_parts` as one pickle, or None if they exceed MEDIUM_BYTES_MAX."""
+    if len(data) + sum(map(len, views)) > MEDIUM_BYTES_MAX:
+        return None
+    return _dumps(Evaluated(partial(_loads, data, buffers=list(map(bytearray, views)))), 5) if views else data
 
 
 def dump_atoms(args: tuple[Any, ...]) -> bytes | None:
@@ -378,7 +396,7 @@ class Loaded(list[bytes]):
 
 def depends_on_runner(pickled: bytes) -> bool:
     """Return whether a pickled result may hold a resource of its runner, judging by the mention of HANDED_OVER."""
-    return pickled.find(HANDED_OVER, 0, SEARCHED_BYTES_MAX) >= 0
+    return not names_nothing(pickled) and pickled.find(HANDED_OVER, 0, SEARCHED_BYTES_MAX) >= 0
 
 
 def load_if_urgent(data: bytes, buffers: Buffers) -> Buffers:

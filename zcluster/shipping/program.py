@@ -328,12 +328,13 @@ class Program:
         outer, current.futures = current.futures, futures  # `collecting`, inlined
         try:
             data, views = run_users_code(self._dump_arguments, prepared, args, kwargs)
-            if data.find(_BY_VALUE) >= 0 or data.find(_MODULE) >= 0:  # faster than `in`
+            has_names = not payload.names_nothing(data)
+            if has_names and (data.find(_BY_VALUE) >= 0 or data.find(_MODULE) >= 0):  # faster than `in`
                 with recording() as references:
                     data, views = run_users_code(self._dump_arguments, prepared, args, kwargs)
         finally:
             current.futures = outer
-        if futures or data.find(_NAMED) >= 0 or data.find(payload.BY_NAME) >= 0:
+        if futures or (has_names and data.find(_NAMED) >= 0) or data.find(payload.BY_NAME) >= 0:
             if references is None and not futures:
                 prepared = self._widen_quickly(prepared, data, compared or Compared())
             else:
@@ -344,6 +345,8 @@ class Program:
             return prepared, data, None
         if files is None:
             return prepared, b"", [data, *map(bytes, views)]
+        if files.prefers_inline and not futures and (joined := payload.join_medium(data, views)):
+            return prepared, joined, None
         return prepared, *files.lend([data, *views])
 
     def _dump_arguments(

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from zcluster.config import ClusterSpec
 
 ANSWER_BYTES_MAX: Final = 4096
-"""Larger results go through the router alone: the copy would cost more than the hop."""
+"""Larger results go through the router alone, unless they may earn a loan: the copy would cost more than the hop."""
 
 
 CLIENT_NAME: Final = "client-"
@@ -66,9 +66,9 @@ class Answers:
         self._names = f"{sockets}/{CLIENT_NAME}"
         self._sender = DatagramSender()
 
-    def send(self, client: int, number: int, status: int, payload: bytes) -> bool:
+    def send(self, client: int, number: int, status: int, payload: bytes, flags: int = 0) -> bool:
         """Send a result. Return False if it is too large, or the client has gone or has no room for it."""
-        if len(payload) > ANSWER_BYTES_MAX:
+        if len(payload) > (p.MEDIUM_BYTES_MAX if flags & p.MEDIUM else ANSWER_BYTES_MAX):
             return False
         return self._sender.send(f"{self._names}{client:x}", p.pack(p.ANSWER, p.Result(number, status, payload)))
 

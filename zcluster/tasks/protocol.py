@@ -60,6 +60,8 @@ from zcluster.tasks.hosting import Hosted, Placement
 PROTOCOL: Final = 7
 """Also covers the classes and functions that tasks pickle. `tests/data/protocols` records them all."""
 INLINE_BYTES_MAX: Final = 64 << 10
+MEDIUM_BYTES_MAX: Final = 256 << 10
+"""While a program waits for each task, data up to this size is inline too, so that it can travel in a datagram."""
 MESSAGE_BYTES_MAX: Final = 8 << 30
 """Arguments and results may be as large as memory allows; the socket directory is private to the user."""
 PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -102,6 +104,7 @@ REPORT_DEATH: Final = 256  # if a process dies while it runs the task, report th
 AHEAD: Final = 512  # queue the task before the others of its priority, because it frees large inputs
 MUST_FINISH: Final = 1024  # a job with rerun=False: a worker that is removed waits for it, as for NO_RERUN
 TRACED: Final = 2048  # the last buffer is the carrier of a span; see `shipping.traced`
+MEDIUM: Final = 4096  # the client takes a direct result of up to MEDIUM_BYTES_MAX
 
 STOPPED_ON_PURPOSE: Final = "was stopped on purpose"
 """The end of the text of such a loss, if the task is not to blame."""
@@ -347,6 +350,7 @@ class LoanOffer(msgspec.Struct, array_like=True, frozen=True):
     worker: str
     function: bytes
     context: bytes
+    argument_bytes_max: int = 16 << 10  # older workers leave it out
 
 
 class Register(msgspec.Struct, array_like=True, frozen=True):

@@ -422,10 +422,12 @@ class ClientFiles:
     Attributes:
         flag: the task flag that allows results to come as files; 0 if there is no directory.
         lent: the sizes of the arguments that are in flight.
+        prefers_inline: the program waits for each task, so data of medium size is faster without a file.
     """
 
     def __init__(self, client: int) -> None:
         self.flag = 0
+        self.prefers_inline = False
         self.lent: dict[int, int] = {}
         self._client = client
         self.keys = itertools.count(1)

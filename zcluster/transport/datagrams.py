@@ -32,7 +32,8 @@ from zcluster.guest.unfaked import os
 from zcluster.platform.clock import monotonic_ns
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
-"""The largest datagram that can be received."""
+LARGE_BYTES_MAX: Final = 257 << 10
+"""The largest datagram that can be received, usually and by a `LargeReceiver`."""
 SMALL_BYTES_MAX: Final = 60 << 10
 """The largest message that is sent as a datagram."""
 UNREAD_BYTES: Final = 2 << 20
@@ -124,6 +125,20 @@ class DatagramReceiver(_Datagrams):
             self._socket.close()
             with suppress(OSError):
                 os.unlink(self._path)
+
+
+class LargeReceiver(DatagramReceiver):
+    """Receives datagrams of up to LARGE_BYTES_MAX. Allocating that much for each would take longer than a copy."""
+
+    def __init__(self, endpoint: str) -> None:
+        super().__init__(endpoint)
+        self._buffer = memoryview(bytearray(LARGE_BYTES_MAX))
+
+    def receive(self) -> bytes | None:
+        try:
+            return self._buffer[: self._socket.recv_into(self._buffer)].tobytes()
+        except OSError:
+            return None
 
 
 def _client_path(server: str, name: str) -> str:

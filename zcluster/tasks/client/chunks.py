@@ -38,6 +38,30 @@ def duration_in(result: bytes) -> int | None:
     return int.from_bytes(head[1 : 1 + size], "little")
 
 
+class MapHistory:
+    """The time per item in the latest maps of each function. A short map is over before it has measured its own."""
+
+    MAPS: Final = 4
+    FUNCTIONS_MAX: Final = 256
+
+    def __init__(self) -> None:
+        self._item_ns: dict[bytes, tuple[float, ...]] = {}
+
+    def add(self, function: bytes, item_ns: float) -> None:
+        if len(self._item_ns) > self.FUNCTIONS_MAX:
+            self._item_ns.clear()
+        self._item_ns[function] = (item_ns, *self._item_ns.get(function, ()))[: self.MAPS]
+
+    def share(self, function: bytes, length: int, workers: int, fixed: int | None) -> int:
+        """Return the chunk size that gives each worker at most one chunk, or 0 if the map is too long for that."""
+        size = -(-length // workers)
+        if fixed is not None:
+            return fixed if fixed >= size else 0
+        latest = self._item_ns.get(function, ())
+        is_quick = len(latest) == self.MAPS and size <= GROWTH and size * max(latest) < CHUNK_NS
+        return size if size == 1 or is_quick else 0
+
+
 class Chunker:
     """Reads an input chunk by chunk. Iterate over it for chunks of the fixed size, or call `next_size` and `read`.
 
@@ -47,6 +71,8 @@ class Chunker:
 
     Attributes:
         item_ns: the smoothed time per item, once it has been measured.
+        slowest_ns: the greatest time per item of any chunk.
+        left: the number of unread items, if it is known.
         largest: the greatest size that `read` was asked for.
         failure: the exception that ended the input.
     """
@@ -54,10 +80,11 @@ class Chunker:
     def __init__(self, items: Iterator[Any], fixed: int | None, length: int | None = None) -> None:
         self.fixed = fixed
         self.item_ns: float | None = None
+        self.slowest_ns = 0.0
         self.largest = 1
         self.failure: Exception | None = None
         self._items = items
-        self._left = length
+        self.left = length
         self._put_back: list[Any] = []
 
     def __iter__(self) -> Iterator[list[Any]]:
@@ -68,6 +95,7 @@ class Chunker:
         """Note how long the calls of a chunk took."""
         if items:
             each = max(1.0, nanoseconds / items)
+            self.slowest_ns = max(self.slowest_ns, each)
             self.item_ns = each if self.item_ns is None else (self.item_ns + each) / 2
 
     def next_size(self, workers: int, buffersize: int | None) -> int:
@@ -75,7 +103,7 @@ class Chunker:
         if self.fixed is not None:
             return self.fixed
         size = 1 if self.item_ns is None else size_for_duration(CHUNK_NS, self.item_ns, self.largest, ITEMS_MAX)
-        for items in (self._left, buffersize):
+        for items in (self.left, buffersize):
             if items is not None:
                 # Smaller chunks balance the end better, but are not worth their messages if little work remains.
                 is_little = self.item_ns is not None and items * self.item_ns < CHUNK_NS and buffersize is None
@@ -91,12 +119,12 @@ class Chunker:
             items.extend(islice(self._items, size - len(items)))  # keeps the items read before an exception
         except Exception as error:
             self._items, self.failure = iter(()), error
-        if self._left is not None:
-            self._left -= len(items)
+        if self.left is not None:
+            self.left -= len(items)
         return items
 
     def put_back(self, items: list[Any]) -> None:
         """Take back the last items of `read`, which did not fit into their chunk."""
         self._put_back[:0] = items
-        if self._left is not None:
-            self._left += len(items)
+        if self.left is not None:
+            self.left += len(items)

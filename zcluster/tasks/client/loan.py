@@ -2,9 +2,9 @@
 
     client --task--> runner --ANSWER--> client          one task at a time; no other process sees them
 
-A client that submits short tasks one by one, each after the previous result, borrows the worker that ran them, for one
-function and context. The worker opens a datagram socket, passes it to the runner, and tells the client, which connects
-and removes the socket's name:
+A client that submits short tasks or small maps, each after the previous result, borrows the worker that ran them, for
+one function and context. The worker opens a datagram socket, passes it to the runner, and tells the client, which
+connects and removes the socket's name:
 
     router --WORK, loan--> worker --socket--> runner
                                   --LOAN----> client
@@ -15,11 +15,11 @@ is idle; the runner runs those first. A loaned task that is not answered promptl
 that worker.
 
     state of the task                   registered          the worker then
-    running or waiting                  after REGISTER_NS   holds it like any task that it gave to the runner
+    running                             after REGISTER_NS   holds it like any task that it gave to the runner
     finished, but its result is large   on REGISTER, from   sends the result that it has kept
       or must wait for output             the runner
     its runner died in it               after REGISTER_NS   reports the death; the task is blamed and may run again
-    never arrived                       after REGISTER_NS   runs it
+    unread, or never arrived            after REGISTER_NS   takes it as any task from the router
     its worker died                     after REGISTER_NS   (the router decides, as for any task of a dead worker)
 
     a loan is ended by   when
@@ -38,6 +38,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Container
 from contextlib import suppress
+from socket import SO_SNDBUF, SOL_SOCKET
 from typing import Final
 
 from zcluster import platform
@@ -46,42 +47,45 @@ from zcluster.client.channel import Channel
 from zcluster.platform.clock import monotonic_ns
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call
-from zcluster.tasks.worker.runner_protocol import LOANED_ARGUMENT_BYTES_MAX, LoanedTask, encode, loan_socket_path
+from zcluster.tasks.worker.runner_protocol import LoanedTask, encode, loan_socket_path
 
 LOANS_MAX: Final = 16
 """Each loan takes a descriptor, and one thread cannot keep more workers busy with short tasks."""
 REGISTER_NS: Final = 5 * MS
+REGISTER_CHUNK_NS: Final = 16 * MS
 """A loaned task is registered if it has no answer after this time."""
 
 
 def is_loanable(call: Call) -> bool:
     """Return whether a call may run without the router's knowledge: it is small and needs no supervision."""
     options = call.prepared.context.wire.options
-    supervised = call.flags & (p.NO_RERUN | p.CHUNK) or options.timeout_ns or options.retries or options.extra
+    supervised = call.flags & p.NO_RERUN or options.timeout_ns or options.retries or options.extra
     has_buffers = call.buffers is not None or call.trace
-    return not supervised and not has_buffers and len(call.payload) <= LOANED_ARGUMENT_BYTES_MAX
+    return not supervised and not has_buffers and len(call.payload) <= p.MEDIUM_BYTES_MAX
 
 
 class Loan:
     """The connection to one lent runner.
 
     Attributes:
-        call: the call in flight, if any; it was sent at `sent_at`.
+        call: the call in flight, if any; it is registered at `overdue_at`.
 
     Raises:
         OSError: If the loan has already ended.
     """
 
-    __slots__ = ("_socket", "call", "context", "function", "sent_at", "worker")
+    __slots__ = ("_socket", "bytes_max", "call", "context", "function", "overdue_at", "worker")
 
     def __init__(self, path: str, offer: p.LoanOffer) -> None:
         self.worker = offer.worker
         self.function = offer.function
         self.context = offer.context
+        self.bytes_max = offer.argument_bytes_max
         self.call: Call | None = None
-        self.sent_at: Nanoseconds = 0
+        self.overdue_at: Nanoseconds = 0
         self._socket = platform.datagram_socket()
         try:
+            self._socket.setsockopt(SOL_SOCKET, SO_SNDBUF, self.bytes_max)  # Linux doubles it
             self._socket.connect(path)
         except OSError:
             self._socket.close()
@@ -95,7 +99,8 @@ class Loan:
             self._socket.send(encode(LoanedTask(p.TaskId(client, call.number), flags, call.payload)))
         except OSError:
             return False
-        self.call, self.sent_at = call, now
+        self.call = call
+        self.overdue_at = now + (REGISTER_CHUNK_NS if flags & p.CHUNK else REGISTER_NS)
         return True
 
     def close(self) -> None:
@@ -158,17 +163,19 @@ class Loans:
                 break
         else:
             return False
-        if not is_loanable(call):
+        if not is_loanable(call) or len(call.payload) > loan.bytes_max:
             return False
+        if call.flags & p.CHUNK and loan.bytes_max < p.MEDIUM_BYTES_MAX:
+            return False  # an older worker would leave it behind a long task
         now = monotonic_ns()
         is_known = function in known_keys and context in known_keys
-        if not is_known or not loan.send(self._client, call, call.flags | flags | p.DIRECT, now):
+        if not is_known or not loan.send(self._client, call, call.flags | flags | p.DIRECT | p.MEDIUM, now):
             self._end(loan)
             return False
         call.sent = True
         self.in_flight[call.number] = loan
-        if self.register_at == NEVER:
-            self.register_at = now + REGISTER_NS
+        if loan.overdue_at < self.register_at:
+            self.register_at = loan.overdue_at
             self._channel.kick()
         return True
 
@@ -194,8 +201,8 @@ class Loans:
             self._submit(loan.call, loan.worker)
 
     def register_overdue(self, now: Nanoseconds) -> None:
-        self.register([number for number, loan in self.in_flight.items() if now >= loan.sent_at + REGISTER_NS])
-        self.register_at = min((loan.sent_at + REGISTER_NS for loan in self.in_flight.values()), default=NEVER)
+        self.register([number for number, loan in self.in_flight.items() if now >= loan.overdue_at])
+        self.register_at = min((loan.overdue_at for loan in self.in_flight.values()), default=NEVER)
 
     def end_all(self) -> None:
         self.in_flight.clear()

@@ -2,6 +2,7 @@
 
 Items are grouped into chunks (`chunks`). A few chunks per worker are in flight at a time.
 If the caller asks for small chunks, AHEAD_NS of work is in flight instead, and it is refilled in batches.
+A small map gives each worker one chunk, which can use a `loan`.
 
 Built-in collections are submitted in the background, whether or not the results are consumed. Other iterables, and all
 inputs of an async map, are read by the consumer and never far ahead of it.
@@ -24,9 +25,10 @@ from zcluster.platform.clock import monotonic
 from zcluster.shipping import payload
 from zcluster.shipping.pickling.futures import Futures
 from zcluster.shipping.program import Compared, Program
+from zcluster.shipping.together import join_arguments
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
-from zcluster.tasks.client.chunks import Chunker, duration_in
+from zcluster.tasks.client.chunks import CHUNK_NS, Chunker, duration_in
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import cancel_calls, wait_for
@@ -46,6 +48,8 @@ AHEAD_NS: Final = 16 * MS
 UNREAD: Final = 4
 """When the consumer reads the input: unconsumed chunks allowed per chunk in flight. This keeps the workers busy while
 one slow task delays the results behind it."""
+SINGLES_MIN: Final = 64
+"""Fewer items travel as tuples, because a pickle that names no class needs no checks."""
 _PLAIN: Final = (list, tuple, range, str, bytes, dict, set, frozenset)
 
 
@@ -223,6 +227,9 @@ class Map:
         self._eager = plain and on_chunk_done is None and buffersize is None  # it submits in the background
         length = min(map(len, iterables)) if plain else None  # type: ignore[arg-type]
         self.chunker = Chunker(items, request.chunksize if self.batched else 1, length)
+        self._share = 0  # the size of the chunks of a small map
+        if length and buffersize is None:
+            self._share = link.maps.share(self.prepared.function.key, length, link.sender.workers, self.chunker.fixed)
         self._exhausted = False
         self._chunks: deque[Chunk] = deque()
         self._unread = 0  # the number of items in `_chunks`
@@ -242,14 +249,13 @@ class Map:
         calls: Any = items
         values: Iterable[Any] = items
         if self.single:
-            calls = payload.Singles(items)
+            calls = payload.Singles(items) if len(items) >= SINGLES_MIN else list(zip(items))
         else:
             values = chain.from_iterable(items)
         if not self._only_ranges and not payload.ATOMS.issuperset(map(type, values)):  # a call could change them
             bytes_max = CHUNK_BYTES if self.chunker.fixed is None else FIXED_CHUNK_BYTES
-            if self.single:
-                items = list(zip(items))
-            calls = payload.Separate(items, bytes_max)
+            together = join_arguments(calls, items, bytes_max)
+            calls = together or payload.Separate(list(zip(items)) if self.single else items, bytes_max)
         if self.chunker.fixed is None:
             return (calls,)
         # With `chunksize` a callable is unpickled once for each chunk, as in concurrent.futures: it may be large.
@@ -287,7 +293,7 @@ class Map:
             while not self._exhausted and self._in_flight < target:
                 if self._in_flight and self._link.is_loaded():
                     break
-                size = self.chunker.next_size(self._link.sender.workers, self._buffersize)
+                size = self._share or self.chunker.next_size(self._link.sender.workers, self._buffersize)
                 if self._buffersize is not None:
                     size = min(size, self._buffersize - self._unread)
                 if size <= 0 or (not self._eager and len(self._chunks) >= UNREAD * target):
@@ -296,7 +302,8 @@ class Map:
                     self._submit(self.chunker.read(size))
                 else:
                     self._read_interruptibly(size)
-            self._link.flush()
+            if self._link.outbox:
+                self._link.flush()
 
     def _read_interruptibly(self, size: int) -> None:
         """Submit up to `size` items. A signal handler's exception is raised at once, unlike that of the input."""
@@ -318,6 +325,7 @@ class Map:
             with self._link.channel.lock:
                 if not self._exhausted:  # not cancelled meanwhile
                     self._put(chunks)
+                    self._exhausted = self._share > 0 and self.chunker.left == 0
         except Exception as error:  # a closed pool
             self._failure = error
             self._exhausted = True
@@ -329,7 +337,7 @@ class Map:
                 if chunk.inputs:
                     put_dependant(self._link, self.program, chunk, chunk.inputs, gather=True)
                 else:
-                    self._link.put(chunk, gather=True)
+                    self._link.put(chunk, gather=not self._share)
                 self._in_flight += 1
             self._chunks.append(chunk)
             self._unread += chunk.count
@@ -424,6 +432,7 @@ class Map:
     def end(self, running: bool = False) -> None:
         """Cancel the remaining chunks. With `running`, also stop those that have started."""
         self._exhausted = True
+        self._link.maps.add(self.prepared.function.key, self.chunker.slowest_ns or CHUNK_NS)
         if self._chunks and self._link.channel.postpones(self.end, running):  # the collector closes a dropped map
             return
         if running and self._chunks and not self._link.closed:

@@ -38,6 +38,8 @@ GATHER_NS: Final = MS // 2
 BURST: Final = 16
 BURST_NS: Final = 4 * MS
 """For this long after BURST tasks were sent together, further ones are gathered until a frame is full."""
+AWAITED_MIN: Final = 8
+"""After more calls in a row that each had a free worker, the program is taken to wait for each."""
 LARGE_BYTES: Final = 10_000_000
 LARGE_WARNING: Final = "%s, %.1f MB, goes to the workers again whenever it changes; `scatter` sends data once"
 
@@ -70,6 +72,7 @@ class Sender:
         self._outbox = table.outbox
         self._granted = self._submitted = 0  # the credit of this router, and how much of it is used
         self._flush_count = GATHER  # this many gathered tasks are sent without waiting for `flush_at`
+        self._awaited = 0
         self._burst_until: Nanoseconds = 0
         self._released_at: Nanoseconds = 0  # when a dependant was last submitted without waiting
 
@@ -92,7 +95,10 @@ class Sender:
     # -- when to send -------------------------------------------------------------------------------------------------
     def put(self, call: Call, gather: bool) -> None:
         """Send a new call now or soon. With `gather`, it waits for the caller's `flush`."""
-        may_loan = self.loans.by_worker and not gather and len(self._calls) <= self.workers
+        is_awaited = not gather and len(self._calls) <= self.workers
+        self._awaited = self._awaited + 1 if is_awaited and self.direct_flag else 0
+        self._files.prefers_inline = self._awaited > AWAITED_MIN
+        may_loan = is_awaited and self.loans.by_worker
         if may_loan and self.loans.maybe_send(call, self._files.flag, self.definitions):
             return
         self._outbox.append(call)
@@ -144,7 +150,7 @@ class Sender:
                 batch = self._table.pop_batch(min(TASKS_PER_FRAME, self._granted - self._submitted))
                 flag = self.direct_flag if self.few_in_flight() else 0
                 if flag and not runner.inside and all(map(is_loanable, batch)):
-                    flag |= p.LOANABLE
+                    flag |= p.LOANABLE | (p.MEDIUM if self._files.prefers_inline else 0)
                 if not self._send_calls(batch, flag):
                     self._outbox.extendleft(reversed(batch))
                     return

@@ -20,8 +20,8 @@ from typing import Final
 
 import msgspec
 
-from zcluster.base.types import Nanoseconds
-from zcluster.tasks.protocol import LOANABLE, Loan, TaskId
+from zcluster.base.types import MS, Nanoseconds
+from zcluster.tasks.protocol import CHUNK, LOANABLE, Loan, TaskId
 from zcluster.tasks.router.accounts import Accounts
 from zcluster.tasks.router.outgoing import Outgoing
 from zcluster.tasks.router.placement import Durations, Placement
@@ -51,6 +51,7 @@ class Loans:
 
     IN_A_ROW: Final = 8
     """Length of the streak that earns a loan."""
+    SHORT_CHUNK_NS: Final = 8 * MS
     DEATHS_MAX: Final = 100
 
     def __init__(
@@ -66,7 +67,8 @@ class Loans:
     def answered(self, task: Task, worker: Worker, duration_ns: Nanoseconds) -> None:
         """Note that a worker has answered a task directly, and lend it to the client at the end of a streak."""
         client = task.id.client
-        if not task.flags & LOANABLE or duration_ns >= Durations.SHORT_NS or task.context is None:
+        short_ns = self.SHORT_CHUNK_NS if task.flags & CHUNK else Durations.SHORT_NS
+        if not task.flags & LOANABLE or duration_ns >= short_ns or task.context is None:
             self._streaks.pop(client, None)
             return
         loan = Loan(client, task.function, task.context.key)

@@ -65,7 +65,7 @@ class Loans:
         with suppress(OSError):
             if not runner.lend(loan, loan_socket_path(self._runners.socket_directory, self._worker)):
                 return
-            offer = p.pack(p.LOAN, p.LoanOffer(self._worker, loan.function, loan.context))
+            offer = p.pack(p.LOAN, p.LoanOffer(self._worker, loan.function, loan.context, p.MEDIUM_BYTES_MAX))
             if not self._answers.tell(loan.client, offer):
                 runner.loan.shut()
 
@@ -85,7 +85,7 @@ class Loans:
             del self._unregistered[task_id.client]
             self._outbox.add_result(self._record.uncount_loaned(kept.outcome.result), kept.outcome.buffers)
             self._outbox.flush_within(0)
-        elif lent is not None:
+        elif lent is not None and not lent.loan.withdraw(task_id):
             lent.register(task)
         else:
             self._inbox.tasks[task_id] = task

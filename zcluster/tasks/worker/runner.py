@@ -81,6 +81,7 @@ class Borrower:
         (placeholder,) = loan.tasks
         self._client, self._function, self._context = placeholder.id.client, placeholder.function, placeholder.context
         self._socket = socket.socket(fileno=descriptor)
+        self._buffer = memoryview(bytearray(rp.LOANED_TASK_BYTES_MAX))
         self._connection, self._connection_descriptor = connection, connection.fileno()
         self._record = record
         self._answers = answers
@@ -95,7 +96,7 @@ class Borrower:
 
     def run_next(self, run: Callable[[Assignment, Buffers], tuple[RunResult, Buffers]]) -> bool:
         """Run one task of the client. Return False if the socket has been shut, which ends the loan."""
-        message = self._socket.recv(rp.LOANED_TASK_BYTES_MAX)
+        message = self._buffer[: self._socket.recv_into(self._buffer)]
         if not message:
             return False
         loaned = rp.decode_loaned_task(message)
@@ -225,7 +226,7 @@ class Runner:
                 not (output_reads % 2 or platform.unread_bytes(1) or platform.unread_bytes(2))
                 and self._progress.output_reads() == output_reads
             )
-            if quiet and self._answers.send(client, number, status, payload):
+            if quiet and self._answers.send(client, number, status, payload, flags):
                 status |= ANSWERED
         return RunResult(task.id, status, payload, duration_ns, len(result_buffers or ())), result_buffers
 

@@ -74,6 +74,7 @@ class RunnerLoan:
         self.registered: set[p.TaskId] = set()
         self.unregistered: list[Outcome] = []
         self._socket: socket.socket | None = None
+        self._is_shut = False
 
     def open(self, batch: rp.Batch, path: str, connection: socket.socket) -> bool:
         """Send the runner a socket that is bound to `path`. Return False if its connection is full.
@@ -99,16 +100,26 @@ class RunnerLoan:
 
     def shut(self) -> None:
         """Shut the socket. The runner finishes the tasks that have arrived, and then confirms the end."""
-        if self._socket is not None:
+        if self._socket is not None and not self._is_shut:
+            self._is_shut = True
             with suppress(OSError):  # usually the borrower has removed the name
                 os.unlink(self._socket.getsockname())
             self._socket.shutdown(socket.SHUT_RDWR)
-            self._socket.close()
-            self._socket = None
+
+    def withdraw(self, task_id: p.TaskId) -> bool:
+        """Take a task out of the shut socket, where it may wait behind a long one. Return whether it was there."""
+        with suppress(OSError):
+            if self._socket is not None:
+                message = self._socket.recv(rp.LOANED_TASK_BYTES_MAX, socket.MSG_DONTWAIT)
+                return bool(message) and rp.decode_loaned_task(message).id == task_id
+        return False
 
     def finish(self) -> set[p.TaskId]:
         """Note that the runner takes no further loaned task. Return the registered ones that it has not run."""
         self.shut()
+        if self._socket is not None:
+            self._socket.close()
+        self._socket, self._is_shut = None, False
         unrun, self.registered, self.borrower = self.registered, set(), 0
         return unrun
 
@@ -440,7 +451,7 @@ class RunnerProcess:
     def close(self) -> None:
         """Release all descriptors. If the runner is still alive, its parent then kills it."""
         self.closed = True
-        self.loan.shut()
+        self.loan.finish()
         self._connection.close()
         self._runner_end.close()
         self._opened.close()

@@ -32,7 +32,7 @@ import msgspec
 
 from zcluster import platform
 from zcluster.tasks.failures import FailedRun
-from zcluster.tasks.protocol import Assignment, Context, Definition, RunResult, TaskId
+from zcluster.tasks.protocol import MEDIUM_BYTES_MAX, Assignment, Context, Definition, RunResult, TaskId
 from zcluster.tasks.shared_files import places, write_parts
 
 # -- messages on the connection: one byte for the kind, then the body --------------------------------------------------
@@ -160,8 +160,7 @@ def receive(connection: socket.socket, flags: int = 0) -> tuple[bytes, bytes | m
 
 
 # -- the loan socket ---------------------------------------------------------------------------------------------------
-LOANED_ARGUMENT_BYTES_MAX: Final = 16 << 10
-LOANED_TASK_BYTES_MAX: Final = LOANED_ARGUMENT_BYTES_MAX + 64
+LOANED_TASK_BYTES_MAX: Final = MEDIUM_BYTES_MAX + 64
 
 
 class LoanedTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
