@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import copy
 from pathlib import Path
 
 import psutil
@@ -235,3 +236,52 @@ def test_runner_ends_with_its_worker(processes: Processes, pool: TaskPool) -> No
     runner = processes.runner("n1.w1")
     processes.kill(processes.workers["n1.w1"])
     wait_for(lambda: not psutil.pid_exists(runner))
+
+
+def borrow_for(pool, workers, work):
+    wait_for(lambda: work() and len(link_of(pool).sender.loans.by_worker) == workers)
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """Loaned tasks count as short, even if this machine has no time for them."""
+    monkeypatch.setattr(loan, "REGISTER_NS", 10**12)
+    monkeypatch.setattr(loan, "REGISTER_CHUNK_NS", 10**12)
+
+
+def test_a_small_map_needs_neither_router_nor_worker_and_each_call_fails_alone(processes, pool, patient):
+    borrow_for(pool, 1, lambda: list(pool.map(act, ["quick"] * 3, chunksize=3)))
+    with stopped(processes):
+        results = pool.map(act, ["quick", "raise", "quick"], chunksize=3, timeout=TIMEOUT_S)
+        assert next(results) == processes.runner("n1.w1")
+        with pytest.raises(KeyError, match="raised"):
+            next(results)
+
+
+def test_data_of_medium_size_needs_neither_router_nor_worker(processes, pool, patient):
+    borrow_for(pool, 1, lambda: all(pool.submit(copy, 1).result(TIMEOUT_S) for _ in range(20)))
+    text = os.urandom(100_000).hex()
+    with stopped(processes):
+        for value in (text, text.encode(), bytearray(text.encode())):
+            result = pool.submit(copy, value).result(TIMEOUT_S)
+            assert (type(result), result) == (type(value), value)
+
+
+def test_data_around_the_largest_datagram_arrives_whole(pool):
+    for size in range(p.MEDIUM_BYTES_MAX - 300, p.MEDIUM_BYTES_MAX + 60, 30):
+        for value in (os.urandom(size), "x" * size):
+            borrow_for(pool, 1, lambda: all(pool.submit(copy, 1).result(TIMEOUT_S) for _ in range(10)))
+            assert pool.submit(copy, value).result(TIMEOUT_S) == value
+
+
+def test_a_loaned_chunk_does_not_wait_behind_a_long_task_while_a_worker_is_idle(shared, tmp_path):
+    with TaskPool(shared.spec) as pool:
+        for number in range(6):  # the chunk may take either loan
+            notes, quick = tmp_path / f"long{number}", tmp_path / f"quick{number}"
+            borrow_for(pool, 2, lambda: list(pool.map(act, ["quick"] * 2)))
+            long = pool.options(name="long").submit(act, "wait", str(notes))
+            wait_for(notes.exists)
+            list(pool.map(act, ["quick"], [str(quick)], timeout=TIMEOUT_S / 2))
+            Path(f"{notes}.go").touch()
+            long.result(TIMEOUT_S)
+            assert runs(quick) == 1

@@ -19,6 +19,7 @@ from zcluster.shipping import payload
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.backend import MapRequest
+from zcluster.tasks.client.chunks import MapHistory
 from zcluster.tasks.client.map import CHUNKS_PER_WORKER, UNREAD, Chunk, Map
 from zcluster.tasks.protocol import RETURNED
 from zcluster.transport import liveness
@@ -31,20 +32,20 @@ class QuickLink:
     closed = False
     forks = liveness.forks
     files = None
-    outbox = ()
+    maps = MapHistory()
     channel = SimpleNamespace(
         lock=threading.RLock(), wait=lambda done, timeout_s: done(), postpones=lambda *call: False, is_entered=bool
     )
 
     def __init__(self) -> None:
-        self._outbox: list[Chunk] = []
+        self.outbox: list[Chunk] = []
 
     def put(self, chunk: Chunk, gather: bool) -> None:
-        self._outbox.append(chunk)
+        self.outbox.append(chunk)
 
     def flush(self) -> None:
-        while self._outbox:
-            chunk = self._outbox.pop()
+        while self.outbox:
+            chunk = self.outbox.pop()
             items, *_ = payload.load(chunk.payload, None)
             results = [n for (n,) in items]
             chunk.settle(RETURNED, *payload.dump((10**9 * len(results), results, None)))
@@ -70,7 +71,7 @@ def test_large_items_end_a_chunk_early_and_none_is_lost(monkeypatch: pytest.Monk
     counts: list[int] = []
     put = link.put
     link.put = lambda chunk, gather: (counts.append(chunk.count), put(chunk, gather))
-    items = [[number, "x" * 1000] for number in range(20)]
+    items = [[number, f"{number:1000}"] for number in range(20)]
 
     def failing_input() -> Iterator[Any]:
         yield from items

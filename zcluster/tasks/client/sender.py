@@ -39,7 +39,7 @@ BURST: Final = 16
 BURST_NS: Final = 4 * MS
 """For this long after BURST tasks were sent together, further ones are gathered until a frame is full."""
 AWAITED_MIN: Final = 8
-"""After more calls in a row that each had a free worker, the program is taken to wait for each."""
+"""After more calls of a function in a row that each had a free worker, the program is taken to wait for each."""
 LARGE_BYTES: Final = 10_000_000
 LARGE_WARNING: Final = "%s, %.1f MB, goes to the workers again whenever it changes; `scatter` sends data once"
 
@@ -73,6 +73,7 @@ class Sender:
         self._granted = self._submitted = 0  # the credit of this router, and how much of it is used
         self._flush_count = GATHER  # this many gathered tasks are sent without waiting for `flush_at`
         self._awaited = 0
+        self._last_function = b""
         self._burst_until: Nanoseconds = 0
         self._released_at: Nanoseconds = 0  # when a dependant was last submitted without waiting
 
@@ -96,7 +97,9 @@ class Sender:
     def put(self, call: Call, gather: bool) -> None:
         """Send a new call now or soon. With `gather`, it waits for the caller's `flush`."""
         is_awaited = not gather and len(self._calls) <= self.workers
-        self._awaited = self._awaited + 1 if is_awaited and self.direct_flag else 0
+        is_repeated = is_awaited and call.prepared.function.key == self._last_function
+        self._last_function = call.prepared.function.key
+        self._awaited = self._awaited + 1 if is_repeated and self.direct_flag else 0
         self._files.prefers_inline = self._awaited > AWAITED_MIN
         may_loan = is_awaited and self.loans.by_worker
         if may_loan and self.loans.maybe_send(call, self._files.flag, self.definitions):

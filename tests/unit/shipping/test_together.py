@@ -1,0 +1,135 @@
+"""Generated chunks give what the standard pickler gives with one pickle for each argument and each result."""
+
+import copyreg
+import pickle
+import random
+from collections import OrderedDict
+from dataclasses import dataclass, field
+
+import pytest
+
+from tests.depth import deep
+from zcluster.shipping import payload
+from zcluster.shipping.calls import run_call
+from zcluster.shipping.together import copy_result, join_arguments
+from zcluster.tasks.protocol import CHUNK, RETURNED
+
+
+@dataclass
+class Record:
+    part: object
+
+
+@dataclass
+class Unloadable:
+    part: object
+
+    def __setstate__(self, state):
+        if state["part"] == 1:
+            raise ValueError
+        vars(self).update(state)
+
+
+class Heir(Unloadable):
+    pass
+
+
+@dataclass
+class Slotted:
+    __slots__ = ("__dict__", "__weakref__", "part")
+    part: object
+
+
+@dataclass(frozen=True)
+class Key:
+    part: object = field(hash=False)
+
+
+KINDS = [Record, Unloadable, Heir, Slotted]
+KINDS += [lambda part: {Key(part): 1}, lambda part: OrderedDict(a=part), lambda part: bytearray(1)]
+KINDS += [lambda part: [part], lambda part: {"a": part}, lambda part: (part, 1), lambda part: [part, part]] * 3
+
+
+def generate(rng, made, kind=None):
+    """Return a value, which is now and then one of those that were `made` before."""
+    if made and rng.random() < 0.15:
+        return rng.choice(made)
+    if kind is None and rng.random() < 0.6:
+        return rng.choice([1, 2.5, None, "text", b"bytes"])
+    made.append((kind or rng.choice(KINDS))(generate(rng, made)))
+    return made[-1]
+
+
+def change(value):
+    """Change every part that can change, and return a description."""
+    if isinstance(value, dict):
+        for part in [*value, *value.values()]:
+            change(part)
+        value[len(value)] = 0
+    elif isinstance(value, list | tuple):
+        for part in value:
+            change(part)
+    elif hasattr(value, "part"):
+        change(value.part)
+        if isinstance(value.part, str | float):
+            object.__setattr__(value, "part", value.part * 2)
+    if isinstance(value, list | bytearray):
+        value.append(0)
+    return repr(value)
+
+
+def alone(function, value):
+    try:
+        return function(pickle.loads(pickle.dumps(value)))
+    except ValueError:
+        return None
+
+
+def run(function, calls):
+    status, data, buffers = run_call(function, *payload.dump((calls,)), CHUNK)
+    assert status == RETURNED
+    return payload.load(data, buffers)[1]
+
+
+def test_joined_arguments_share_neither_a_part_nor_an_error():
+    joined = 0
+    for seed in range(deep(1500)):
+        rng, made = random.Random(seed), []
+        kind = rng.choice(KINDS)
+        items = [generate(rng, made, kind) for _ in range(3)]
+        calls = join_arguments(payload.Singles(items), items, 10_000)
+        if calls is not None:
+            joined += 1
+            assert run(change, calls) == [alone(change, item) for item in items], seed
+    assert joined > 150
+
+
+def test_a_copied_result_stays_as_it_was_returned():
+    copied = 0
+    for seed in range(deep(1500)):
+        value = generate(random.Random(seed), [])
+        expected, copy = alone(repr, value), copy_result(value)
+        if copy is not None:
+            copied += 1
+            change(value)
+            assert repr(copy) == expected, seed
+    assert copied > 100
+
+
+def test_cycles_large_chunks_and_registered_classes_stay_separate(monkeypatch):
+    cycle = []
+    cycle.append(cycle)
+    monkeypatch.setitem(copyreg.dispatch_table, Record, lambda record: (int, ()))
+    for items in ([cycle, []], [["x" * 200], []], [Record(1), Record(2)]):
+        assert join_arguments(items, items, 200) is None
+
+
+def test_each_call_has_its_own_array():
+    numpy = pytest.importorskip("numpy")
+    whole = numpy.zeros(4)
+    views = [whole[:3], whole[1:]]
+    results = run(lambda view: view.__iadd__(1), join_arguments(payload.Singles(views), views, 1000))
+    assert [result.tolist() for result in results] == [[1, 1, 1]] * 2
+    assert [result[0] for result in run(whole.__iadd__, payload.Singles([1, 1]))] == [1, 2]
+    for items in ([whole, whole], [numpy.array([{}]), numpy.array([{}])], [numpy.zeros(200), whole]):
+        assert join_arguments(items, items, 1000) is None
