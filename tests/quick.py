@@ -20,6 +20,7 @@ NEED_NUMPY = {
     "tests/unit/mapreduce/test_steps.py",
     "tests/unit/services/test_shell_calls.py",
     "tests/unit/shipping/test_arrays.py",
+    "tests/unit/shipping/test_arrays_together.py",
 }
 """NumPy takes 56 MB, so only the `dev` extra has it."""
 CHOSEN = {

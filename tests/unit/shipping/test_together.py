@@ -6,8 +6,6 @@ import random
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
-import pytest
-
 from tests.depth import deep
 from zcluster.shipping import payload
 from zcluster.shipping.calls import run_call
@@ -122,14 +120,3 @@ def test_cycles_large_chunks_and_registered_classes_stay_separate(monkeypatch):
     monkeypatch.setitem(copyreg.dispatch_table, Record, lambda record: (int, ()))
     for items in ([cycle, []], [["x" * 200], []], [Record(1), Record(2)]):
         assert join_arguments(items, items, 200) is None
-
-
-def test_each_call_has_its_own_array():
-    numpy = pytest.importorskip("numpy")
-    whole = numpy.zeros(4)
-    views = [whole[:3], whole[1:]]
-    results = run(lambda view: view.__iadd__(1), join_arguments(payload.Singles(views), views, 1000))
-    assert [result.tolist() for result in results] == [[1, 1, 1]] * 2
-    assert [result[0] for result in run(whole.__iadd__, payload.Singles([1, 1]))] == [1, 2]
-    for items in ([whole, whole], [numpy.array([{}]), numpy.array([{}])], [numpy.zeros(200), whole]):
-        assert join_arguments(items, items, 1000) is None
