@@ -96,6 +96,7 @@ class Keeper(Part):
     def __init__(self, cls: type, service: Service, host: Host) -> None:
         super().__init__()
         self._service = service
+        self._idle_step_s = min(IDLE_STEP_S, max(STEP_S, service.timeout_s / 10)) if service.timeout_s else IDLE_STEP_S
         self._host = host
         self._id = os.urandom(6).hex()
         self._release = release_of(host.application_id)
@@ -167,7 +168,7 @@ class Keeper(Part):
                 self.serving.set()
             if self._is_finished and not self._replicas:
                 return
-            self._wake.wait(STEP_S if self._is_active() else IDLE_STEP_S)
+            self._wake.wait(STEP_S if self._is_active() else self._idle_step_s)
 
     def drain(self) -> None:
         """Make the replicas retire, and wait up to DRAIN_S until all have confirmed that. Their calls may still run."""
@@ -254,7 +255,7 @@ class Keeper(Part):
                 replica.probe = None
                 replica.question = "retire"
             elif replica.probe is not None and replica.question == "when called":
-                if now < replica.asked_at + IDLE_STEP_S:
+                if now < replica.asked_at + self._idle_step_s:
                     continue
                 replica.question = "now"  # a frozen process is as silent as an idle one
             elif replica.probe is not None or (replica.reading is not None and now < replica.asked_at + STEP_S):

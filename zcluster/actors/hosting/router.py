@@ -8,13 +8,16 @@ waiting for any worker, and never starts an incarnation a second time.
 
 from __future__ import annotations
 
+import os
+import signal
 from collections import deque
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
 import msgspec
 
+from zcluster import platform
 from zcluster.actors.hosting import records as a
 from zcluster.actors.hosting.files import ActorFiles, remove_sockets
 from zcluster.actors.hosting.kept import KeptActors
@@ -31,7 +34,7 @@ from zcluster.transport.liveness import ProcessWatch
 DEAD_KEPT: Final = 200
 """The records of this many dead actors are kept, to tell their callers the cause."""
 RETRY_NS: Final = 100 * MS
-"""Interval between attempts while there is no usable worker, or a record cannot be stored."""
+"""Interval between attempts while there is no usable worker, a replica is ending, or a record cannot be stored."""
 SWEEP_NS: Final = 60 * SECOND
 
 
@@ -105,7 +108,10 @@ class Actors:
         if sweeps := now >= self._sweep_at:
             self._sweep_at = now + SWEEP_NS
             self._files.remove_unclaimed_recipes(registry.records)
-        is_stuck = registry.changed or registry.next_due() <= now
+        ending = [record for record in registry.records.values() if record.service and record.state == a.ENDING]
+        for record in ending:
+            _kill_if_paused(record)
+        is_stuck = ending or registry.changed or registry.next_due() <= now
         self.due = now + RETRY_NS if is_stuck else min(self._sweep_at, registry.next_due())
         self._update_watches()
         if sweeps:  # only now: a watch must have seen the mark of its process
@@ -171,3 +177,16 @@ class Actors:
         """Stop watching processes. The actors go on running."""
         for watch in self._watches.values():
             watch.close()
+
+
+def _kill_if_paused(record: ActorRecord) -> None:
+    """Kill a replica that its paused worker cannot end. Only its death shows which of its calls will never begin."""
+    worker = record.worker_process
+    if worker is not None and record.pid > 1 and _is_paused(worker.pid) and _is_paused(record.pid):
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(record.pid, signal.SIGKILL)
+
+
+def _is_paused(pid: int) -> bool:
+    with closing(platform.StopProbe(pid)) as probe:
+        return probe.is_stopped()
