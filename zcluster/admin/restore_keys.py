@@ -67,11 +67,12 @@ class KeyWrite(NamedTuple):
 
 
 class Differences(NamedTuple):
-    """How the cluster differs from the saved keys. `newer` are the keys that only the cluster has."""
+    """How the cluster differs from the saved keys. Only the cluster has the `newer` keys. `kept` differ, but stay."""
 
     writes: list[KeyWrite]
     unchanged: int
     newer: list[str]
+    kept: list[str]
 
 
 @dataclass
@@ -109,7 +110,7 @@ class KeyRestore:
         self._timeout = timeout
         self._progress = progress
 
-    def compare(self, saved: SavedKeys, age_s: float) -> Differences:
+    def compare(self, saved: SavedKeys, age_s: float, only_missing: bool = False) -> Differences:
         """Find what to write. This changes nothing. `age_s` is the time since the keys were saved.
 
         Raises:
@@ -119,6 +120,9 @@ class KeyRestore:
         for wanted, present, left_s in self._read(saved.keys):
             if present.value != wanted.value or not _is_same_ttl(wanted.ttl_s, left_s, age_s):
                 writes.append(KeyWrite(wanted, present.revision, may_be_leased=left_s is not None))
+        unchanged = len(saved.keys) - len(writes)
+        kept = [write.saved.key for write in writes if only_missing and write.revision]
+        writes = [write for write in writes if not (only_missing and write.revision)]
         for write in writes:
             try:
                 self._transaction([write])
@@ -126,7 +130,7 @@ class KeyRestore:
                 raise TooLarge(f"nothing was changed, because {write.saved.key!r:.200} does not fit: {error}") from None
         known = {*(one.key for one in saved.keys), *saved.leased}
         newer = [key for key in self._names(saved.prefix) if key not in known and not key.startswith(RESERVED)]
-        return Differences(writes, len(saved.keys) - len(writes), newer)
+        return Differences(writes, unchanged, newer, kept)
 
     def write(self, writes: Sequence[KeyWrite]) -> None:
         """Put the keys, and note each in `written`. After an error, the last batch may be applied but not noted."""

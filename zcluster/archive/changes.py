@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zcluster.archive.format import Base, Chain
 from zcluster.archive.replay import Replay, Source, replay_from
@@ -17,6 +17,9 @@ from zcluster.base.wire import OP_EXPIRE
 from zcluster.errors import DamagedBackup
 from zcluster.machines.kv.history import Block
 from zcluster.machines.service import Routes
+
+STATES_MAX: Final = 10
+_PUTS_MAX: Final = 100_000
 
 
 class Query(NamedTuple):
@@ -46,6 +49,43 @@ class Gap(NamedTuple):
 
     start: Position
     end: Position | None
+
+
+class Undo:
+    """Finds the states that undo the changes of one history, which it gets in order.
+
+    Attributes:
+        before_all: the index before the first put or deletion.
+        before_deletions: indices whose states, taken from last to first, give each deleted key its last value. A key
+            that was put after one of them needs the next. Beyond STATES_MAX, the list is incomplete.
+    """
+
+    def __init__(self) -> None:
+        self.before_all: Index | None = None
+        self.before_deletions: list[Index] = []
+        self.has_puts = False
+        self._put_at: dict[int, Index] = {}  # by the hash of the key, since the first deletion
+        self._unknown_until: Index = 0  # up to this entry, any key may have been put
+
+    def add(self, change: Change) -> None:
+        if change.operation == "expire":  # a restored key would expire again at once
+            return
+        before = change.entry - 1
+        self.before_all = self.before_all or before
+        self.has_puts |= change.operation == "put"
+        states = self.before_deletions
+        if change.operation == "delete":
+            put_at = max(self._unknown_until, self._put_at.get(hash(change.key), 0))
+            if not states or (states[-1] < min(put_at, before) and len(states) <= STATES_MAX):
+                states.append(before)
+        elif len(self._put_at) >= _PUTS_MAX:
+            self.forget_until(change.entry)
+        elif states:
+            self._put_at[hash(change.key)] = change.entry
+
+    def forget_until(self, entry: Index) -> None:
+        self._put_at.clear()
+        self._unknown_until = entry
 
 
 def list_changes(source: Source, query: Query, found: Callable[[Change | Gap], None]) -> list[str]:

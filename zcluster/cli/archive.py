@@ -70,7 +70,7 @@ def archive(
     else:
         from zcluster.cli.archive_changes import show_changes
 
-        show_changes(app, target, prefix, **limits)
+        show_changes(app, target, prefix, env_file, **limits)
 
 
 def _take_base(app: App) -> None:

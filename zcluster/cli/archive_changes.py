@@ -6,9 +6,9 @@ There may be more changes than fit in memory. Text is printed as it is found, an
 from __future__ import annotations
 
 import math
-import shlex
 import tempfile
 import time
+from collections import defaultdict
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
@@ -19,7 +19,7 @@ import click
 from zcluster import config
 from zcluster.admin.archive_writers import wait_for_archivers
 from zcluster.admin.directory import staging_directory
-from zcluster.archive.changes import Change, Gap, Query, list_changes
+from zcluster.archive.changes import STATES_MAX, Change, Gap, Query, Undo, list_changes
 from zcluster.archive.history import EPOCH, History, Moment, time_text
 from zcluster.archive.reading import read_histories
 from zcluster.archive.replay import Source
@@ -31,7 +31,7 @@ from zcluster.cli.shared.values import line_text
 from zcluster.errors import DamagedBackup, InvalidInput
 from zcluster.gateway.tokens import RESERVED
 from zcluster.storage.disk import storage_error
-from zcluster.text.escaping import escape
+from zcluster.text.escaping import escape, shell_line
 from zcluster.text.formatting import plural
 
 COPY_BYTES: Final = 1 << 20
@@ -39,7 +39,13 @@ _time_text = lru_cache(maxsize=1)(time_text)
 
 
 def show_changes(
-    app: App, target: Target, prefix: str, since: str | None, until: str | None, history: str | None
+    app: App,
+    target: Target,
+    prefix: str,
+    env_file: str | None,
+    since: str | None,
+    until: str | None,
+    history: str | None,
 ) -> None:
     query = Query(prefix, _time_ms("--since", since, -math.inf), _time_ms("--until", until, math.inf))
     if query.since_ms > query.until_ms:
@@ -60,14 +66,25 @@ def show_changes(
             problems += list_changes(Source(target, one, scratch, progress), query, output.add)
         output.emit({"archive": target.address, "prefix": prefix, "problems": problems})
     app.say(f"{plural(output.count, 'change')} of keys that begin with {prefix!r}.")
-    if output.example is not None and not prefix.startswith(RESERVED):
-        name, change = output.example
+    for name, undo in reversed(output.undos.items()):
         words = ["restore", target.address, *(["--history", name] if len(histories) > 1 else [])]
-        words += ["--index", str(change.entry - 1), f"--keys={prefix}"]
-        app.say(f"The state before a change has its index minus 1. To go back to before entry {change.entry}:")
-        app.say(escape(f"  {app.command} {shlex.join(words)}"))
+        words += [f"--archive-env-file={env_file}"] if env_file else []
+        _suggest(app, undo, f"  {app.command} {shell_line(*words)}", f"--keys={shell_line(prefix)}")
     if problems:
         raise DamagedBackup("\n".join(problems))
+
+
+def _suggest(app: App, undo: Undo, restore: str, keys: str) -> None:
+    if len(undo.before_deletions) > STATES_MAX:
+        app.say(f"The deleted keys are spread over more than {STATES_MAX} states. For commands, list fewer changes.")
+        return
+    if undo.before_deletions:
+        app.say("To put back the deleted keys, and overwrite none:")
+    for index in reversed(undo.before_deletions):
+        app.say(f"{restore} --index {index} {keys} --only-missing")
+    if undo.has_puts:
+        app.say("To undo the puts on keys that existed before these changes, overwriting any later value too:")
+        app.say(f"{restore} --index {undo.before_all} {keys}")
 
 
 def _time_ms(option: str, text: str | None, default: float) -> float:
@@ -82,16 +99,11 @@ def _time_ms(option: str, text: str | None, default: float) -> float:
 
 
 class _Output:
-    """Takes the changes and gaps of one history after another.
-
-    Attributes:
-        example: for advice, a history's name with its last deletion, or else its last put. An expiry is no example,
-            because the restored key would expire again at once.
-    """
+    """Takes the changes and gaps of one history after another."""
 
     def __init__(self, app: App, spool: IO[bytes]) -> None:
         self.count = 0
-        self.example: tuple[str, Change] | None = None
+        self.undos: defaultdict[str, Undo] = defaultdict(Undo)
         self._app = app
         self._spool = spool
         self._history = ""
@@ -115,11 +127,8 @@ class _Output:
         if isinstance(found, Gap):
             self._add_gap(found)
             return
-        has_deletion = self.example is not None and self.example[1].operation == "delete"
-        if found.operation == "delete" or (found.operation == "put" and not has_deletion):
-            self.example = self._history, found
-        elif not has_deletion and self.example is not None and self.example[1].key == found.key:
-            self.example = None  # that put has expired
+        if not found.key.startswith(RESERVED):
+            self.undos[self._history].add(found)
         when = _time_text(found.time_ms)
         if self._app.json:
             fields = {"index": found.entry, "time": when, "operation": found.operation, "key": found.key}
@@ -134,6 +143,7 @@ class _Output:
 
     def _add_gap(self, gap: Gap) -> None:
         start, end = gap
+        self.undos[self._history].forget_until((end or start).entry)
         self._gaps.append(
             {
                 "history": self._history,

@@ -28,7 +28,7 @@ from zcluster.cli.restore_shared import check_move, move
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, parse_moment, quota_option
 from zcluster.cli.shared.settings import BALANCE_CHOICES, warn_of_unused
-from zcluster.text.escaping import escape
+from zcluster.text.escaping import escape, shell_line
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 @click.option("--index", type=click.IntRange(1), metavar="N", help="From an archive: the state after this log entry.")
 @click.option("--history", metavar="ID", help="From an archive: the history to restore, if several have the moment.")
 @click.option("--keys", "prefix", metavar="PREFIX", help="Put only the keys with this prefix into the running cluster.")
+@click.option("--only-missing", is_flag=True, help="With --keys: put back only the keys that do not exist now.")
 @click.option("--archive", metavar="PLACE", help="Archive the new cluster in this directory or s3://BUCKET/PREFIX.")
 @click.option("--archive-env-file", metavar="FILE", help="Take the AWS_* variables from FILE; a new cluster keeps it.")
 @click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default: as in the original cluster).")
@@ -81,6 +82,7 @@ def restore(
     prefix: str | None,
     streams: str | None,
     only_check: bool,
+    only_missing: bool,
     wait_s: float,
     **flags: Any,
 ) -> None:
@@ -119,8 +121,11 @@ def restore(
         reading = {"archive_env_file": given.pop("archive_env_file")} if "archive_env_file" in given else {}
         if unusable := [*given, *(["streams"] if streams is not None and not app.has_address else [])]:
             raise click.UsageError(f"--{min(unusable).replace('_', '-')} does not go with --keys, which only puts keys")
-        restore_keys(app, file, _source(app, file, {**reading, "prefix": prefix}, at, index, history), prefix, wait_s)
+        source = _source(app, file, {**reading, "prefix": prefix}, at, index, history, only_missing)
+        restore_keys(app, file, source, prefix, wait_s, only_missing)
         return
+    if only_missing:
+        raise click.UsageError("--only-missing needs --keys PREFIX")
     source = _source(app, file, given, at, index, history)
     if is_address(app.name):
         if given:
@@ -189,7 +194,13 @@ def _restore_cluster(
 
 
 def _source(
-    app: App, file: str, given: dict[str, Any], at: str | None, index: int | None, history: str | None
+    app: App,
+    file: str,
+    given: dict[str, Any],
+    at: str | None,
+    index: int | None,
+    history: str | None,
+    only_missing: bool = False,
 ) -> Path | BinaryIO | Moment:
     """Return the backup to read, or the moment in an archive."""
     from zcluster.archive.history import Moment
@@ -204,7 +215,8 @@ def _source(
         raise click.UsageError("give either --at or --index")
     options = {parameter.name: parameter.opts[-1] for parameter in restore.params}
     words = ["restore", address, *(f"{options[name]}={value}" for name, value in given.items())]
-    moment = Moment(address, entry=index, history=history, command=f"{app.command} {shlex.join(words)}")
+    words += ["--only-missing"] if only_missing else []
+    moment = Moment(address, entry=index, history=history, command=f"{app.command} {shell_line(*words)}")
     moment = moment._replace(env_file=given.get("archive_env_file"), cluster=app.name)
     return moment if at is None else moment._replace(at_ms=_parse_time(at, moment))
 

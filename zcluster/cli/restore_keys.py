@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -25,14 +24,16 @@ from zcluster.cli.shared.values import line_text, not_found
 from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
 from zcluster.gateway.tokens import RESERVED
 from zcluster.storage.backup_file import Manifest
-from zcluster.text.escaping import escape
+from zcluster.text.escaping import escape, shell_line
 from zcluster.text.formatting import plural
 
 SHOWN_MAX: Final = 20
 """Keys that are listed under one heading, unless -v is given."""
 
 
-def restore_keys(app: App, file: str, source: Path | BinaryIO | Moment, prefix: str, timeout: float) -> None:
+def restore_keys(
+    app: App, file: str, source: Path | BinaryIO | Moment, prefix: str, timeout: float, only_missing: bool
+) -> None:
     _check_request(app, prefix)
     cluster = app.running_cluster()
     if isinstance(source, Moment):
@@ -42,13 +43,17 @@ def restore_keys(app: App, file: str, source: Path | BinaryIO | Moment, prefix: 
     state = f'cluster "{manifest.cluster}" after entry {manifest.index}, {time_text(manifest.created_ms)}'
     with app.connect() as client:
         restore = KeyRestore(client.kv, cluster.spec.settings.transaction_ops_max, timeout, progress_lines(app))
-        differences = restore.compare(saved, age_s=max(0.0, time.time() - manifest.created_ms / 1000))
+        differences = restore.compare(saved, max(0.0, time.time() - manifest.created_ms / 1000), only_missing)
         app.show(escape(f"From {state}:"))
         _show_differences(app, saved, differences)
         if differences.writes:
             _ask(app, cluster.name, differences)
             _write(app, restore, differences)
     written = restore.written
+    if only_missing:  # a key that was created meanwhile is no longer missing
+        differences.kept.extend(written.conflicts)
+        written.conflicts.clear()
+        _show_keys(app, "Present, and kept", differences.kept)
     app.emit(
         {
             **notes.fields(file, source, manifest),
@@ -57,6 +62,7 @@ def restore_keys(app: App, file: str, source: Path | BinaryIO | Moment, prefix: 
             "overwritten": written.overwritten,
             "conflicts": written.conflicts,
             "unchanged": differences.unchanged,
+            "kept": sorted(differences.kept),
             "newer": differences.newer,
             "leased": sorted([*saved.leased, *written.leased]),
         }
@@ -65,7 +71,7 @@ def restore_keys(app: App, file: str, source: Path | BinaryIO | Moment, prefix: 
         text = f"that state has no key to restore that begins with {prefix!r}"
         if isinstance(source, Moment):
             words = ["archive", source.address, f"--changes={prefix}"]
-            text += f". To see when such keys existed: {app.command} {shlex.join(words)}"
+            text += f". To see when such keys existed: {app.command} {shell_line(*words)}"
         not_found(app, escape(text))
     _show_outcome(app, written)
 

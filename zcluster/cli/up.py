@@ -11,7 +11,7 @@ import click
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.cli.shared.archiving import watching_previous_archive
+from zcluster.cli.shared.archiving import tell_of_backups, watching_previous_archive
 from zcluster.cli.shared.arguments import DURATION, Size, quota_option
 from zcluster.cli.shared.settings import (
     BALANCE_CHOICES,
@@ -177,7 +177,7 @@ def _start(
     app.transient(f'   starting cluster "{app.name}" …')
     from zcluster.admin import lifecycle
 
-    with watching_previous_archive(app):
+    with watching_previous_archive(app) as previous_archive:
         cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app), measured=app.json, data=data)
     if "balance" not in given and not report["already_running"]:
         _warn_of_lost_policy(app, cluster)
@@ -193,6 +193,8 @@ def _start(
         from zcluster.cli.up_data import warn_if_unusable
 
         warn_if_unusable(app, cluster)
+    if cluster.spec.settings.archive not in ("", previous_archive):
+        tell_of_backups(app, cluster.spec)
     app.emit({**report, "unused_settings": unused})
     show_ending(app, cluster, report, time.monotonic() - began, foreground)
     return cluster

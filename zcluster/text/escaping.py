@@ -6,7 +6,9 @@ scripts and emoji stay as they are, and so do the joiners that they need (U+200C
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
 from typing import Final
 
 _UNSAFE: Final = re.compile(
@@ -43,6 +45,16 @@ def escape(text: str, keep: str = "") -> str:
     if text.isprintable():
         return text
     return _UNSAFE.sub(replacement, text)
+
+
+def shell_line(*words: str) -> str:
+    """Join words for a shell. Inside plain quotes, the escape of a control character would make another word."""
+    return " ".join(
+        shlex.quote(word)
+        if escape(word) == word
+        else "$'" + "".join(f"\\{byte:03o}" for byte in os.fsencode(word)) + "'"
+        for word in words
+    )
 
 
 def escape_lines(text: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 import time
 from pathlib import Path
@@ -12,6 +13,8 @@ import pytest
 
 import zcluster
 from tests.e2e.cli.commands import WATCHDOG_S, in_process, z
+from tests.unit.archive.generated import Generated
+from zcluster.base import wire
 from zcluster.cli.shared.app import App
 from zcluster.gateway import tokens
 
@@ -53,6 +56,16 @@ def check_keys(client: zcluster.Client, place: str, monkeypatch: pytest.MonkeyPa
     assert kv.list("users/") == {"users/a": b"old", "users/b": b"old", "users/c": b"old", "users/new": b"new"}
     assert 3000 < kv.ttl("users/a") <= 3600
 
+    kv.delete_prefix("users/")
+    kv.put("users/b", b"later")
+    with monkeypatch.context() as patch:
+        patch.setattr(App, "confirm", lambda app, question: kv.put("users/c", b"meanwhile"))
+        assert run("--yes", *restore, "users/", "--only-missing")["kept"] == ["users/b", "users/c"]
+    assert kv.list("users/") == {"users/a": b"old", "users/b": b"later", "users/c": b"meanwhile"}
+    run("restore", place, "--only-missing", code=2)
+    advice = run("restore", place, "--keys=users/", "--only-missing", "--at=2027-01-05T14:03", code=2)
+    assert "--only-missing" in advice["error"]["message"]
+
 
 def test_undo_and_verification_beside_a_running_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = str(tmp_path / "archive")
@@ -81,3 +94,17 @@ def test_undo_and_verification_beside_a_running_cluster(tmp_path: Path, monkeypa
         z("--yes", "down", "--all")
     assert run("archive", place, "--verify")["verified"]
     assert "is stopped" in run("--yes", "restore", place, "--keys", "users/", code=3)["error"]["message"]
+
+
+def test_up_says_once_how_to_restore_a_backup_that_it_finds(tmp_path: Path) -> None:
+    archive = Generated(tmp_path / "Ada's archive", 0)
+    archive.base()
+    archive.commands([wire.OP_PUT, "invoice", b"paid"])
+    up = ["up", "-n", "1", "-w", "0", "--archive", str(archive.root)]
+    try:
+        (command,) = [line for line in z(*up).stderr.splitlines() if "--history" in line]
+        assert "holds a backup" not in z(*up).stderr
+        z(*shlex.split(command[command.index("-c ") :]), "-n", "1", "-w", "0")
+        assert z("-c", "restored", "get", "invoice").stdout.strip() == "paid"
+    finally:
+        z("--yes", "down", "--all")

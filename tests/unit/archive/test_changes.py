@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import tracemalloc
 
 import pytest
@@ -132,12 +133,57 @@ def test_a_lost_object_hides_only_what_a_gap_names(tmp_path):
     assert listed(archive, "", "--since", time_text(since), code=8) == (within, [])
 
 
-def test_text_has_one_line_for_a_change_and_the_command_that_undoes_it(tmp_path):
+def suggested(archive, prefix):
+    lines = run(archive, "--changes", prefix).stderr.splitlines()
+    commands = [shlex.split(line) for line in lines if " --index " in line]
+    return [(int(words[words.index("--index") + 1]), "--only-missing" in words) for words in commands]
+
+
+def test_text_has_one_line_for_a_change(tmp_path):
     archive = generated(tmp_path, bases=1)
     done = run(archive, "--changes", "users/")
     assert len(done.stdout.splitlines()) == len(expected(archive, "users/")) and "\x1b" not in done.output
-    deletion = max(change[0] for change in expected(archive, "users/") if change[2] == "delete")
-    assert f"restore {archive.root} --index {deletion - 1} --keys=users/" in done.stderr
+
+
+@pytest.mark.parametrize("puts_max", [1, 100])
+@pytest.mark.parametrize("seed", range(4))
+def test_the_suggested_commands_give_each_deleted_key_its_last_value(tmp_path, monkeypatch, seed, puts_max):
+    monkeypatch.setattr("zcluster.archive.changes._PUTS_MAX", puts_max)
+    archive = Generated(tmp_path / "archive", seed)
+    archive.base()
+    last = {}
+    for number in range(30):
+        key = f"k{archive.rng.randrange(6)}"
+        if archive.rng.random() < 0.5:
+            last[key] = b"%d" % number
+            archive.commands([wire.OP_PUT, key, last[key]])
+        else:
+            archive.commands([wire.OP_DELETE, key])
+    *for_deletions, for_puts = suggested(archive, "k")
+    values = archive.oracle.values
+    for index, only_missing in for_deletions:
+        assert only_missing
+        values = archive.states[index][0] | values
+    assert values == last
+    assert for_puts == (archive.changes[0][0] - 1, False)
+
+
+def test_a_loop_of_deletions_needs_one_command_and_churn_gets_none(tmp_path):
+    archive = Generated(tmp_path / "archive", 0)
+    archive.commands(*([wire.OP_PUT, f"it's {number}", b""] for number in range(12)))
+    archive.base()
+    before = archive.applied.index
+    for number in range(12):
+        archive.commands([wire.OP_DELETE, f"it's {number}"], [wire.OP_PUT, "churn", b""])
+        archive.commands([wire.OP_DELETE, "churn"])
+    assert suggested(archive, "it's ") == [(before, True)]
+    assert suggested(archive, "churn") == []
+
+
+def test_a_suggested_prefix_keeps_its_control_characters(tmp_path):
+    archive = generated(tmp_path, bases=1, entries=1)
+    archive.commands([wire.OP_PUT, "a'\n", b""])
+    assert r"--keys=$'\141\047\012'" in run(archive, "--changes", "a'\n").stderr
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 FIRST_REPORT_S: Final = 5.0
 LOOK_S: Final = 0.05
+BACKUPS_MAX: Final = 5
 
 
 def warn_of_failing_archive(app: App, cluster: Cluster) -> None:
@@ -40,6 +41,24 @@ def warn_of_failing_archive(app: App, cluster: Cluster) -> None:
     app.warn(escape(f"the archive {target} is not up to date: {problem}. See: {app.command} status"))
 
 
+def tell_of_backups(app: App, spec: ClusterSpec) -> None:
+    """Say how to restore the latest histories of other clusters in a cluster's new archive."""
+    from zcluster.archive.place import open_own
+    from zcluster.archive.reading import read_histories
+    from zcluster.archive.s3 import WRITER_PATIENCE_S
+    from zcluster.errors import Error
+    from zcluster.text.escaping import escape, shell_line
+
+    place, env_file = spec.settings.archive, spec.settings.archive_env_file
+    with suppress(Error, OSError):  # it is empty, or the archiver reports the failure
+        histories = read_histories(open_own(spec, patience_s=WRITER_PATIENCE_S))
+        for history in [one for one in histories if one.cluster_id != spec.cluster_id and one.ranges()][-BACKUPS_MAX:]:
+            words = ["-c", "restored", "restore", place, "--history", history.name]
+            words += [f"--archive-env-file={env_file}"] if env_file else []
+            found = escape(f"{place} holds a backup of {history.title}, {history.ranges()[-1]}")
+            app.warn(f"{found}. `up` restores nothing. To restore the backup:\n  {app.program} {shell_line(*words)}")
+
+
 def warn_of_incomplete_archive(app: App, spec: ClusterSpec) -> None:
     from zcluster.system.archive_control import describe_incomplete
 
@@ -48,18 +67,18 @@ def warn_of_incomplete_archive(app: App, spec: ClusterSpec) -> None:
 
 
 @contextmanager
-def watching_previous_archive(app: App) -> Iterator[None]:
-    """Warn if the block ends the use of an archive that may lack writes from before the block."""
+def watching_previous_archive(app: App) -> Iterator[str]:
+    """Yield the present archive. Warn if the block ends its use, and it may lack writes from before the block."""
     before = _find_spec(app.name)
     if before is None or not before.settings.archive:
-        yield
+        yield ""
         return
     from zcluster.system import archive_control, archive_progress
 
     began_ms = int(time.time() * 1000)
     was_complete = archive_control.is_complete(before)
     try:
-        yield
+        yield before.settings.archive
     finally:
         after = _find_spec(app.name)
         is_changed = after is not None and after.settings.archive != before.settings.archive
