@@ -7,15 +7,17 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import PurePath
-from types import MethodType
-from typing import Any, Final, get_origin
+from types import MethodType, NoneType, UnionType
+from typing import Any, Final, Union, get_origin
 
 import msgspec.inspect as kinds
 
 from zcluster.jobs.values import Converter
-from zcluster.services.annotations import Unresolved, resolved_signature
+from zcluster.services.annotations import Unresolved, inner_types, is_union, resolved_signature
 from zcluster.services.batching import batching_of
 from zcluster.services.http_calls import CHOOSE_VALIDATION
+from zcluster.services.schemas import required_classes
+from zcluster.services.upload_paths import has_path
 from zcluster.services.validation import Validation, Validator
 
 _CONVERTED: Final = (
@@ -26,17 +28,11 @@ _CONVERTED: Final = (
 
 
 def annotation_warnings(cls: type, service: str, names: Iterable[str], validation: Validation | None) -> Iterator[str]:
-    """Name the parameters that are converted without the option `validate`, or that `validate=True` cannot check."""
+    """Name the parameters that are converted without the option `validate`, or that do not suit the gateway."""
     methods = {name: _as_on_instance(cls, name) for name in names}
-    if validation is Validation.ON:
-        for name, method in methods.items():
-            validator = Validator(method, is_batched=batching_of(method) is not None)
-            for parameter, reason in validator.unenforceable().items():
-                yield (
-                    f"{service}.{name}() rejects every JSON value for {parameter}, because validate=True cannot "
-                    f"check its annotation: {reason}"
-                )
-    elif validation is None:
+    for name, method in methods.items():
+        yield from (f"{service}.{name}() {warning}" for warning in _parameter_warnings(method, validation))
+    if validation is None:
         converted = {name: _converted_parameters(method) for name, method in methods.items()}
         places = [f"{name}({', '.join(parameters)})" for name, parameters in converted.items() if parameters]
         if places:
@@ -44,6 +40,39 @@ def annotation_warnings(cls: type, service: str, names: Iterable[str], validatio
                 f"Through the gateway, the service {service} converts JSON to the annotated types in "
                 f"{', '.join(places)}, and passes it unchecked if it does not fit. {CHOOSE_VALIDATION}"
             )
+
+
+def _parameter_warnings(method: Callable[..., Any], validation: Validation | None) -> Iterator[str]:
+    validator = Validator(method, batching_of(method) is not None) if validation is Validation.ON else None
+    for name, parameter in resolved_signature(method).parameters.items():
+        if validator and (reason := validator.unenforceable().get(name)):
+            yield f"rejects every JSON value for {name}, because validate=True cannot check its annotation: {reason}"
+            continue
+        with suppress(Exception):  # an odd annotation must not stop the deploy
+            if has_path(parameter.annotation):
+                yield f"lets a caller name any file in {name}. Check the path, or take the content as bytes"
+            schema = validator and validator.checks[name].schema
+            classes = required_classes(schema) if schema else _unmade_classes(parameter.annotation, [])
+            if classes:
+                yield f"expects {classes[0].__name__} in {name}, which JSON cannot fill. For HTTP, take plain values"
+
+
+def _unmade_classes(annotation: Any, outer: list[Any]) -> list[type]:
+    """Return the classes that an annotation needs, and that the converters of jobs cannot make from JSON."""
+    if annotation in outer:
+        return []
+    if hasattr(annotation, "model_validate"):
+        return required_classes(annotation.__pydantic_core_schema__)
+    inner = [_unmade_classes(one, [*outer, annotation]) for one in inner_types(annotation) if one is not NoneType]
+    if is_union(annotation) and not all(inner[1:]):  # the first is Union itself
+        return []
+    if isinstance(annotation, type) and annotation not in (Union, UnionType):
+        with suppress(TypeError):
+            kind = kinds.type_info(annotation)
+            is_plain = any(issubclass(plain, annotation) for plain in (dict, list, str, int, float))
+            if isinstance(kind, kinds.CustomType) and not is_plain and not _is_converted(kind, set()):
+                return [annotation]
+    return [cls for classes in inner for cls in classes]
 
 
 def _as_on_instance(cls: type, name: str) -> Callable[..., Any]:

@@ -15,7 +15,7 @@ import typing
 from collections import abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 from types import GenericAlias, ModuleType, NoneType
 from typing import Any, Final
 
@@ -24,8 +24,11 @@ import msgspec
 from zcluster.jobs.packing import fill_defaults, pack_atoms
 from zcluster.jobs.values import Converter
 from zcluster.services.annotations import Unresolved, aliased_type, all_types, is_union, metadata_of, resolved_signature
+from zcluster.services.schemas import fail_fast_validator
 
 REASONS_MAX: Final = 10
+ITEMS_MAX: Final = 1_000
+"""In an argument with more items, each collection is checked only up to its first invalid item."""
 _Parameter = inspect.Parameter
 _BATCH_TYPES: Final = (list, tuple, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
 
@@ -65,11 +68,13 @@ class Check:
         has_own_default: a `Field` gives its default, and not the signature.
         is_required: a call must have the argument.
         parses_text: it reads a bool from a text by itself.
+        schema: pydantic's core schema, if pydantic converts.
     """
 
     alias = ""
     has_own_default = False
     parses_text = False
+    schema: Any = None
 
     def __init__(self, parameter: inspect.Parameter) -> None:
         self.is_required = parameter.default is _Parameter.empty
@@ -99,6 +104,7 @@ class _PydanticCheck(Check):
             "Argument", value=(parameter.annotation, parameter.default if has_field else pydantic.Field())
         )
         self._model.model_rebuild()  # raises if a name is still undefined
+        self.schema = self._model.__pydantic_core_schema__
         self._error_class = pydantic.ValidationError
         field = self._model.model_fields["value"]
         self.alias = field.validation_alias or ""
@@ -114,14 +120,38 @@ class _PydanticCheck(Check):
     def own_default(self) -> Any:
         return self._validate({})
 
+    @cached_property
+    def _fail_fast(self) -> Any:
+        return fail_fast_validator(self.schema)
+
     def _validate(self, fields: dict[str, Any]) -> Any:
+        validate = self._fail_fast.validate_python if _is_large(fields) else self._model.model_validate
         try:
-            return self._model.model_validate(fields).value
+            return validate(fields).value
         except self._error_class as error:
-            reasons = [_pydantic_reason(one) for one in error.errors()[:REASONS_MAX]]
+            reasons = [_pydantic_reason(one) for one in _first_errors(error)]
             raise Misfit(", ".join(reasons)) from None
         except Exception as error:  # a validator may raise anything, and its message may quote the value
             raise Misfit(str(error)) from None
+
+
+def _is_large(value: Any) -> bool:
+    items = [value]
+    for item in items:
+        if type(item) in (list, dict):
+            if len(items) + len(item) > ITEMS_MAX:
+                return True
+            items.extend(item.values() if type(item) is dict else item)
+    return False
+
+
+def _first_errors(error: Any) -> Any:
+    """Return the first errors of a ValidationError. It gives only all at once, and they are smallest as JSON."""
+    if error.error_count() > ITEMS_MAX:
+        with suppress(TypeError):  # before pydantic 2.4
+            text = error.json(include_url=False, include_context=False, include_input=False)
+            return map(msgspec.json.decode, msgspec.json.decode(text, type=list[msgspec.Raw])[:REASONS_MAX])
+    return error.errors()[:REASONS_MAX]
 
 
 def _pydantic_reason(error: Mapping[str, Any]) -> str:
@@ -250,19 +280,19 @@ class Validator:
 
     def __init__(self, method: Callable[..., Any], is_batched: bool) -> None:
         self._signature = resolved_signature(method)
-        self._checks: dict[str, Check] = {}
+        self.checks: dict[str, Check] = {}
         for name, parameter in self._signature.parameters.items():
             try:
-                self._checks[name] = _choose_check(parameter, is_batched)
+                self.checks[name] = _choose_check(parameter, is_batched)
             except _Unenforceable as error:
-                self._checks[name] = _ImpossibleCheck(parameter, str(error))
-        self._aliases = {check.alias: name for name, check in self._checks.items() if check.alias}
+                self.checks[name] = _ImpossibleCheck(parameter, str(error))
+        self._aliases = {check.alias: name for name, check in self.checks.items() if check.alias}
         kinds = {parameter.kind for parameter in self._signature.parameters.values()}
         self._needs_positions = bool(kinds & {_Parameter.POSITIONAL_ONLY, _Parameter.VAR_POSITIONAL})
 
     def unenforceable(self) -> dict[str, str]:
         """Return the parameters that take no argument, each with the reason."""
-        return {name: check.reason for name, check in self._checks.items() if isinstance(check, _ImpossibleCheck)}
+        return {name: check.reason for name, check in self.checks.items() if isinstance(check, _ImpossibleCheck)}
 
     def arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], read: Reader = read_json, blank: Any = None
@@ -284,7 +314,7 @@ class Validator:
             try:
                 values.update(self._value(parameter, bound.arguments, read, blank))
             except Misfit as misfit:
-                faults[name] = f"the argument {self._checks[name].alias or name!r} {misfit}"
+                faults[name] = f"the argument {self.checks[name].alias or name!r} {misfit}"
         if faults:
             raise RejectedCall(f"invalid or missing: {', '.join(faults)}", "; ".join(faults.values()))
         if self._needs_positions:
@@ -312,7 +342,7 @@ class Validator:
     ) -> dict[str, Any]:
         """Return the parameter's name with its value, or nothing if the signature has its default. Raise Misfit."""
         name = parameter.name
-        check = self._checks[name]
+        check = self.checks[name]
         try:
             if parameter.kind is _Parameter.VAR_POSITIONAL:
                 return {name: tuple(read(check, parameter, value) for value in given.get(name, ()))}

@@ -6,11 +6,12 @@ import functools
 import pickle
 import re
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import date
 from decimal import Decimal
+from pathlib import Path
 from random import Random
-from typing import Annotated
+from typing import Annotated, Any, Literal
 
 import attrs
 import msgspec
@@ -190,11 +191,12 @@ def test_a_deploy_names_the_converted_parameters_until_the_option_is_set():
 
     unresolved = method_with(parameter("other", "Undefined"))
     methods = {"buy": buy, "unresolved": unresolved, "plain": plain, "paint": staticmethod(paint), "_private": buy}
-    (warning,) = warnings_of(None, **methods)
+    of_tensor, warning = warnings_of(None, **methods)
     assert " in buy(order, day), paint(colours), and " in warning
     assert "validate=True" in warning
     assert "validate=False" in warning
-    assert warnings_of(False, **methods) == warnings_of(None, plain=plain) == []
+    assert warnings_of(False, **methods) == [of_tensor]
+    assert warnings_of(None, plain=plain) == []
 
 
 def test_a_deploy_names_each_generated_parameter_that_is_converted():
@@ -302,3 +304,59 @@ def test_an_inner_iterable_lets_no_unchecked_item_through():
     assert "cannot check" in reason(
         Receiver(method_with(parameter("rows", Iterable[int] | None))), [["a"]], {}, AS_JSON
     )
+
+
+def model_of(annotation, **config):
+    return pydantic.create_model("Model", type=(annotation, ...), __config__=config)
+
+
+NESTINGS = [
+    (lambda inner: inner, lambda value: value),
+    (lambda inner: inner | None, lambda value: value),
+    (lambda inner: list[inner], lambda value: [value]),
+    (lambda inner: dataclasses.make_dataclass("Record", [("default", inner)]), lambda value: {"default": value}),
+    (lambda inner: model_of(inner, arbitrary_types_allowed=True), lambda value: {"type": value}),
+]
+
+
+@pytest.mark.parametrize(("nest", "wrap"), NESTINGS)
+@pytest.mark.parametrize("kind", [list, set, Sequence, dict])
+def test_a_large_argument_is_checked_up_to_its_first_error(nest, wrap, kind):
+    def filled(item):
+        return wrap(dict.fromkeys(map(str, range(2000)), item) if kind is dict else [item] * 2000)
+
+    seen = []
+    item = Annotated[int, pydantic.BeforeValidator(lambda value: seen.append(value) or value)]
+    annotation = nest(dict[str, item] if kind is dict else kind[item])
+    receiver = Receiver(method_with(parameter("value", annotation)))
+    assert "0: Input should be a valid integer" in reason(receiver, [filled("x")])
+    assert seen == ["x"]
+    assert getattr(annotation, "__pydantic_complete__", True)
+    assert receiver([filled("1")])["value"] == pydantic.TypeAdapter(annotation).validate_python(filled("1"))
+
+
+def test_a_wrap_validator_gets_all_errors_and_a_caller_the_first():
+    def count_errors(value, handler):
+        try:
+            return handler(value)
+        except pydantic.ValidationError as error:
+            return error.error_count()
+
+    counting = Annotated[list[int], pydantic.WrapValidator(count_errors)]
+    assert Receiver(method_with(parameter("value", counting)))([["x"] * 2000]) == {"value": 2000}
+    closed = Receiver(method_with(parameter("value", model_of(int, extra="forbid"))))
+    assert reason(closed, [dict.fromkeys(["type", *map(str, range(2000))], 1)]).count("Extra") == validation.REASONS_MAX
+
+
+@pytest.mark.parametrize("nest", [nest for nest, _ in NESTINGS])
+@pytest.mark.parametrize("validate", [True, False, None])
+def test_a_deploy_warns_of_paths_and_of_classes_that_json_cannot_fill(nest, validate):
+    def found(annotation):
+        text = " ".join(warnings_of(validate, take=method_with(parameter("value", nest(annotation)))))
+        return "any file in value" in text, "expects Tensor in value" in text, "cannot fill" in text
+
+    assert found(Path) == (True, False, False)
+    assert found(Tensor) == (False, True, True)
+    made = model_of(Annotated[Tensor, pydantic.BeforeValidator(lambda _: Tensor())], arbitrary_types_allowed=True)
+    for fine in (Any, object, bytes, date, Order, Sequence[int], Literal["a"], Tensor | str, Annotated[int, ""], made):
+        assert found(fine) == (False, False, False), fine

@@ -1,0 +1,65 @@
+"""Pydantic's core schemas: make one stop at its first errors, and tell whether JSON can fill it."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any, Final
+
+_COLLECTIONS: Final = frozenset(
+    {"list", "deque", "tuple", "set", "frozenset", "dict", "frozendict", "ordered-dict", "counter"}
+)
+_NOT_SCHEMAS: Final = frozenset({"default", "expected", "metadata", "serialization", "custom_error_context"})
+
+
+def fail_fast_validator(schema: Any) -> Any:
+    """Return a validator whose collections stop at their first invalid item. Pydantic keeps an error for each."""
+    from pydantic_core import SchemaValidator
+
+    nodes: list[Any] = []
+    schema = _copy(schema, nodes)
+    if any(map(_shows_errors_of_items, nodes)):
+        return SchemaValidator(schema)
+    with ExitStack() as restoring:
+        for node in nodes:
+            if node["type"] in _COLLECTIONS:
+                node["fail_fast"] = True
+            elif node["type"] in ("model", "dataclass") and vars(node["cls"]).get("__pydantic_complete__"):
+                node["cls"].__pydantic_complete__ = False  # or the class's own validator would replace this node
+                restoring.callback(setattr, node["cls"], "__pydantic_complete__", True)
+        return SchemaValidator(schema)
+
+
+def _copy(schema: Any, nodes: list[Any]) -> Any:
+    """Copy a schema, and add the nodes of the copy to `nodes`."""
+    if type(schema) in (list, tuple):
+        return type(schema)(_copy(item, nodes) for item in schema)
+    if type(schema) is not dict:
+        return schema
+    if not isinstance(schema.get("type"), str):  # fields, or the choices of a union
+        return {key: _copy(item, nodes) for key, item in schema.items()}
+    nodes.append({key: item if key in _NOT_SCHEMAS else _copy(item, nodes) for key, item in schema.items()})
+    return nodes[-1]
+
+
+def _shows_errors_of_items(node: Any) -> bool:
+    """Return whether a node is a user's wrap validator around a collection. Its result may depend on all errors."""
+    if node["type"] != "function-wrap":
+        return False
+    if str(getattr(node["function"]["function"], "__module__", "")).startswith("pydantic."):
+        return False
+    inner: list[Any] = []
+    _copy(node, inner)
+    return any(one["type"] in {*_COLLECTIONS, "definition-ref"} for one in inner)
+
+
+def required_classes(schema: Any) -> list[type]:
+    """Return the classes of which a schema takes only ready instances."""
+    if schema["type"] == "is-instance":
+        return [schema["cls"]]
+    if schema["type"] in ("function-before", "function-wrap"):  # it may make them
+        return []
+    inner: list[Any] = []
+    for key in ("schema", "items_schema", "values_schema", "definitions", "fields"):
+        part = schema.get(key, [])
+        inner += part if type(part) is list else part.values() if key == "fields" else [part]
+    return [cls for one in inner for cls in required_classes(one)]
