@@ -77,6 +77,7 @@ class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
         trace: the carrier of the caller's span; see `zcluster.tracing`.
         charsets: for the arguments of an upload that are not in UTF-8, the charset of each part.
         files: those of these arguments that have a file; see `services.upload_parts`.
+        ahead_bytes: the lead of a generator that the call returns.
     """
 
     submitted_at_ns: int = 0
@@ -84,6 +85,7 @@ class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
     trace: bytes = b""
     charsets: dict[str, list[str]] | None = None
     files: list[str] | None = None
+    ahead_bytes: int = AHEAD_BYTES
 
 
 class Request(Message, tag=1, omit_defaults=True):

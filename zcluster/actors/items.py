@@ -62,6 +62,7 @@ class Inbox:
     """
 
     task: TaskFuture[Any] | None = None
+    ahead_bytes_max = AHEAD_BYTES
 
     def __init__(self, name: str, number: int, connection: Connection | None, keeps: object) -> None:
         self.name = name
@@ -111,7 +112,7 @@ class Inbox:
         if self.connection is not None and not isinstance(entry, BaseException):
             self._taken_items += 1
             self._taken_bytes += size_of(entry[0])
-            if 2 * self._taken_items >= AHEAD_ITEMS or 2 * self._taken_bytes >= AHEAD_BYTES:
+            if 2 * self._taken_items >= AHEAD_ITEMS or 2 * self._taken_bytes >= self.ahead_bytes_max:
                 self.connection.send(Taken(self.number, self._taken_items, self._taken_bytes))
                 self._taken_items = self._taken_bytes = 0
         return entry

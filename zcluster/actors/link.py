@@ -180,6 +180,8 @@ class Link:
         elif type(message) is Streaming:
             call = self.sent[message.number]
             inbox = self.inboxes[call.number] = Inbox(call.method, call.number, self._connection, call.keeps)
+            if call.context is not None:
+                inbox.ahead_bytes_max = call.context.ahead_bytes
             self._release(call)
             call.settle_items(Items(inbox))
 

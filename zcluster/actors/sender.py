@@ -48,6 +48,7 @@ class Sender:
     def __init__(self, name: str, number: int, connection: Connection) -> None:
         self.name = name
         self.sent = 0
+        self.ahead_bytes_max = AHEAD_BYTES
         self.is_closed = False
         self.resume: Callable[[], object] | None = None
         self.convert: Callable[[Any], Any] | None = None
@@ -73,7 +74,7 @@ class Sender:
         self._resume_if_possible()
 
     def may_continue(self) -> bool:
-        return self.is_closed or (self._ahead_items < AHEAD_ITEMS and self._ahead_bytes < AHEAD_BYTES)
+        return self.is_closed or (self._ahead_items < AHEAD_ITEMS and self._ahead_bytes < self.ahead_bytes_max)
 
     def _resume_if_possible(self) -> None:
         if self.resume is not None and self.may_continue():

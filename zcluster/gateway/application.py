@@ -107,6 +107,7 @@ class Gateway:
         exchange.query = read_query(scope["query_string"], route.query)
         try:
             if route.method == "POST" and route.path.startswith(_CALLS):
+                exchange.unread.source = repr((caller.name, route.path, exchange.names))
                 await exchange.wait_for_readers()
             response = await route.handle(exchange)
             size_bytes = 0 if response is None else len(response.body)

@@ -88,6 +88,7 @@ class Budget:
         self._allowances: defaultdict[tuple[str, float], Allowance] = defaultdict(Allowance)
         self._reserving = asyncio.Lock()
         self._responsive_node = ""
+        self.spooled_bytes = 0  # of the answers that wait in files
         self.bodies = Memory(lambda: self.terms().memory_bytes)
         self.answers = Memory(lambda: self.terms().memory_bytes)
 

@@ -18,6 +18,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
+from zcluster.actors.connection import AHEAD_BYTES
 from zcluster.api import AsyncClient
 from zcluster.base.media_types import decode_text, parse_content_type
 from zcluster.gateway.admission import Caller, unauthorized
@@ -84,6 +85,7 @@ class Exchange:
         body: The body, once it has been read.
         holding: Counts the memory of the body.
         unread: Counts the memory of the answer.
+        lead_bytes: How far a generator may run ahead of the reader.
         room_s: The longest wait for room for the body, if there is a limit.
         answer_headers: Further headers for a successful answer.
     """
@@ -109,6 +111,7 @@ class Exchange:
         self.body = b""
         self.holding = Holding(caller.budget.bodies, caller.name)
         self.unread = Holding(caller.budget.answers, caller.name)
+        self.lead_bytes = AHEAD_BYTES
         self.room_s: float | None = None
         self.answer_headers: list[tuple[bytes, bytes]] = []
         self._has_waited = False
@@ -193,11 +196,11 @@ class Exchange:
             await self._grow(size_bytes)
 
     async def wait_for_readers(self) -> None:
-        """Hold a call back while its token's unread answers exceed the budget. The body must still be unread."""
+        """Hold a call back while the unread answers of its method fill the budget. The body must still be unread."""
         answers = self.caller.budget.answers
-        if answers.is_overdrawn(self.caller.name):
+        if answers.is_overdrawn(self.caller.name, self.unread.source):
             async with self.queueing(has_unread_body=True):
-                await answers.hold_back(self.caller.name)
+                await answers.hold_back(self.caller.name, self.unread.source)
 
     def queueing(self, *, has_unread_body: bool = False) -> Wait:
         """Return a context for a wait for memory. A disconnect shows only behind the body."""

@@ -9,8 +9,8 @@ request's bytes in either: the body so far and its decoded form, or the answer.
 Half-arrived bodies can fill the share. Promises come from a second pool, so those bodies still finish in turn. While
 requests queue, slow senders and stalled readers lose their promises, and then their requests.
 
-The answer of a call exists before its size is known, so it cannot wait for room. Instead, a token's new calls are held
-back while its unread answers exceed the budget.
+The answer of a call exists before its size is known, so it cannot wait for room. Without room, it goes to a file
+(see `sending`). If unread answers still exceed the budget, as streams can, calls of their methods are held back.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from typing import Final, NamedTuple, TypeVar
 from zcluster.platform.clock import monotonic
 
 T = TypeVar("T")
+K = TypeVar("K")
 LOGGER: Final = logging.getLogger("zcluster.gateway")
 BODIES_MAX: Final = 8
 """The budget of memory holds this many bodies of the largest size."""
@@ -40,6 +41,8 @@ STALLED_S: Final = 20.0
 """The same for a reader. Its progress shows only in bursts, because kernels free their buffers by the megabyte."""
 LOG_S: Final = 60.0
 CHECK_S: Final = 0.1
+RELEASED_MAX: Final = 8
+"""The held calls of a method that go on at one check. Their answers count only once they exist."""
 
 
 class _Pool:
@@ -73,7 +76,7 @@ class _Waiter(NamedTuple):
     granted: asyncio.Future[None]
 
 
-def _remove(queues: dict[str, list[T]], name: str, waiter: T) -> None:
+def _remove(queues: dict[K, list[T]], name: K, waiter: T) -> None:
     queues[name].remove(waiter)
     if not queues[name]:
         del queues[name]
@@ -83,12 +86,14 @@ class Holding:
     """One request's part of the memory. `hold(0)` gives it back.
 
     Attributes:
+        source: The route and the method that make its answer.
         promised_bytes: It may grow to this size without waiting.
         turn: Its place in the queue, once it has had to wait.
         is_sending: Its transfers are those of an answer.
         is_evicted: It was too slow, and its request must end.
     """
 
+    source = ""
     size_bytes = 0
     promised_bytes = 0
     turn: float | None = None
@@ -165,13 +170,15 @@ class Memory:
         self.promised = _Pool()
         self.transfers: dict[Holding, asyncio.Timeout] = {}
         self._queues: dict[str, list[_Waiter]] = {}
-        self._held_back: dict[str, list[asyncio.Future[None]]] = {}
+        self._by_source = _Pool()
+        self._held_back: dict[tuple[str, str], list[asyncio.Future[None]]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._logged_at = -math.inf
 
     def record(self, holding: Holding, size_bytes: int, promised_bytes: int) -> None:
         """Set a holding's size and promise."""
         self.held.add(holding.token_name, size_bytes - holding.size_bytes)
+        self._by_source.add(holding.source, size_bytes - holding.size_bytes)
         self.promised.add(holding.token_name, promised_bytes - holding.promised_bytes)
         holding.size_bytes = size_bytes
         holding.promised_bytes = promised_bytes
@@ -217,23 +224,23 @@ class Memory:
                 _remove(self._queues, name, waiter)
                 self.admit_waiters()
 
-    def is_overdrawn(self, name: str) -> bool:
-        """Return whether a token holds more than the budget. One transfer of any size does not count."""
+    def is_overdrawn(self, name: str, source: str = "") -> bool:
+        """Return whether a token exceeds the budget by more than one transfer, and a source holds much of it."""
         excess_bytes = self.held.by_token[name] - self._budget_bytes() if name in self.held.by_token else 0
-        return excess_bytes > 0 and not any(
-            holding.token_name == name and holding.size_bytes >= excess_bytes for holding in self.transfers
-        )
+        if excess_bytes <= 0 or self._by_source.by_token[source] * BODIES_MAX <= self._budget_bytes():
+            return False
+        return not any(holding.token_name == name and holding.size_bytes >= excess_bytes for holding in self.transfers)
 
-    async def hold_back(self, name: str) -> None:
-        """Wait until a token is no longer overdrawn."""
+    async def hold_back(self, name: str, source: str) -> None:
+        """Wait until a token is no longer overdrawn by a source."""
         released = asyncio.get_running_loop().create_future()
-        self._held_back.setdefault(name, []).append(released)
+        self._held_back.setdefault((name, source), []).append(released)
         self._check_later()
         try:
             await asyncio.shield(released)
         finally:
             if not released.done():
-                _remove(self._held_back, name, released)
+                _remove(self._held_back, (name, source), released)
 
     def admit_waiters(self) -> None:
         """Let each token's first waiters go on, as far as there is room."""
@@ -243,22 +250,22 @@ class Memory:
             ):
                 queue[0].granted.set_result(None)
                 _remove(self._queues, name, queue[0])
-        for name in list(self._held_back):
-            if not self.is_overdrawn(name):
-                for released in self._held_back.pop(name):
-                    released.set_result(None)
 
     def _check_later(self) -> None:
         if self._timer is None and (self._queues or self._held_back):
             self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check)
 
     def _check(self) -> None:
-        """Take memory from slow callers, if others need it."""
+        """Take memory from slow callers, if others need it, and let held calls go on."""
         self._timer = None
         self._check_later()
         self.admit_waiters()  # the setting may have changed
-        for name in [*self._queues, *self._held_back]:
+        for name in {*self._queues, *(name for name, _ in self._held_back)}:
             self._make_room(name)
+        for key, calls in list(self._held_back.items()):
+            for released in [] if self.is_overdrawn(*key) else calls[:RELEASED_MAX]:
+                released.set_result(None)
+                _remove(self._held_back, key, released)
 
     def _make_room(self, name: str) -> None:
         """Serve a token's waiters at the cost of its slow requests, and of those of tokens that hold more."""
@@ -268,7 +275,8 @@ class Memory:
             holding.hold(holding.size_bytes)
         slow_bytes = sum(holding.size_bytes for holding in slow)
         for holding in sorted(slow, key=lambda holding: -holding.size_bytes):
-            if name not in self._queues and name not in self._held_back:
+            is_held_back = any(self.is_overdrawn(*key) for key in self._held_back if key[0] == name)
+            if name not in self._queues and not is_held_back:
                 return
             if 4 * slow_bytes <= self.promised.share(name, self._budget_bytes()):
                 return  # the slow requests are not the cause

@@ -1,4 +1,4 @@
-"""Send a large answer, which counts against the budget until its reader has taken it.
+"""Send a large answer, which counts against the budget until its reader has taken it, or else waits in a file.
 
 A server buffers whatever it is given, but lets the next `send` wait until that buffer is nearly empty.
 """
@@ -6,15 +6,20 @@ A server buffers whatever it is given, but lets the next `send` wait until that 
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+import shutil
+import tempfile
+from contextlib import ExitStack, suppress
+from typing import IO, Final
 
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Message
 
-from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS
+from zcluster.actors.connection import AHEAD_ITEMS
+from zcluster.gateway.budget import Budget
 from zcluster.gateway.exchange import Exchange
 from zcluster.gateway.memory import SMALL_BYTES
+from zcluster.mapreduce.scratch import default_place
 
 ABORT: Final = "zcluster.abort"
 """Under this key of a scope, our server offers a function that closes the connection and discards its buffer."""
@@ -29,14 +34,43 @@ async def send_in_pieces(exchange: Exchange, response: Response) -> None:
     """
     if exchange.scope["method"] == "HEAD":
         response.body = b""
-    body = response.body
+    budget = exchange.caller.budget
+    size_bytes = len(response.body)
     exchange.drop_body()
-    exchange.unread.hold(len(body))
-    start = {"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers}
-    await send_message(exchange, start)
-    for offset in range(0, len(body), PIECE_BYTES):
-        await send_piece(exchange, bytes(body[offset : offset + PIECE_BYTES]))
-    await send_message(exchange, {"type": "http.response.body", "body": b""})
+    exchange.unread.hold(size_bytes)
+    file = None
+    if not budget.answers.held.fits(exchange.caller.name, 0, budget.terms().memory_bytes):
+        file = await asyncio.to_thread(_spool, response.body, budget)
+    if file is not None:
+        response.body = b""
+        exchange.unread.hold(0)
+        budget.spooled_bytes += size_bytes
+    try:
+        start = {"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers}
+        await send_message(exchange, start)
+        for offset in range(0, size_bytes, PIECE_BYTES):
+            if file is None:
+                await send_piece(exchange, bytes(response.body[offset : offset + PIECE_BYTES]))
+            else:
+                await send_piece(exchange, await asyncio.to_thread(file.read, PIECE_BYTES))
+        await send_message(exchange, {"type": "http.response.body", "body": b""})
+    finally:
+        if file is not None:
+            budget.spooled_bytes -= size_bytes
+            file.close()
+
+
+def _spool(body: bytes | memoryview, budget: Budget) -> IO[bytes] | None:
+    """Return a nameless file with the body. None if that fails, or such files would take half of the free space."""
+    with suppress(OSError), ExitStack() as on_failure:
+        place = default_place()
+        if budget.spooled_bytes + 2 * len(body) <= shutil.disk_usage(place).free:
+            file = on_failure.enter_context(tempfile.TemporaryFile(dir=place))
+            file.write(body)
+            file.seek(0)
+            on_failure.pop_all()
+            return file
+    return None
 
 
 async def send_counted(exchange: Exchange, chunk: bytes, ahead_bytes: int | None = None) -> None:
@@ -46,7 +80,7 @@ async def send_counted(exchange: Exchange, chunk: bytes, ahead_bytes: int | None
         ahead_bytes: The most that its source fetches ahead without counting it. None stands for a generator's lead.
     """
     if ahead_bytes is None:
-        ahead_bytes = min(AHEAD_ITEMS * len(chunk), AHEAD_BYTES)
+        ahead_bytes = min(AHEAD_ITEMS * len(chunk), max(len(chunk), exchange.lead_bytes))
     counted_bytes = exchange.unread.size_bytes
     exchange.unread.hold(counted_bytes + 2 * len(chunk) + ahead_bytes)  # the server has a copy
     await send_piece(exchange, chunk)

@@ -14,13 +14,14 @@ from starlette.responses import Response
 
 from zcluster import errors
 from zcluster.actors.backend import ActorFuture
-from zcluster.actors.connection import AS_JSON, AS_UPLOAD, CallContext
+from zcluster.actors.connection import AHEAD_BYTES, AS_JSON, AS_UPLOAD, CallContext
 from zcluster.actors.items import Items
 from zcluster.base.media_types import parse_content_type, preferred
 from zcluster.gateway import uploads
 from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, reported, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route, json_response, protected
+from zcluster.gateway.memory import SMALL_BYTES
 from zcluster.gateway.problems import Problem, ProblemBody, invalid, public_text
 from zcluster.gateway.sending import ABORT, send_counted, send_message
 from zcluster.gateway.values import Arguments, Input
@@ -90,6 +91,8 @@ async def _result(exchange: Exchange, name: str, method: str, arguments: Argumen
         _upload_context(exchange, arguments) if isinstance(arguments, uploads.Upload) else CallContext(http=AS_JSON)
     )
     async with exchange.waiting():
+        if 4 * AHEAD_BYTES * len(exchange.caller.calls) > exchange.caller.budget.terms().memory_bytes:
+            context.ahead_bytes = exchange.lead_bytes = SMALL_BYTES  # full leads get a quarter of the budget
         future = service.call(method, tuple(arguments.args), arguments.kwargs, context)
         uploads.note_sent(exchange, arguments)
         try:

@@ -345,6 +345,8 @@ class ReplicaServer(Server):
 
     def _start_sending(self, call: IncomingCall) -> Sender:
         sender = super()._start_sending(call)
+        if call.request.context is not None:
+            sender.ahead_bytes_max = call.request.context.ahead_bytes
         if call in self._http_calls:
             sender.convert = self._http_calls[call].answer
         return sender

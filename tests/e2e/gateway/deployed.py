@@ -37,6 +37,14 @@ class Tools:
     def batch_size(self, items):
         return [len(items)] * len(items)
 
+    def export(self, count):
+        return b"0123456789" * count
+
+    def stream(self, count, size):
+        yield zcluster.Response(b"")
+        for _ in range(count):
+            yield b"0123456789" * size
+
     def odd_values(self):
         return {"array": array.array("i", [1, 2]), "bytes": b"\xff", 3: (b"text",)}
 

@@ -8,7 +8,7 @@ import random
 import socket
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -143,3 +143,19 @@ def test_written_values_are_not_kept(client, gateway):
         assert call("PUT", "/kv/kept", VALUE, **({"if_match": "*"} if number % 2 else {})).status == 200
     client.kv.delete("kept")
     assert peak_bytes(pid) - before < 16 * MIB
+
+
+@pytest.mark.parametrize(("method", "large", "small"), [("export", [1_200_000], [1]), ("stream", [80, 15_000], [1, 1])])
+def test_downloads_neither_fill_the_memory_nor_stop_small_calls(client, gateway, method, large, small):
+    pid, port = gateway
+    call = new_caller(client, port, write=EVERYTHING)
+    path, accept = f"/services/Tools/{method}", "application/octet-stream"
+    before = peak_bytes(pid)
+    with ExitStack() as opened:
+        downloads = []
+        for _ in range(30):
+            connection = opened.enter_context(closing(call.begin("POST", path, {"args": large}, accept=accept)))
+            downloads.append(opened.enter_context(connection.getresponse()))
+            assert call("POST", path, {"args": small}, accept=accept).body == b"0123456789"
+        assert all(download.read() == b"0123456789" * 1_200_000 for download in downloads)
+    assert peak_bytes(pid) - before < 160 * MIB

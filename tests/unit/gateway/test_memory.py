@@ -17,7 +17,7 @@ from starlette.requests import ClientDisconnect
 
 from zcluster.gateway import exchange as exchanges
 from zcluster.gateway import memory as limits
-from zcluster.gateway import uploads
+from zcluster.gateway import sending, uploads
 from zcluster.gateway.memory import Holding, Memory
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.values import decoded_bytes
@@ -282,3 +282,25 @@ def test_the_estimate_covers_decoded_json(item):
     finally:
         tracemalloc.stop()
     assert peak_bytes <= decoded_bytes(text)
+
+
+def test_only_the_method_that_fills_the_budget_is_held_back_and_goes_on_in_steps():
+    async def scenario(memory):
+        streams = Holding(memory, "web")
+        streams.source = "export"
+        streams.hold(2 * BUDGET)
+        assert (memory.is_overdrawn("web", "export"), memory.is_overdrawn("web", "quote")) == (True, False)
+        calls = asyncio.gather(*(memory.hold_back("web", "export") for _ in range(limits.RELEASED_MAX + 1)))
+        await asyncio.sleep(0)
+        streams.hold(0)
+        memory._check()
+        assert len(memory._held_back["web", "export"]) == 1
+        await calls
+
+    run(scenario)
+
+
+def test_an_answer_stays_in_memory_without_room_on_disk(monkeypatch, tmp_path):
+    assert sending._spool(b"answer", SimpleNamespace(spooled_bytes=1 << 70)) is None
+    monkeypatch.setattr(sending, "default_place", lambda: tmp_path / "absent")
+    assert sending._spool(b"answer", SimpleNamespace(spooled_bytes=0)) is None
