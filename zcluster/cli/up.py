@@ -193,7 +193,7 @@ def _start(
         from zcluster.cli.up_data import warn_if_unusable
 
         warn_if_unusable(app, cluster)
-    if cluster.spec.settings.archive not in ("", previous_archive):
+    if report.get("archive") and cluster.spec.settings.archive != previous_archive:
         tell_of_backups(app, cluster.spec)
     app.emit({**report, "unused_settings": unused})
     show_ending(app, cluster, report, time.monotonic() - began, foreground)

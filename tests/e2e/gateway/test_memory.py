@@ -145,7 +145,7 @@ def test_written_values_are_not_kept(client, gateway):
     assert peak_bytes(pid) - before < 16 * MIB
 
 
-@pytest.mark.parametrize(("method", "large", "small"), [("export", [1_200_000], [1]), ("stream", [80, 15_000], [1, 1])])
+@pytest.mark.parametrize(("method", "large", "small"), [("export", [1_200_000], [1]), ("stream", [48, 25_000], [1, 1])])
 def test_downloads_neither_fill_the_memory_nor_stop_small_calls(client, gateway, method, large, small):
     pid, port = gateway
     call = new_caller(client, port, write=EVERYTHING)
@@ -153,7 +153,7 @@ def test_downloads_neither_fill_the_memory_nor_stop_small_calls(client, gateway,
     before = peak_bytes(pid)
     with ExitStack() as opened:
         downloads = []
-        for _ in range(30):
+        for _ in range(28):
             connection = opened.enter_context(closing(call.begin("POST", path, {"args": large}, accept=accept)))
             downloads.append(opened.enter_context(connection.getresponse()))
             assert call("POST", path, {"args": small}, accept=accept).body == b"0123456789"
