@@ -39,6 +39,7 @@ The layers, of which each imports only from those below it:
     traced                a task that carries the context of a span
     payload               arguments, results and exceptions as bytes
     pickling/             functions, classes and awkward objects as bytes
+    waits                 the notices about slow submits
     definitions, script   the format of definitions; what the script's source says
 
 Of `zcluster.tasks`, this package imports only `protocol`, `shared_files`, `forks` and `interrupt`. Pickles may call it

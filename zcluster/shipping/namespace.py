@@ -37,7 +37,7 @@ from zcluster.shipping import calls, description
 from zcluster.shipping.calls import Outcome
 from zcluster.shipping.definitions import GLOBAL_KINDS, MAIN, GlobalName, Kind, UnpackedDefinition
 from zcluster.shipping.globals.binding import Binder
-from zcluster.shipping.pickling import classes, rebuild
+from zcluster.shipping.pickling import classes, markers, rebuild
 from zcluster.shipping.pickling.modules import enter_script, forget_old_scripts, forget_received, globals_of, new_module
 from zcluster.shipping.pickling.pickler import RESULT, Pickler
 from zcluster.shipping.pickling.plain import Evaluated, Keep, plain_pickle
@@ -186,6 +186,8 @@ class Namespace:
         outcome = calls.run_call(
             function, data, buffers, flags, self._dump_by_value, files, self.chunk_failures, reload
         )
+        if markers.doubts:
+            markers.report_doubts()
         self._files.note_new()
         if self._tasks_left is not None:
             self._tasks_left -= 1

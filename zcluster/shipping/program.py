@@ -36,11 +36,10 @@ import msgspec
 from zcluster.client.channel import close_at_exit
 from zcluster.client.shield import lock_checks, reentered, run_users_code, shielded
 from zcluster.errors import Unpicklable
-from zcluster.platform.clock import monotonic
-from zcluster.shipping import calls, description, inputs, payload
+from zcluster.shipping import calls, description, inputs, payload, waits
 from zcluster.shipping.calls import Outcome
 from zcluster.shipping.definitions import MAIN, UNNAMED, GlobalName, Kind, PreparedCall, ResolvedContext, pack
-from zcluster.shipping.globals.changes import ChangeDetector, Snapshot, all_unchanged
+from zcluster.shipping.globals.changes import ChangeDetector, Snapshot
 from zcluster.shipping.globals.reach import is_harmless_import, is_reflective, names_in_strings, track_code, track_names
 from zcluster.shipping.globals.references import References, Scattered, recording
 from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variable, Variables
@@ -71,7 +70,6 @@ TARGETS_MAX: Final = 256
 TARGETS_BYTES_MAX: Final = 64 << 20
 """Bounds on the cache of submitted functions. One function may hold much data, as `lambda: use(image)` does."""
 CONTEXTS_MAX: Final = 16
-SLOW_S: Final = 0.001
 NAME_ATTRIBUTE: Final = "__zcluster_name__"
 """Of a function that only calls another: the name under which its runs are counted."""
 
@@ -185,7 +183,6 @@ class Program:
         self._initargs = initargs
         self._tasks_max = tasks_max
         self._shared = False
-        self._warned = False
         self._reset()
         with _lock:  # another thread may be iterating over the set
             _programs.add(self)
@@ -243,6 +240,7 @@ class Program:
         from zcluster.shipping.globals.inherited import Inheritance
 
         with _lock:
+            waits.reading.begin()
             initializer = None if self._initializer is None else (self._initializer, self._initargs)
             inheritance = Inheritance(address, initializer)
             self._environment = Environment()
@@ -269,7 +267,7 @@ class Program:
             and cached.selection.detector.unchanged()
             and self._environment.unchanged()
             and (cached.detector is None or cached.detector.unchanged())
-            and (not cached.big or self._big_unchanged(cached.big))
+            and (not cached.big or self._variables.big_unchanged(cached.big))
             and self._cached.get(id(function)) is cached  # another thread may have read new settings meanwhile
         ):
             return cached.prepared
@@ -281,6 +279,7 @@ class Program:
         if _holds_lock():
             raise reentered("submitting a task")
         with _lock:
+            waits.reading.begin()
             return self._prepare(function, options)
 
     def prepare_call(
@@ -424,23 +423,6 @@ class Program:
         return calls.run_call(function, data, buffers, flags, _dump_local_result, reload=reload)
 
     # -- checking for changes ------------------------------------------------------------------------------------------
-    def _big_unchanged(self, big: list[Snapshot]) -> bool:
-        """Compare big data, and tell the user once if that is slow."""
-        began = monotonic()
-        unchanged = all_unchanged(big)
-        if not self._warned and monotonic() - began > SLOW_S:
-            self._warned = True
-            slowest = max(big, key=_size)
-            name = self._variables.names.get(id(slowest.value))
-            import logging
-
-            logging.getLogger("zcluster").info(
-                "Checking the global %s for changes takes more than a millisecond at each submit. If it no longer "
-                "changes, scatter() it and pass the handle to the tasks.",
-                name.variable if name else f"a {type(slowest.value).__name__}",
-            )
-        return unchanged
-
     def _forget_calls(self) -> None:
         """Prepare each call again, because the set-up has changed."""
         self._variables.scan()
@@ -711,6 +693,7 @@ class Program:
         context = compared.context or prepared.context
         names_code = has_inputs or self._variables.may_name_own_code(data)
         with _lock:
+            waits.reading.begin()
             is_covered = not references.reads and (not names_code or self._selector.covers(context, data, has_inputs))
             if not is_covered:
                 self._variables.scan()
@@ -912,10 +895,6 @@ def _trim(recent: OrderedDict[K, V], newest: Definition, definition_of: Callable
         total -= len(definition_of(entry).blob)
         evicted.append(key)
     return evicted
-
-
-def _size(snapshot: Snapshot) -> int:
-    return len(snapshot.value) if hasattr(snapshot.value, "__len__") else 0
 
 
 def _is_reusable(function: Any) -> bool:

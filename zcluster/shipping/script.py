@@ -370,8 +370,25 @@ _INTERPRETER_DIRECTORIES: Final = tuple(
 _ZCLUSTER: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
-@functools.lru_cache(maxsize=20_000)
+def named_libraries() -> list[str]:
+    """Return the packages and modules that the user wants to be treated as installed."""
+    return os.environ.get("ZCLUSTER_LIBRARIES", "").replace(",", " ").split()
+
+
 def is_installed(path: str) -> bool:
+    """Return whether the file is installed, or belongs to one of the `named_libraries` without being the script."""
+    if _is_in_installation(path):
+        return True
+    for name in named_libraries():
+        attributes = getattr(sys.modules.get(name), "__dict__", {})
+        roots = attributes.get("__path__") or [attributes.get("__file__")]
+        if any((path + os.sep).startswith(f"{root}{os.sep}") for root in roots):
+            return path != getattr(sys.modules["__main__"], "__file__", None)
+    return False
+
+
+@functools.lru_cache(maxsize=20_000)
+def _is_in_installation(path: str) -> bool:
     """Return whether the file belongs to the interpreter, to zcluster or to an installed package."""
     if path.startswith((*_INTERPRETER_DIRECTORIES, _ZCLUSTER)) or any(
         f"{os.sep}{name}{os.sep}" in path for name in _PACKAGE_DIRECTORIES
@@ -384,7 +401,7 @@ def is_installed(path: str) -> bool:
 @functools.lru_cache(maxsize=20_000)
 def _is_tool(path: str) -> bool:
     """Return whether the file is installed, or is the command of an installed package."""
-    return is_installed(path) or os.path.dirname(os.path.realpath(path)) == os.path.realpath(_paths["scripts"])
+    return _is_in_installation(path) or os.path.dirname(os.path.realpath(path)) == os.path.realpath(_paths["scripts"])
 
 
 def is_own_file(namespace: dict[str, Any]) -> bool:

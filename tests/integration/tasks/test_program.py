@@ -1007,24 +1007,6 @@ def test_a_library_that_runners_cannot_import_says_so_when_it_is_used(tmp_path: 
     )
 
 
-def test_a_slow_comparison_is_told_once(tmp_path: Path) -> None:
-    script(
-        tmp_path,
-        """
-        import logging
-        told = []
-        class Keep(logging.Handler):
-            def emit(self, record): told.append(record.getMessage())
-        logging.getLogger("zcluster").addHandler(Keep())
-        logging.getLogger("zcluster").setLevel(logging.INFO)
-        table = [[number] for number in range(100_000)]
-        def look(): return table[0]
-        for _ in range(3): runner.submit(look)
-        assert len(told) == 1 and "table" in told[0] and "scatter" in told[0]
-        """,
-    )
-
-
 def test_functions_that_hold_much_are_let_go() -> None:
     program, held = Program(), []
     for number in range(40):

@@ -19,6 +19,7 @@ import types
 from contextlib import suppress
 from typing import Any, Final
 
+from zcluster.shipping.pickling.markers import adopted
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import is_importable
 from zcluster.shipping.pickling.placeholders import is_unavailable
@@ -44,6 +45,8 @@ def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) ->
     if is_unavailable(new):
         return kind not in PLAIN and not is_mock(old) and old is not ABSENT
     if kind is not type(new) or is_mock(old) or is_mock(new) or old is ABSENT or new is ABSENT:
+        return False
+    if id(old) in adopted or id(new) in adopted:
         return False
     if kind in (float, complex):
         return bool(old and old == new) or repr(old) == repr(new)  # equality is wrong for -0.0 and NaN
@@ -145,7 +148,7 @@ class _Merge:
         kind = type(theirs)
         if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs):
             return tuple(map(self.value, ours, base, theirs))
-        if kind is type(ours) is type(base) and not is_frozen(theirs):
+        if kind is type(ours) is type(base) and not is_frozen(theirs) and id(theirs) not in adopted:
             self._visited.add(id(theirs))
             if kind in _DICTIONARIES and all(map(is_frozen, theirs)):
                 return self._mapping(ours, base, theirs)
@@ -220,7 +223,7 @@ def refill(target: Any, source: Any) -> Any:
     Returns:
         `target`, or `source` if an object of this type cannot be changed in place.
     """
-    if target is source or type(target) is not type(source) or is_frozen(target):
+    if target is source or type(target) is not type(source) or is_frozen(target) or id(source) in adopted:
         return source
     if isinstance(target, dict | set):
         target.clear()

@@ -21,7 +21,7 @@ rule 5. `inherit` prepares rule 6, once before the fork.
     def price(n): return n * rate          a `Variable` that reads `rate`
 
 Not here: the submitted function itself (`program`), and the receiving end (`binding`).
-Threads: every method but `dump_by_value` and `may_name_own_code` runs under the lock of `program`.
+Threads: every method but `big_unchanged`, `dump_by_value` and `may_name_own_code` runs under the lock of `program`.
 """
 
 from __future__ import annotations
@@ -35,10 +35,12 @@ import time
 import types
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.errors import Unpicklable
-from zcluster.shipping import payload, script
+from zcluster.platform.clock import monotonic
+from zcluster.shipping import payload, script, waits
 from zcluster.shipping.definitions import MAIN, SERIAL_BYTES, UNNAMED, GlobalName, Kind, pack
 from zcluster.shipping.globals.aliases import Aliases
 from zcluster.shipping.globals.changes import (
@@ -46,6 +48,7 @@ from zcluster.shipping.globals.changes import (
     EntriesSnapshot,
     PickleSnapshot,
     Snapshot,
+    all_unchanged,
     is_long_and_plain,
     snapshot,
 )
@@ -136,12 +139,6 @@ class Variable:
         self.left_out = self.outdated = self.reflective = False
         self.handles: tuple[Scattered, ...] = ()
         self.generator: Any = None
-
-    def unchanged(self, with_big: bool) -> bool:
-        """Return whether the definition is still current. Big data is compared only `with_big`."""
-        if self.outdated:
-            return False
-        return self.detector.all_unchanged() if with_big else self.detector.unchanged()
 
 
 class Variables:
@@ -303,7 +300,8 @@ class Variables:
         known = self._known.get(name)
         if known is not None and known.value is value:
             is_missing = sent and known.left_out
-            if not is_missing and known.unchanged(with_big):
+            is_current = not is_missing and not known.outdated and known.detector.unchanged()
+            if is_current and (not with_big or self.big_unchanged(known.detector.big)):
                 self._refreshed[name] = known
                 return known
             variable = Variable(value, known.serial)
@@ -324,6 +322,18 @@ class Variables:
             variable.reflective |= inherited.reflective
         self._known[name] = self._refreshed[name] = variable
         return variable
+
+    def big_unchanged(self, big: list[Snapshot]) -> bool:
+        """Compare big data, and count the time that is lost on it."""
+        for taken in big:
+            began = monotonic()
+            if not all_unchanged([taken]):
+                return False
+            if (seconds := monotonic() - began) > waits.SLOW_S:
+                name = self.name_of(taken.value) or self.exports.own.get(id(taken.value))
+                subject = f"the global {name.variable}" if name else f"a {type(taken.value).__name__}"
+                waits.count_comparison(subject, seconds)
+        return True
 
     def _leave_out(self, name: GlobalName, variable: Variable) -> None:
         """Define a big global as a text, which explains to a task that uses it why it is missing."""
@@ -510,6 +520,14 @@ class Variables:
             return self.inheritance.surveyor(self.names, keep).dumps(value)
         return Pickler(FINGERPRINT, self.names, keep, lenient=True).dumps(value)
 
+    def _with_ids(self, objects: set[int], value: Any, keep: Keep | None) -> bytes:
+        """Return a fingerprint that shows when one of these objects is replaced by another with the same pickle."""
+
+        def reduce(pickler: Pickler, part: Any) -> Any:
+            return (int, (id(part),)) if id(part) in objects else pickler.reduce(part)
+
+        return Pickler(FINGERPRINT, self.names, keep, lenient=True, override=reduce).dumps(value)
+
     def snapshot(self, value: Any) -> Snapshot:
         """Record a value's state, in order to tell later whether it has changed."""
         if self.inheritance is None:
@@ -524,6 +542,8 @@ class Variables:
         """Track the functions and classes in a value that was pickled, and note what they read."""
         frozen = is_frozen(variable.value)
         variable.code = pickler.code
+        if not frozen and pickler.look_alikes:
+            variable.detector.add_snapshot(PickleSnapshot(variable.value, partial(self._with_ids, pickler.look_alikes)))
         if len(pickler.generators) == 1:  # of several, each task may have its own
             (variable.generator,) = pickler.generators.values()
         track_names(variable.detector, pickler)

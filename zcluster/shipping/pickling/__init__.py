@@ -10,6 +10,7 @@ This package converts single values. It does not know which of them have changed
     special_types            reducers for objects of the standard library and msgspec
     arrays                   reducers for NumPy arrays
     generators               whether a random generator has a seed, and the reducer for a library's shared one
+    markers                  objects that a library holds, and may compare with `is`
     multiprocessing          reducers for locks, queues and connections, which stay shared with the program
     mocks                    copies of the objects of `unittest.mock`
     reducers                 the dispatch tables, with the reducers that the program has registered

@@ -14,13 +14,12 @@ import functools
 import importlib
 import random
 import sys
-import types
 from collections.abc import Sequence
 from typing import Any, Final
 
 from zcluster.shipping import script
 from zcluster.shipping.definitions import GlobalName
-from zcluster.shipping.pickling.modules import goes_by_value
+from zcluster.shipping.pickling import markers
 from zcluster.shipping.pickling.plain import Evaluated
 
 BLOCKS_MAX: Final = 200
@@ -86,23 +85,10 @@ def lacks_seed(generator: Any) -> bool:
 
 def _library_name(generator: Any) -> GlobalName | None:
     """Return the name of the generator as an attribute of an installed module, or None."""
-    for name in _library_generators(len(sys.modules)).get(id(generator), ()):
-        if getattr(sys.modules.get(name.module), "__dict__", {}).get(name.variable) is generator:
-            return name
+    for place in markers.index(len(sys.modules)).get(id(generator), ()):
+        if len(place) == 2 and markers.held_at(place) is generator:
+            return GlobalName(*place)
     return None
-
-
-@functools.lru_cache(maxsize=1)
-def _library_generators(module_count: int) -> dict[int, list[GlobalName]]:
-    """Return the names of the installed modules' generators, by `id`. `module_count` is a key for the cache."""
-    names: dict[int, list[GlobalName]] = {}
-    for module_name, module in sys.modules.copy().items():
-        if type(module) is not types.ModuleType or goes_by_value(module_name) or script.is_own_file(vars(module)):
-            continue
-        for variable, value in vars(module).copy().items():
-            if is_generator(type(value)):
-                names.setdefault(id(value), []).append(GlobalName(module_name, variable))
-    return names
 
 
 # -- NumPy -------------------------------------------------------------------------------------------------------------

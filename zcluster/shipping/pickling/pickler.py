@@ -15,6 +15,7 @@ There is one `Pickler`. Its `Style` holds the rules that depend on what is writt
 
 from __future__ import annotations
 
+import enum
 import functools
 import io
 import linecache
@@ -29,7 +30,15 @@ from typing import Any, Final, NamedTuple, Protocol
 from zcluster.guest.unfaked import os
 from zcluster.release.moved import keep_pickled_names
 from zcluster.shipping.definitions import UNNAMED, GlobalName
-from zcluster.shipping.pickling import classes, cloudpickle_internals, generators, rebuild, reducers, special_types
+from zcluster.shipping.pickling import (
+    classes,
+    cloudpickle_internals,
+    generators,
+    markers,
+    rebuild,
+    reducers,
+    special_types,
+)
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.futures import is_future, reduce_future
 from zcluster.shipping.pickling.mocks import is_mock, reduce_mock
@@ -253,6 +262,7 @@ class Pickler(pickle.Pickler):
         referred: the value of each global that was written as a reference.
         contents: the objects with an identity that were written, by `id`. Empty without `tokens`.
         generators: the random generators that were copied into a global, by `id`.
+        look_alikes: the `id` of each marker that its pickle does not tell from another; see `markers`.
     """
 
     dispatch_table: Any
@@ -284,6 +294,11 @@ class Pickler(pickle.Pickler):
         self.referred: dict[GlobalName, Any] = {}
         self.contents: dict[int, Any] = {}
         self.generators: dict[int, Any] = {}
+        self.look_alikes: set[int] = set()
+        self._kinds: dict[type, bool] = {}  # whether an instance may be a marker
+        self._packages: set[str] = set()  # of those classes
+        self._places: dict[int, list[markers.Place]] = {}  # empty until such an instance is met
+        self._labels: dict[int, tuple[Any, bytes]] = {}
         self._style = style
         self._names = names
         self._root = root
@@ -470,26 +485,59 @@ class Pickler(pickle.Pickler):
             )
         return find_module, (name,)
 
-    # -- objects that several globals contain -------------------------------------------------------------------------
+    # -- objects that several globals contain, or that a library holds ------------------------------------------------
     def _identify(self, value: Any, /) -> Any:
-        """Return the persistent id of a container that is a global, or of an object that has a token."""
+        """Return the persistent id of a container that is a global, of an object that has a token, or of a marker."""
         kind = type(value)
-        if kind in PLAIN or kind is tuple or (self._root is not None and value is self._root.value):
+        is_immutable = kind in PLAIN or kind is tuple
+        if is_immutable and (not self._places or id(value) not in self._places):
             return None
         if value is self._tagged:
             self._tagged = None
             return None
-        name = self.name_of(value)
-        if name is not None:
-            return self.refer(name)[1] if kind in CONTAINERS else None
-        if self._tokens is None or not has_identity(value):
-            return None
-        self.contents[id(value)] = value
-        token = self._tokens.get(id(value))
+        is_root = self._root is not None and value is self._root.value
+        token: Any = None
+        if not is_immutable and not is_root:
+            name = self.name_of(value)
+            if name is not None:
+                return self.refer(name)[1] if kind in CONTAINERS else None
+            if self._tokens is not None and has_identity(value):
+                self.contents[id(value)] = value
+                token = self._tokens.get(id(value))
+        if kind not in self._kinds:
+            self._meet(kind)
+        if id(value) in self._places and self._kinds[kind] and (label := self._label(value, is_root)):
+            # A runner of 0.7.0 takes the pair for a token, and keeps the copy. NaN equals no other token.
+            token = token or float("nan"), label
         if token is None:
             return None
         self._tagged = value  # it is written next, as a part of this persistent id
         return token, value
+
+    def _meet(self, kind: type) -> None:
+        """Note whether instances of a class may be markers. Only the first such instance has the libraries indexed."""
+        is_library = kind in (object, types.SimpleNamespace) or bool(kind.__flags__ & HEAP_TYPE)
+        if issubclass(kind, type | enum.Enum) or generators.is_generator(kind) or kind in self.dispatch_table:
+            is_library = False
+        bases = [cls for cls in kind.__mro__[:-1] or [object] if is_library and not classes.is_defined_by_program(cls)]
+        packages = {str(cls.__module__).partition(".")[0] for cls in bases} - {"zcluster"}
+        self._kinds[kind] = kind in markers.DATA or bool(packages and bases[0] is kind)
+        if packages:
+            self._packages |= packages
+            self._places = self._places or markers.index(len(sys.modules))
+
+    def _label(self, value: Any, is_root: bool) -> bytes:
+        """Return the label of an object that a library holds. Built-in data counts only after an object of it."""
+        if id(value) not in self._labels:
+            places = self._places[id(value)]
+            if type(value) in markers.DATA:
+                places = [place for place in places if place[0].partition(".")[0] in self._packages]
+            if is_root:  # the set-up may be about to put it there
+                places = [place for place in places if (place[0], ".".join(place[1:])) not in replaced]
+            self._labels[id(value)] = value, markers.make_label(value, places)
+            if markers.has_look_alike(value, places):
+                self.look_alikes.add(id(value))
+        return self._labels[id(value)][1]
 
     # -- functions ----------------------------------------------------------------------------------------------------
     def _function(self, function: types.FunctionType, name: GlobalName, serial: int) -> Any:

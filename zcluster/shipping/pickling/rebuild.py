@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol
 
 from zcluster.release.moved import keep_pickled_names
 from zcluster.shipping.definitions import GlobalName, UnpackedDefinition
-from zcluster.shipping.pickling import classes, cloudpickle_internals
+from zcluster.shipping.pickling import classes, cloudpickle_internals, markers
 from zcluster.shipping.pickling.modules import add_carried_globals, attribute, globals_of, is_script, originals
 from zcluster.shipping.pickling.plain import BoundedFile
 from zcluster.shipping.pickling.value_types import CONTAINERS, PLAIN
@@ -87,11 +87,20 @@ need_attribute: Callable[[str, str], None] | None = None
 
 
 class _Unpickler(pickle.Unpickler):
-    """Resolves the persistent ids in the value of a global: (module, variable), or (token, copy)."""
+    """Resolves the persistent ids in a global: (module, variable), (token, copy), or ((token, label), copy)."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self._markers: dict[bytes, Any] = {}
 
     def persistent_load(self, key: tuple[Any, Any]) -> Any:
         if type(key[0]) is str:
             return refer(*key)
+        if type(key[0]) is tuple:
+            (token, label), copy = key
+            if label not in self._markers:
+                self._markers[label] = markers.resolve(label, self.persistent_load((token, copy)))
+            return self._markers[label]
         return key[1] if receiver is None else receiver.shared(*key)
 
     def find_class(self, module: str, name: str) -> Any:

@@ -118,6 +118,9 @@ class _InertUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> type[_Inert]:
         return _Inert
 
+    def persistent_load(self, key: tuple[Any, Any]) -> Any:
+        return key[1] if type(key[0]) is tuple else super().persistent_load(key)  # the copy of a marker
+
 
 def _load_inert(data: bytes) -> Any:
     return _InertUnpickler(io.BytesIO(data)).load()

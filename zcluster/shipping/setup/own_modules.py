@@ -23,7 +23,7 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoade
 from typing import Any, Final, NamedTuple
 
 from zcluster.guest.unfaked import open, os
-from zcluster.shipping import script
+from zcluster.shipping import script, waits
 from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, names_in, nested_code, uses
 from zcluster.shipping.pickling.modules import MAIN_MODULES, goes_by_value
 from zcluster.shipping.pickling.value_types import is_frozen, own_attributes
@@ -314,7 +314,9 @@ def read(name: str, module: types.ModuleType) -> OwnModule:
     """Return one of the `loaded` modules, which is read again only after a reload."""
     known = _known.get(name)
     if known is None or known.spec is not module.__spec__:
+        waits.reading.turn_to(name)
         _known[name] = OwnModule(module, 0 if known is None else known.source.reloads + 1)
+        waits.reading.turn_to("")
     if reloads not in sys.meta_path:
         sys.meta_path.insert(1, reloads)  # at its end, pyfakefs removes the first entry
     return _known[name]
@@ -322,6 +324,7 @@ def read(name: str, module: types.ModuleType) -> OwnModule:
 
 def note_objects() -> None:
     """Record the objects in the own modules, so that a replacement is noticed even if it precedes the first submit."""
+    waits.reading.begin()
     for own in current().values():
         values = vars(own.module).copy()
         own.changed_names((), values)

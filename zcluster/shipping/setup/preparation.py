@@ -15,7 +15,7 @@ from itertools import filterfalse
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from zcluster.shipping import script
+from zcluster.shipping import script, waits
 from zcluster.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.globals.variables import Variables
@@ -197,6 +197,7 @@ class SetupDescriber:
         if self._loaded_count != len(sys.modules):
             self._find_modules()
         reached = Reached(code, self._description_of)
+        waits.reading.turn_to("")
         has_patches = [self._take_patch(name, value) for name, value in reached.patches.items()]
         if any(has_patches):
             self.refresh()
@@ -218,12 +219,14 @@ class SetupDescriber:
         """Return the description of an own module. One whose code is not sent gets it when it is first reached."""
         if name not in self._loaded:
             return None
+        waits.reading.turn_to(name)
         if name not in self._modules or self._modules[name].module is not self._loaded[name]:
             self._modules[name] = self._new_description(name, own_modules.read(name, self._loaded[name]))
             self._describe_modules(own_modules.current(self._loaded))
         return self._modules[name]
 
     def _new_description(self, name: str, own: own_modules.OwnModule | None) -> ModuleDescription:
+        waits.reading.turn_to(name if own else "")
         return ModuleDescription(name, own, self._variables, self._rules)
 
     def _take_patch(self, name: GlobalName, value: Any) -> bool:
@@ -387,7 +390,9 @@ class SetupDescriber:
         for described in outdated:
             described.export(self._assigned_in(described.name))
         for described in outdated:
+            waits.reading.turn_to(described.name if described.own else "")
             described.read(self._assigned_in(described.name), bool(self._plan and described.name in self._plan.setup))
+        waits.reading.turn_to("")
 
     def _read_settings(self, plan: Plan | None) -> None:
         """Pickle the settings that differ from their defaults, or did so earlier. Costly ones are read on request."""

@@ -1,0 +1,166 @@
+"""Keep the identity of the objects that installed libraries hold in their modules and classes.
+
+A library may compare such a *marker* with `is`, and a copy then fails the test in silence. So inside a global, the copy
+goes with a label: the places that hold the object, and a digest of its state. A runner takes the object that its own
+library holds there if that has the same state. Otherwise it keeps the copy.
+"""
+
+from __future__ import annotations
+
+import _thread
+import functools
+import importlib
+import pickle
+import sys
+import types
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Any, Final
+
+from zcluster.shipping import script
+from zcluster.shipping.pickling.modules import goes_by_value
+from zcluster.shipping.pickling.plain import BoundedFile
+from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_plain_instance, own_attributes
+from zcluster.text.notices import notify
+
+Place = tuple[str, ...]  # the name of a module, those of any classes, and that of an attribute
+STATE_BYTES_MAX: Final = 64 << 10
+DATA: Final = frozenset((str, bytes, float, tuple, frozenset, list, dict, set))
+_CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.MethodDescriptorType, types.GetSetDescriptorType)
+_NEVER: Final = (PLAIN - DATA) | {*_CODE, types.ModuleType, property, classmethod, staticmethod}
+
+adopted: Final[dict[int, Any]] = {}  # in a runner: the instances that have taken the place of a copy, by `id`
+doubts: Final[dict[Place, Any]] = {}  # in a runner: the copies that `report_doubts` has yet to judge
+_reported: Final[set[Place]] = set()
+
+
+@functools.lru_cache(maxsize=4)
+def index(module_count: int, package: str = "") -> dict[int, list[Place]]:
+    """Return the places of the objects of one library or of all, by `id`. `module_count` is a key for the cache."""
+    places: dict[int, list[Place]] = {}
+
+    def add(path: Place, holder: Any) -> None:
+        for name, value in vars(holder).copy().items():
+            kind = type(value)
+            if kind in _NEVER or name[-2:] == "__" or (kind in (str, bytes, tuple) and not value):
+                continue
+            if not issubclass(kind, type):
+                places.setdefault(id(value), []).append((*path, name))
+            elif value.__module__ == path[0] and value.__qualname__ == ".".join((*path[1:], name)):
+                add((*path, name), value)
+
+    for name, module in sys.modules.copy().items():
+        top = name.partition(".")[0]
+        is_wanted = package in ("", top) and top not in ("zcluster", "builtins") and type(module) is types.ModuleType
+        if is_wanted and not goes_by_value(name) and not script.is_own_file(vars(module)):
+            with suppress(Exception):  # a metaclass may make its classes unhashable
+                add((name,), module)
+    return places
+
+
+def held_at(place: Place) -> Any:
+    """Return the object at a place, or ABSENT."""
+    found: Any = sys.modules.get(place[0])
+    for name in place[1:]:
+        found = getattr(found, "__dict__", {}).get(name, ABSENT)
+    return found
+
+
+class _StatePickler(pickle.Pickler):
+    """Writes equal bytes for equal states in any process. The result cannot be loaded."""
+
+    def __init__(self, file: BoundedFile) -> None:
+        super().__init__(file, 5)
+        self.fast = True  # the memo would tell equal strings apart
+        self._seen: dict[int, tuple[int, Any]] = {}
+
+    def persistent_id(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in PLAIN or kind is tuple:
+            return None
+        if id(value) in self._seen:
+            return self._seen[id(value)][0]
+        self._seen[id(value)] = len(self._seen), value
+        if kind in (set, frozenset):
+            return kind, sorted(value, key=repr)
+        if kind is types.FunctionType:
+            cells = [cell.cell_contents for cell in value.__closure__ or ()]
+            return value.__module__, value.__qualname__, value.__code__.co_firstlineno, value.__defaults__, cells
+        if issubclass(kind, type | types.ModuleType):
+            return repr(value)
+        return kind.__name__ if kind in (_thread.LockType, _thread.RLock) else None
+
+
+def _digest(value: Any, names: list[str]) -> bytes | None:
+    """Return a digest of an object's class and state; None if that is large or cannot be pickled.
+
+    A cached property counts if it is among `names`, the attributes that the object has in the program.
+    """
+    file, kind = BoundedFile(STATE_BYTES_MAX), type(value)
+    try:
+        if is_plain_instance(value):
+            stored = {name for name in vars(value) if not hasattr(getattr(kind, name, None), "__get__")}
+            for name in set(names) - vars(value).keys():
+                getattr(value, name)
+            value = kind, [(name, vars(value)[name]) for name in sorted(stored.union(names))]
+        _StatePickler(file).dump(value)
+    except Exception:
+        return None
+    return blake2b(file.getvalue(), digest_size=16).digest()
+
+
+def make_label(value: Any, places: list[Place]) -> bytes:
+    """Return the label of an object that `index` has found at these places; empty if it is only to be copied."""
+    places = [place for place in places if held_at(place) is value]
+    names = list(own_attributes(value))
+    digest = _digest(value, names) if places else None
+    return pickle.dumps((places, names, digest), 5) if digest else b""
+
+
+def resolve(label: bytes, copy: Any) -> Any:
+    """Return the one object of this process that fits the label, or else the copy."""
+    places, names, digest = pickle.loads(label)
+    fitting: dict[int, Any] = {}
+    for place in places:
+        if not fitting:
+            with suppress(Exception):
+                importlib.import_module(place[0])
+        own = held_at(place)
+        if own is not ABSENT and id(own) not in fitting and _digest(own, names) == digest:
+            # If its first place is another, the program has put a look-alike here: all `object()` have one state.
+            homes = index(len(sys.modules), place[0].partition(".")[0]).get(id(own), [place])
+            if homes[0] in places:
+                fitting[id(own)] = own
+    if len(fitting) != 1:
+        doubts[places[0]] = copy
+        return copy
+    doubts.pop(places[0], None)
+    if type(copy) not in DATA:
+        adopted.update(fitting)
+    return fitting.popitem()[1]
+
+
+def has_look_alike(value: Any, places: list[Place]) -> bool:
+    """Return whether another marker may have the same pickle: any `object()`, or one of its class beside it."""
+    beside = (one for place in places for one in list(getattr(held_at(place[:-1]), "__dict__", {}).values()))
+    siblings = (type(one) is type(value) and one is not value for one in beside)
+    return type(value) is object or (_is_stateless(value) and any(siblings))
+
+
+def _is_stateless(value: Any) -> bool:
+    return (type(value).__basicsize__ == object.__basicsize__ or is_plain_instance(value)) and not own_attributes(value)
+
+
+def report_doubts() -> None:
+    """Give a notice, once, of each copy that may be a marker, unless the set-up has put it in its place meanwhile."""
+    while doubts:
+        place, copy = doubts.popitem()
+        own = held_at(place)
+        if own is copy or place in _reported or type(copy).__eq__ is not object.__eq__:
+            continue
+        if type(own) is type(copy) or _is_stateless(copy):
+            _reported.add(place)
+            notify(
+                f"a global holds {'.'.join(place)}, which differs between the program and its runner. Tasks get a "
+                "copy, which the library will not know by `is` or `==`. If it must, make the global in an initializer"
+            )

@@ -1,0 +1,56 @@
+"""Tell the user, once, why submits are slow and what helps."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from typing import Final
+
+from zcluster.platform.clock import monotonic
+from zcluster.shipping.script import named_libraries
+from zcluster.text.notices import notify
+
+STANDSTILL_S: Final = 2.0
+PACKAGE_S: Final = 0.5  # a package that has taken less processor time is not the reason for a standstill
+SLOW_S: Final = 0.001  # a faster comparison is no loss
+LOST_S: Final = 1.0
+_lost_s: Final[dict[str, float]] = defaultdict(float)
+
+
+class Reading:
+    """The processor time that one submit spends on each of the program's packages. Used under the lock of `program`."""
+
+    def __init__(self) -> None:
+        self._has_told = False
+        self.begin()
+
+    def begin(self) -> None:
+        self._due = monotonic() + STANDSTILL_S
+        self._spent_s: dict[str, float] = defaultdict(float)
+        self._package, self._since = "", 0.0
+
+    def turn_to(self, module: str) -> None:
+        """Count the time from here on for this module; for none if the name is empty."""
+        now, package = time.thread_time(), self._package
+        self._spent_s[package] += now - self._since
+        self._package, self._since = module.partition(".")[0], now
+        if package and not self._has_told and self._spent_s[package] > PACKAGE_S and monotonic() > self._due:
+            self._has_told = True
+            notify(
+                f"this submit is slow because it reads {package} as your own code, so that tasks see your changes to "
+                f"it. Set ZCLUSTER_LIBRARIES={','.join([*named_libraries(), package])} to treat it as installed"
+            )
+
+
+reading: Final = Reading()
+
+
+def count_comparison(subject: str, seconds: float) -> None:
+    """Count time that was lost on data which had not changed."""
+    before = _lost_s[subject]
+    _lost_s[subject] = before + seconds
+    if before < LOST_S <= before + seconds:
+        notify(
+            f"each submit checks {subject} for changes, which has taken over a second so far. "
+            "Use one map() for many items, or scatter() it and pass the handle to the tasks"
+        )
