@@ -113,8 +113,7 @@ def make_label(value: Any, places: list[Place]) -> bytes:
     """Return the label of an object that `index` has found at these places; empty if it is only to be copied."""
     places = [place for place in places if held_at(place) is value]
     names = list(own_attributes(value))
-    digest = _digest(value, names) if places else None
-    return pickle.dumps((places, names, digest), 5) if digest else b""
+    return pickle.dumps((places, names, digest), 5) if places and (digest := _digest(value, names)) else b""
 
 
 def resolve(label: bytes, copy: Any) -> Any:
@@ -156,9 +155,10 @@ def report_doubts() -> None:
     while doubts:
         place, copy = doubts.popitem()
         own = held_at(place)
-        if own is copy or place in _reported or type(copy).__eq__ is not object.__eq__:
+        kind: Any = type(copy)
+        if own is copy or place in _reported or kind.__eq__ is not object.__eq__:
             continue
-        if type(own) is type(copy) or _is_stateless(copy):
+        if type(own) is kind or _is_stateless(copy):
             _reported.add(place)
             notify(
                 f"a global holds {'.'.join(place)}, which differs between the program and its runner. Tasks get a "
