@@ -32,7 +32,7 @@ class Defaults: mode, box = A, Box(0)
 def get(name): return globals()[name]
 def put(name, value): globals()[name] = value
 def choose(mode): Defaults.mode = mode
-def set_box(box): Defaults.box = box
+def first_b(b=B): return b
 def bump(): SHARED.value += 1
 """
 HEAD = """
@@ -134,11 +134,22 @@ def test_what_the_program_puts_into_a_library_turns_into_nothing_else(tmp_path: 
 
 def test_an_object_that_the_set_up_puts_into_a_library_gives_no_notice(tmp_path: Path) -> None:
     text = """
-        mine = marks.Box(9)
-        marks.SHARED = mine
-        assert run(lambda: (mine is marks.SHARED, mine.value)) == (True, 9)
+        mine, mark = marks.Box(9), object()
+        marks.Defaults.box = mine
+        marks.B = mark
+        assert run(lambda: (mine is marks.Defaults.box, mine.value)) == (True, 9)
+        assert run(lambda: mark is not marks.first_b())
     """
     assert noticed(tmp_path, text) == []
+
+
+def test_an_object_that_pickles_by_its_name_gives_no_notice(tmp_path: Path) -> None:
+    library = "import os\nclass Named(Box):\n    def __reduce__(self): return 'NAMED'\nNAMED = Named(os.getpid())"
+    text = """
+        held = [marks.get("NAMED")]
+        assert run(lambda: held[0] is marks.get("NAMED"))
+    """
+    assert noticed(tmp_path, text, library) == []
 
 
 @pytest.mark.parametrize("kind", ["object", "Empty"])
