@@ -207,7 +207,8 @@ def test_registered_task_belongs_to_its_worker(bench: Bench) -> None:
     lend(bench)
     assert register(bench, 1, "w1") == Actions(workers=[work(1, 1, flags=LOANED)])
     assert bench.submit(2).workers == [work(2, 2, first=True)]
-    assert bench.lost(1, 1) == Actions(workers=[work(2, 1)])  # its second attempt
+    assert bench.lost(1, 1) == Actions()  # not behind the younger task
+    assert bench.done(2, 2).workers == [work(2, 1)]  # its second attempt
 
 
 @pytest.mark.parametrize("charged", [True, False])
@@ -355,10 +356,11 @@ def test_a_silent_worker_gets_nothing_new_and_gives_up_what_it_has_not_started(b
         [3, 5],
     )
     bench.d.worker_silent(1, TaskId(A, 2), bench.now)
-    assert bench.take() == Actions(workers=[ToWorker(1, recall=[TaskId(A, 4)]), work(2, 4)])
-    assert bench.submit(6, 7).workers == [work(2, 6)]
+    assert bench.take() == Actions(workers=[ToWorker(1, recall=[TaskId(A, 4)])])
+    assert bench.done(2, 3, 5, ns=MS // 2).workers == [work(2, 4)]  # not behind the younger 5
+    assert bench.submit(6, 7, 8, 9).workers == [work(2, 6, 7, 8)]
     bench.d.worker_heard(1, bench.now)
-    assert bench.take().workers == [work(1, 7)]
+    assert bench.take().workers == [work(1, 9)]
     # It had started 4 after all: the first result counts, the second is dropped.
     assert bench.done(1, 2, 4, ns=MS // 2) == Actions(
         workers=[ToWorker(2, recall=[TaskId(A, 4)])], clients=[ToClient(A, 50, [result(2), result(4)])]
@@ -416,7 +418,7 @@ def test_cancelled_tasks_behind_waiting_ones_take_no_room(bench: Bench) -> None:
         bench.submit(number)
         bench.d.cancel(A, [number])
         bench.take()
-    assert sum(map(len, bench.d.queue._lines.values())) <= Queue.DROPPED_MAX + 2
+    assert sum(len(line) for lines in bench.d.queue._lines._lines.values() for line in lines.values()) <= Queue.DROPPED_MAX + 2
     assert bench.done(1, 1).workers == [work(1, 3)]
     assert bench.take() == Actions()
 

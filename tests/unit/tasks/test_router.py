@@ -44,6 +44,7 @@ def test_the_running_task_and_the_beginning_of_the_queue_are_listed() -> None:
     assert ask(bench, 1, 3) == {
         "tasks": {"n1.w1": {"id": 1, **task, "seconds": 2.0}},
         "queue": [{"id": number, **task} for number in (2, 3, 4)],
+        "programs": [{"pid": 300, "waiting": 47, "running": 1}],
     }
     assert [t.id.number for t in bench.d.queue.first(3)] == [3, 4, 5]
     assert ask(bench, None, 3)["tasks"] == {}

@@ -244,6 +244,7 @@ class Dispatcher:
         orphan = self.recovery.pop_orphan(task.id)
         if worker is not None:
             task.move(ASSIGNED, worker)
+            task.expected_ns = worker.assigned[task.id].expected_ns
             worker.assigned[task.id] = task  # replaces the ABANDONED placeholder
             worker.silent = worker.leaving  # if it is stopped, the backend reports that again, and the task may move
         elif orphan is not None:

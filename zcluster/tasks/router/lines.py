@@ -3,8 +3,8 @@
 Each program has a line for each priority, in order of arrival. The turn goes to the line that has the fewest workers.
 Among those, the line with the oldest task comes first, and then the one that has waited longest for a turn.
 
-So the program with the oldest waiting task always keeps a worker. Tasks that wait for earlier ones can therefore never
-occupy all workers, provided that no worker holds a task behind a younger one; `Queue` ensures that.
+The oldest waiting task is overtaken only while its line has a worker with earlier tasks. So tasks that wait for earlier
+ones never occupy all workers, provided that each worker holds its tasks in order; `Queue` ensures that.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ class Lines:
 
     def key_of(self, task: Task) -> tuple[int, Hashable]:
         """Return the priority and the program of a task's line. A task without a client belongs to no program."""
-        if task.client is None or task.context is None:
+        if task.client is None:
             return 0, None
-        return task.context.options.priority, task.client.process if self._takes_turns else None
+        return task.priority, task.client.process if self._takes_turns else None
 
     def line_of(self, task: Task) -> Line:
         priority, program = self.key_of(task)
@@ -67,8 +67,12 @@ class Lines:
         lines = self._most_urgent()
         if len(lines) <= 1:
             return next(iter(lines), None), NEVER
-        held = Counter(self.key_of(worker.last_task()) for worker in workers if worker.assigned and not worker.silent)
         oldest, second, *_ = sorted(lines, key=lambda line: line[0].arrival)
+        last_tasks = [worker.last_task() for worker in workers if worker.assigned and not worker.silent]
+        earlier = (task for task in last_tasks if task.arrival <= oldest[0].arrival)
+        if self.key_of(oldest[0]) not in map(self.key_of, earlier):
+            return oldest, second[0].arrival
+        held = Counter(map(self.key_of, last_tasks))
         chosen = min((oldest, *lines), key=lambda line: held[self.key_of(line[0])])
         rival = second if chosen is oldest else oldest
         return chosen, rival[0].arrival

@@ -77,7 +77,7 @@ class Placement:
     PREFETCH_NS: Final = 2 * MS
     PREFETCH_MAX: Final = 512
     STUCK_NS: Final = 5 * MS
-    """A prefetching worker that has been given nothing for this long runs tasks that are longer than expected."""
+    """A prefetching worker that has not made room for this long runs tasks that are longer than expected."""
     YIELD_NS: Final = 20 * MS
     """The same while all workers are busy. A flood should not be recalled whenever the system delays a worker."""
     RUNNERS_SEARCHED_MAX: Final = 16
@@ -110,7 +110,7 @@ class Placement:
         if not worker.silent:
             if load == 0:
                 policy = self._lent if worker.borrower else self.idle
-            elif load < self.PREFETCH_MAX and worker.work_ns < self.PREFETCH_NS:
+            elif load < self.PREFETCH_MAX and worker.work_ns < self.PREFETCH_NS and not worker.recalling:
                 policy = self.busy
         if self._policy_of.get(key) is not policy:
             self._leave_policy(key)

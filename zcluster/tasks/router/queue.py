@@ -27,8 +27,8 @@ class Queue:
     """Holds the QUEUED and BACKOFF tasks, and assigns them in the order of `lines`.
 
     A worker gets several short tasks at once only while the queue is long, so that no worker ends up with all of the
-    last ones. Tasks that are stuck behind an unexpectedly long one are recalled as soon as another worker is idle,
-    or a queued task has the turn.
+    last ones. Tasks that are stuck behind an unexpectedly long one are recalled, so that they can go to another
+    worker, or yield to other programs.
 
     Removal is lazy: a task that ends while it is here stays in its line or in the heap, and is skipped by its state.
 
@@ -133,18 +133,18 @@ class Queue:
             while self.next_due() <= now:
                 self.in_backoff -= 1
                 self.put_back([heapq.heappop(self._backoffs).task])
-        waiting = self._dispatch(now)
+        self._dispatch(now)
         self.recall_at = NEVER
         if self._placement.prefetching and self._placement.chooser is None:
-            self._recall_stuck(waiting, now)
+            self._recall_stuck(now)
 
-    def _dispatch(self, now: Nanoseconds) -> Task | None:
-        """Assign tasks until the one that has the turn must wait, and return that one. Short tasks go in batches."""
+    def _dispatch(self, now: Nanoseconds) -> None:
+        """Assign tasks until the one that has the turn must wait. Short tasks go in batches."""
         placement, cache = self._placement, self._cache
         while True:
             line, rival_arrival = self._lines.next_turn(self._workers.values())
             if line is None:
-                return None
+                return
             task = line[0]
             assert task.context is not None
             if task.function not in cache.definitions or task.context.key not in cache.contexts:
@@ -155,15 +155,15 @@ class Queue:
             overtakes = task.arrival > rival_arrival
             worker = self._choose_worker(task, expected_ns, overtakes)
             if worker is None:
-                return task
+                return
             count = 1
             if expected_ns < Durations.SHORT_NS and placement.is_auto and placement.chooser is None:
                 count = max(1, min(placement.room(worker, expected_ns), self.queued // (2 * len(self._workers))))
-            worker.assigned_at = now
+            worker.progressed_at = max(worker.progressed_at, worker.heard) if worker.assigned else now
             self._assign_batch(worker, count, line, NEVER if overtakes else rival_arrival, expected_ns)
 
     def _choose_worker(self, task: Task, expected_ns: Nanoseconds, overtakes: bool) -> Worker | None:
-        """Return the worker for a task, if there is one. A busy worker takes only short tasks, in order of arrival."""
+        """Return the worker for a task, if there is one. A busy worker takes only short tasks, and in order."""
         placement = self._placement
         if placement.chooser is not None:
             return placement.chooser.choose(task, expected_ns)
@@ -174,9 +174,13 @@ class Queue:
         if expected_ns >= Durations.SHORT_NS or overtakes:
             return None
         key = placement.busy.pick()
-        if key is None or self._workers[key].last_task().arrival > task.arrival:
+        if key is None:
             return None
-        return self._workers[key]
+        worker = self._workers[key]
+        last = worker.last_task()
+        if last.arrival > task.arrival or last.priority < task.priority:
+            return None
+        return worker
 
     def _assign_batch(self, worker: Worker, count: int, line: Line, arrival_max: int, expected_ns: Nanoseconds) -> None:
         """Assign up to `count` tasks from the front of a line, all with the function and context of the first."""
@@ -205,24 +209,22 @@ class Queue:
         self._out.mark_worker(worker)
         self._placement.update(worker)
 
-    def _recall_stuck(self, waiting: Task | None, now: Nanoseconds) -> None:
-        """Recall stuck tasks: the later half for an idle worker, and all of them if a task is `waiting`."""
+    def _recall_stuck(self, now: Nanoseconds) -> None:
+        """Recall stuck tasks: the later half for an idle worker, and otherwise all of them."""
         placement = self._placement
-        if waiting is None and not placement.has_idle():
-            return
-        patience_ns = placement.STUCK_NS if waiting is None else placement.YIELD_NS
+        patience_ns = placement.STUCK_NS if placement.has_idle() else placement.YIELD_NS
         for worker in list(placement.prefetching.values()):
             if worker.recalling:
                 continue
-            stuck_at = worker.assigned_at + patience_ns
+            stuck_at = worker.progressed_at + patience_ns
             if now < stuck_at:
                 self.recall_at = min(self.recall_at, stuck_at)
                 continue
             running, *behind = worker.assigned.values()
-            if waiting is None:
+            if placement.has_idle():
                 behind = behind[len(behind) // 2 :]
             self._out.recall(worker, [task.id for task in behind])
-            worker.recalling, worker.assigned_at = True, now
+            worker.recalling, worker.progressed_at = True, now
             running.expected_ns += placement.PREFETCH_NS  # so that no further task is put behind it
             worker.work_ns += placement.PREFETCH_NS
             placement.update(worker)

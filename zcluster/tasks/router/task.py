@@ -89,6 +89,10 @@ class Task(msgspec.Struct, eq=False, gc=False):
     start_reported: bool = False  # the client has been told that it runs
     lender: str = ""  # name of the worker that may have received it under a loan
 
+    @property
+    def priority(self) -> int:
+        return self.context.options.priority if self.context else 0
+
     def move(self, state: State, worker: Worker | None = None) -> None:
         """Change the state. `worker` is required for the states WITH_WORKER. The caller updates the containers."""
         assert state in TRANSITIONS[self.state], f"{self.id} cannot go from {self.state.name} to {state.name}"
@@ -134,7 +138,6 @@ class Worker:
 
     __slots__ = (
         "assigned",
-        "assigned_at",
         "borrower",
         "dirty",
         "done",
@@ -145,6 +148,7 @@ class Worker:
         "leaving",
         "name",
         "out",
+        "progressed_at",
         "recalling",
         "silent",
         "work_ns",
@@ -157,7 +161,7 @@ class Worker:
         self.known: set[bytes] = set()  # keys of the definitions and contexts that this router has sent it
         self.inherited: set[bytes] = set()  # keys that it reported; they are sent again when a task needs them
         self.work_ns = 0  # expected duration of `assigned`
-        self.assigned_at = now  # when the queue last gave it tasks, or recalled some
+        self.progressed_at = now  # when it last made room for further tasks, or some were recalled
         self.heard = now
         self.done = 0
         self.silent = False  # stopped, unresponsive or leaving: it gets no new tasks
