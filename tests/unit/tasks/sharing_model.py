@@ -63,6 +63,8 @@ class Model:
         for worker, batch in batches.items():
             arrivals = [call.arrival for call in self.held[worker]]
             assert arrivals == sorted(arrivals), "a task is held behind a younger one"
+            priorities = [call.priority for call in self.held[worker]]
+            assert priorities == sorted(priorities, reverse=True), "a task is held behind a lower priority"
             for call in batch:
                 assert call.arrival <= heads.get(self.line(call), call.arrival), f"{call} overtakes its own program"
                 assert all(call.priority >= priority for priority, _ in heads), f"{call} overtakes a higher priority"

@@ -55,6 +55,7 @@ class World:
         )
         self.model = Model(order == "turns")
         self.now = 0
+        self.recalls = 0
         self.clients: dict[int, Client] = {}
         self.workers: dict[int, Worker] = {}
         self.calls: dict[p.TaskId, Call] = {}
@@ -180,6 +181,7 @@ class World:
         worker.inbox += [self.calls[task.id] for task in share.tasks]
         replies = [p.RecallReply(task, self.calls[task] in worker.inbox) for task in dict.fromkeys(share.recall)]
         if replies:
+            self.recalls += 1
             worker.inbox = [call for call in worker.inbox if call.id not in share.recall]
             self.after(worker.latency_ns, self._report, worker, p.Done(0, recalled=replies))
         if worker.running and worker.running.id in share.end:

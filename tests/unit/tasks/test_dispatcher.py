@@ -418,7 +418,10 @@ def test_cancelled_tasks_behind_waiting_ones_take_no_room(bench: Bench) -> None:
         bench.submit(number)
         bench.d.cancel(A, [number])
         bench.take()
-    assert sum(len(line) for lines in bench.d.queue._lines._lines.values() for line in lines.values()) <= Queue.DROPPED_MAX + 2
+    assert (
+        sum(len(line) for lines in bench.d.queue._lines._lines.values() for line in lines.values())
+        <= Queue.DROPPED_MAX + 2
+    )
     assert bench.done(1, 1).workers == [work(1, 3)]
     assert bench.take() == Actions()
 

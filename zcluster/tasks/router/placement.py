@@ -2,7 +2,7 @@
 
 A worker normally holds one task. Tasks that have been measured to be short (`Durations`) are prefetched: a worker may
 hold several of them, up to PREFETCH_NS of expected work. A `policy` chooses among the idle workers, or, if there
-is none, among those that may prefetch more. A named policy makes this choice for every task.
+is none, among those that may prefetch more. A named policy makes this choice for every task, or program's turn.
 
 `auto` takes four shortcuts. It prefers an idle worker that already has a runner for the program. It assigns short
 tasks in batches. It lets runners answer clients directly (`tasks.direct`). And it lends workers to clients (`loans`); a

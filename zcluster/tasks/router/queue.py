@@ -157,7 +157,8 @@ class Queue:
             if worker is None:
                 return
             count = 1
-            if expected_ns < Durations.SHORT_NS and placement.is_auto and placement.chooser is None:
+            in_batches = placement.is_auto or rival_arrival < NEVER  # a turn of one task would cost a round trip
+            if expected_ns < Durations.SHORT_NS and in_batches and placement.chooser is None:
                 count = max(1, min(placement.room(worker, expected_ns), self.queued // (2 * len(self._workers))))
             worker.progressed_at = max(worker.progressed_at, worker.heard) if worker.assigned else now
             self._assign_batch(worker, count, line, NEVER if overtakes else rival_arrival, expected_ns)
