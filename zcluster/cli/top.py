@@ -76,9 +76,9 @@ class Activity(Record, kw_only=True):
     leaders: int
     last_leader: Event | None
     events: list[Event]
-    queue_order: str = "turns"
-    programs: list[ProgramTasks] = []
-    worker_shares: dict[str, float] = {}
+    queue_order: str | None
+    programs: list[ProgramTasks]
+    worker_shares: dict[str, float]
 
 
 @verb("top")
@@ -153,7 +153,7 @@ class Meter:
             leaders=len(self._leaders),
             last_leader=self._leaders[-1] if self._leaders else None,
             events=list(self._events),
-            queue_order=self._cluster.spec.settings.queue_order,
+            queue_order=router.queue_order if router.sent else None,
             programs=router.programs,
             worker_shares=router.worker_shares(),
         )
@@ -223,8 +223,9 @@ def summary(current: Activity) -> list[str]:
         since = time.strftime("%H:%M:%S", time.localtime(last["time_ms"] / 1000))
         title = f"{words.leader_word(current.status.engine).capitalize()}s"
         lines.append(f"{title}: {current.leaders:,} so far, the last one {last.get('node')} since {since}")
-    if current.status.router is not None:
-        lines.append(f"Router: {policy_text(current.status.balance, current.queue_order)}")
+    router = current.status.router
+    if router is not None and current.queue_order:
+        lines.append(f"Policy: {policy_text(current.status.balance, router.policy, current.queue_order)}")
     if current.worker_shares:
         lines.append("Shares: " + " · ".join(f"{name} {share:.0%}" for name, share in current.worker_shares.items()))
     return lines
@@ -256,8 +257,8 @@ def tables(current: Activity) -> list[list[str]]:
     if current.job_functions:
         found.append(job_table(current.job_functions))
     if current.programs:
-        programs = [[program_name(one.pid), f"{one.waiting:,}", str(one.running)] for one in current.programs]
-        found.append(plain_table(("PROGRAM", "WAITING", "RUNNING"), programs))
+        programs = [[f"{one.waiting:,}", str(one.running), program_name(one.pid)] for one in current.programs]
+        found.append(plain_table(("WAITING", "RUNNING", "PROGRAM"), programs))
     if running:
         found.append(plain_table(RUNNING, running))
     if functions:

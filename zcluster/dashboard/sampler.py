@@ -137,7 +137,7 @@ class TaskSampler:
             "running": running,
             "functions": describe_functions(timeline, list(running.values()), self._lent),
             "failures": [describe_failure(group) for group in timeline.failures],
-            "policy": policy_text(spec.settings.balance, spec.settings.queue_order),
+            "policy": policy_text(spec.settings.balance, router.policy, router.queue_order),
             "programs": [[program_name(one.pid), one.waiting, one.running] for one in router.programs],
             "shares": router.worker_shares(),
             "problem": None,

@@ -18,8 +18,9 @@
     overview      reads the jobs, streams and actors of a running cluster
     groups        reads the lag and the dead letters of its consumer groups
     trends        reads the backlogs of its queues and consumer groups
+    programs      reads the names of the programs that use the router, and words its policy
 
-All but the last three are pure. `admin.report` builds a `Status`; the commands, the metrics and the dashboard show it.
+All but the last four are pure. `admin.report` builds a `Status`; the commands, the metrics and the dashboard show it.
 The codes of problems and fixes are in `base.problems`, because the replicas and the supervisor use them too.
 """
 

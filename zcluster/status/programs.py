@@ -5,13 +5,17 @@ from itertools import pairwise
 from pathlib import Path
 
 from zcluster import platform
+from zcluster.config import FALLBACK_BALANCE
 from zcluster.release.starting import without_snapshot
+from zcluster.status.replies import BalancingPolicy
 from zcluster.text.escaping import escape
 
 
-def policy_text(balance: str, queue_order: str) -> str:
+def policy_text(balance: str, policy: BalancingPolicy | None, queue_order: str) -> str:
+    if policy is not None and not policy.active:
+        balance = f"{FALLBACK_BALANCE}, in place of {balance}"
     order = "programs take turns" if queue_order == "turns" else "tasks start in order of arrival"
-    return f"policy {balance} · {order}"
+    return f"{balance} · {order}"
 
 
 def program_name(pid: int | None) -> str:

@@ -344,6 +344,7 @@ class RouterReply(Reply, kw_only=True):
     tasks: dict[str, RunningTask] = {}
     queue: list[Task] = []
     programs: list[ProgramTasks] = []
+    queue_order: str = "arrival"  # earlier routers know no other
     cancelled: Task | None = None
     functions: list[FunctionAccount] = []
     metrics: TaskMetrics | None = None

@@ -30,7 +30,7 @@ class ListTasks(msgspec.Struct, frozen=True, tag=True):
     """Ask for the running tasks, and the first `count` queued ones (at most LISTED_MAX).
 
     Answer: {"tasks": {worker: task with "seconds" since its start}, "queue": [task, ...],
-        "programs": [{"pid", "waiting", "running"}, for each program with tasks]}
+        "programs": [{"pid", "waiting", "running"}, for each program with tasks], "queue_order": the setting}
     """
 
     count: Annotated[int, msgspec.Meta(ge=0)]

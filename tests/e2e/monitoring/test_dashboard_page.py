@@ -11,6 +11,7 @@ import pytest
 
 import zcluster
 from tests.e2e.browser import Page, needs_browser, open_browser, serve_dashboard
+from tests.e2e.tasks.other_programs import HOLD_WORKERS, other_program
 from zcluster.dashboard.server import Dashboard
 
 pytestmark = [pytest.mark.slow, needs_browser]
@@ -183,6 +184,20 @@ def test_nothing_is_clipped_and_a_lagging_log_has_its_own_range(page: Page, clus
         assert max(drawn["lagging"]) < min(indexes)
         assert any("ends at 47" in text for text, _, _ in drawn["texts"])
         assert drawn["tip"] == "Entry 47"
+
+
+@pytest.mark.parametrize("cluster", [(1, 2)], indirect=True)
+def test_router_shows_a_program_until_it_ends(page: Page, cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
+    page.see("#router-policy", "policy auto · programs take turns")
+    name = f"{MARKUP}{'long' * 40}\u202e\n.py"
+    with other_program(cluster, tmp_path / name, HOLD_WORKERS) as pid:
+        cells = "[...document.querySelectorAll('#programs tbody tr > *')].map(cell => cell.textContent)"
+        page.wait(lambda: page.ask(cells) == [f"{ascii(name)[1:-1]} ({pid})", "3", "2"], "the program")
+        page.see("#shares", "100 %")
+        for width in (400, 1280):
+            page.look(width, 900)
+            assert page.ask(CLIPPED) == []
+    page.wait(lambda: not page.ask(cells), "its end")
 
 
 def names(page: Page) -> list[tuple[str, str]]:

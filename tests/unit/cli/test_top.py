@@ -14,10 +14,16 @@ from rich.console import Console
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
 from zcluster import events
 from zcluster.cli.status import status_text
-from zcluster.cli.top import Meter, fill, frame
+from zcluster.cli.top import Meter, fill, frame, summary
 from zcluster.errors import Degraded
 from zcluster.status.records import Status
-from zcluster.status.replies import RouterReply
+from zcluster.status.replies import BalancingPolicy, RouterReply
+
+SHARING = {
+    "queue_order": "turns",
+    "programs": [{"pid": None, "waiting": 1200, "running": 1}],
+    "workers": [{"name": "n1.w1", "pid": 7, "done": 3}, {"name": "n1.w2", "pid": 8, "done": 1}],
+}
 
 
 @pytest.fixture
@@ -46,7 +52,7 @@ def working(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluste
         """Two naps of a second have ended; one goes on. Another function has done much, long ago."""
         naps = {"function": "mine:nap", "runs": 2, "seconds": 2.0, "running_seconds": seconds}
         old = {"function": "mine:old", "runs": 1, "seconds": 600.0, "running_seconds": 0.0}
-        return RouterReply.read({"tasks": {"n1.w1": task}, "functions": [old, naps]})
+        return RouterReply.read({"tasks": {"n1.w1": task}, "functions": [old, naps]} | SHARING)
 
     monkeypatch.setattr("zcluster.admin.inspect.work", work)
     (cluster.directory / "logs").mkdir(parents=True)
@@ -67,14 +73,17 @@ def test_top_one_frame(run: Run, working: FakeCluster) -> None:
     assert lines[4].split()[-3] == "50%"
     assert lines[6] == "Writes: 500/s"
     assert lines[7].startswith("Leaders: 2 so far, the last one n3 since ")
-    assert [line.split() for line in lines[8:13]] == [
+    assert lines[8:10] == ["Policy: round_robin · programs take turns", "Shares: n1.w1 75% · n1.w2 25%"]
+    assert [line.split() for line in lines[10:17]] == [
+        ["WAITING", "RUNNING", "PROGRAM"],
+        ["1,200", "1", "(ended)"],
         ["WORKER", "RUNS", "FOR", "TRY", "CLIENT"],
         ["n1.w1", "mine:nap", "2.0s", "1", "300"],
         ["FUNCTION", "WORKERS", "RUNS/S", "MEAN", "TOTAL"],
         ["mine:nap", "1.0", "0.0", "1.0s", "3.0s"],
         ["mine:old", "0.0", "0.0", "10m", "10m"],
     ]
-    assert [line.rpartition("  ")[2] for line in lines[13:]] == ["leads term 1", "leads term 2"]
+    assert [line.rpartition("  ")[2] for line in lines[17:]] == ["leads term 1", "leads term 2"]
 
 
 def test_top_json(run: Run, working: FakeCluster) -> None:
@@ -84,7 +93,7 @@ def test_top_json(run: Run, working: FakeCluster) -> None:
     assert found["functions"][1]["mean_seconds"] == 1
 
 
-@pytest.mark.parametrize(("columns", "rows"), [(120, 50), (120, 24), (80, 14), (80, 9), (60, 3)])
+@pytest.mark.parametrize(("columns", "rows"), [(120, 50), (120, 24), (80, 14), (80, 11), (60, 3)])
 def test_top_fills_the_terminal_and_no_more(columns: int, rows: int, working: FakeCluster) -> None:
     for term in range(100):
         events.record(working.directory, "election", "n1", term=term)
@@ -93,8 +102,8 @@ def test_top_fills_the_terminal_and_no_more(columns: int, rows: int, working: Fa
     console = Console(file=io.StringIO(), width=columns, height=rows)
     drawn = frame(meter.look(), console, "zcluster")
     lines = ["".join(part.text for part in line).rstrip() for line in console.render_lines(drawn, pad=False)]
-    assert len(lines) == max(rows, 8), "the status, which is never cut"
-    if rows > 8:
+    assert len(lines) == max(rows, 10), "the status, which is never cut"
+    if rows > 10:
         assert lines[-1].endswith("term 99")
 
 
@@ -127,9 +136,19 @@ def test_top_survives_router_death(working: FakeCluster, monkeypatch: pytest.Mon
         raise Degraded("the router does not answer")
 
     monkeypatch.setattr("zcluster.admin.inspect.work", work)
-    assert Meter(working).look().running == {}  # type: ignore[arg-type]
+    found = Meter(working).look()  # type: ignore[arg-type]
+    assert (found.running, found.queue_order) == ({}, None)
 
 
 def test_older_router_tells_of_no_functions(working: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: RouterReply.read({"tasks": {}}))
     assert Meter(working).look().functions == []  # type: ignore[arg-type]
+
+
+def test_top_shows_the_policy_that_is_in_force(working: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: RouterReply.read({"tasks": {}}))  # an older router
+    found = Meter(working).look()  # type: ignore[arg-type]
+    for active, shown in [(True, "mine:last"), (False, "least_loaded, in place of mine:last")]:
+        policy = BalancingPolicy(active=active, failures=1, error="broken")
+        found.status = a_status(balance="mine:last", router=RouterReply(policy=policy))
+        assert summary(found)[-1] == f"Policy: {shown} · tasks start in order of arrival"

@@ -128,3 +128,12 @@ def test_logs_of_silent_and_of_older_replicas(directory: Path) -> None:
     assert found["nodes"][0]["log"] == log | {"committed": 7, "applied": 6, "checkpoint": 2}
     older = LogSampler(directory, lambda: ["n1", "n2"], Answering(n2=status)).look()
     assert [(node["log"], node["older"]) for node in older["nodes"]] == [(None, False), (None, True)]
+
+
+def test_policy_is_that_of_the_running_router(directory: Path) -> None:
+    def shown(**sent: Any) -> str:
+        return TaskSampler(directory, Answering(router=timeline() | sent)).look(0)["policy"]
+
+    assert shown(queue_order="turns") == "auto · programs take turns"
+    assert shown() == "auto · tasks start in order of arrival"
+    assert shown(policy={"active": False, "failures": 1, "error": "broken"}).startswith("least_loaded, in place of")

@@ -9,6 +9,7 @@ import pytest
 
 from tests.unit.tasks.dispatcher_bench import A, Bench, context
 from zcluster.base import wire
+from zcluster.config import Settings
 from zcluster.tasks import queries
 from zcluster.tasks.protocol import ENDED, LOST, RAISED, CancelReply, Definition, Result, TaskId
 from zcluster.tasks.queries import CancelTask, GetAccounts, GetTimeline, ListTasks, Query
@@ -20,7 +21,7 @@ from zcluster.tasks.running import LoanTotals
 
 
 def answer(bench: Bench, query: Query, peers: Any = None) -> dict[str, Any]:
-    backend: Any = SimpleNamespace(peers=peers or {})
+    backend: Any = SimpleNamespace(peers=peers or {}, spec=SimpleNamespace(settings=Settings()))
     no_actors: Any = None
     return Reporter(bench.d, backend, no_actors, bench.now).answer(query, {A: 300}, bench.now)
 
@@ -45,6 +46,7 @@ def test_the_running_task_and_the_beginning_of_the_queue_are_listed() -> None:
         "tasks": {"n1.w1": {"id": 1, **task, "seconds": 2.0}},
         "queue": [{"id": number, **task} for number in (2, 3, 4)],
         "programs": [{"pid": 300, "waiting": 47, "running": 1}],
+        "queue_order": "turns",
     }
     assert [t.id.number for t in bench.d.queue.first(3)] == [3, 4, 5]
     assert ask(bench, None, 3)["tasks"] == {}

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.unit.tasks.dispatcher_bench import LONG, A, Bench
+from tests.unit.tasks.dispatcher_bench import LONG, A, Bench, context
 from zcluster.base.types import MS
-from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, Done, RunResult, TaskId
+from zcluster.tasks.protocol import ANSWERED, DIED, ENDED, RAISED, RETURNED, SHARED, Definition, Done, RunResult, TaskId
 from zcluster.tasks.router.timeline import Bar, Timeline
 
 
@@ -128,3 +128,17 @@ def test_bars_are_bounded(bench: Recorded, monkeypatch: pytest.MonkeyPatch) -> N
     bars = bench.ask()["bars"]
     assert len(bars) == 5
     assert bars[-1].ended == bench.now
+
+
+@pytest.mark.parametrize(("name", "status", "sums"), [("", ENDED, []), (SHARED, DIED, [[0, 1, MS]])])
+def test_run_that_is_ended_with_its_program_has_neither_died_nor_failed(
+    bench: Recorded, name: str, status: int, sums: list[list[int]]
+) -> None:
+    """The task of a shared program runs on, so its death is a real one."""
+    program = Definition(b"another program", b"", name)
+    bench.d.learn(A, [program], [context(program=program)])
+    bench.submit(1, context=context(program=program))
+    bench.d.client_gone(A, bench.now)
+    bench.ended((1, DIED, MS))
+    found = bench.ask()
+    assert ([bar.status for bar in found["bars"]], list(found["ended"].values())) == ([status], sums)

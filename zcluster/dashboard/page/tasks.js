@@ -39,7 +39,7 @@ function takeTasks(found) {
 
 function drawRouter({policy, programs = [], shares = {}, problem}) {
   $("router").hidden = !policy || Boolean(problem);
-  $("router-policy").textContent = policy;
+  $("router-policy").textContent = `policy ${policy}`;
   $("programs").hidden = !programs.length;
   $("programs").tBodies[0].replaceChildren(...programs.map(([name, ...numbers]) =>
     make("tr", {}, make("th", {scope: "row"}, make("bdi", {}, name)), ...numbers.map(number => make("td", {}, count(number))))));

@@ -135,6 +135,7 @@ class Dispatcher:
                 task.move(ABANDONED, task.worker)
                 program = task.context and self.cache.definitions.get(task.context.program)
                 if program is None or program.name != p.SHARED:  # `zcluster submit --timeout` only stops waiting
+                    task.cancel = Cancel.EVEN_IF_RUNNING
                     self._abandoned.append((now + self.ABANDONED_NS, task))
         self._evict(self.cache.release(client, list(client.known)))
         self.recovery.client_gone(client_id)

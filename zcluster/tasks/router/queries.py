@@ -104,7 +104,7 @@ class Reporter:
             run.worker: self._describe(run.task, pids) | {"seconds": round(run.elapsed_ns / 1e9, 3)}
             for run in self._runs(now)
         }
-        queued = self._dispatcher.queue.first(min(count, queries.LISTED_MAX))
+        queued = [self._describe(task, pids) for task in self._dispatcher.queue.first(min(count, queries.LISTED_MAX))]
         unfinished: Counter[int | None] = Counter()
         for client in self._dispatcher.clients.values():
             unfinished[pids.get(client.id)] += len(client.tasks)
@@ -113,7 +113,8 @@ class Reporter:
             {"pid": pid, "waiting": total - started[pid], "running": started[pid]}
             for pid, total in (unfinished | started).most_common()
         ]
-        return {"tasks": running, "queue": [self._describe(task, pids) for task in queued], "programs": programs}
+        order = self._backend.spec.settings.queue_order
+        return {"tasks": running, "queue": queued, "programs": programs, "queue_order": order}
 
     def _cancel_task(self, label: int, pids: Pids) -> Answer:
         task = self._dispatcher.labelled(label)

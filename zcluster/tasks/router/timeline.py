@@ -76,7 +76,7 @@ class Timeline:
         self._open: dict[str, Bar] = {}  # worker -> its last bar, while it may grow
         self._began: dict[TaskId, Nanoseconds] = {}  # of tasks that were running at the last query
         self._names: dict[bytes, str] = {}  # of functions whose client may have gone before their last runs ended
-        self._ended: dict[str, list[int]] = {}  # function -> [returned, otherwise, nanoseconds]
+        self._ended: dict[str, list[int]] = {}  # function -> [returned, failed, nanoseconds]
         self._unfinished: dict[str, int] = {}
         self._count_at: Nanoseconds = 0
         self._pending_causes: dict[TaskId, Cause] = {}  # a failure may arrive before its task's result
@@ -141,13 +141,16 @@ class Timeline:
         began: Nanoseconds,
         ended: Nanoseconds,
     ) -> Bar:
-        if status == DIED and task.client is None and task.context is not None:  # it was ended with its program
+        if status == DIED and task.client is None and task.cancel:  # it was ended with its program
             status = ENDED
         name = dispatcher.cache.name(task) or self._names.get(task.function)
         return Bar(worker, name, self.programs.get(client, 0), status, task.attempt, began, ended)
 
     def _add(self, bar: Bar, cause: Cause | None = None) -> None:
-        """Count a run in its function's sums, and draw its bar."""
+        """Count a run in its function's sums, and draw its bar. A cancelled run has neither returned nor failed."""
+        self._draw(bar, cause)
+        if bar.status == ENDED:
+            return
         sums = self._ended.get(bar.function or "")
         if sums is None:
             if len(self._ended) >= self.FUNCTIONS_MAX:
@@ -155,7 +158,6 @@ class Timeline:
             sums = self._ended[bar.function or ""] = [0, 0, 0]
         sums[bar.status != RETURNED] += 1
         sums[2] += bar.ended - bar.began
-        self._draw(bar, cause)
 
     def _draw(self, bar: Bar, cause: Cause | None) -> None:
         """Append the bar, or extend the worker's last one, which then keeps the cause of its first run."""
