@@ -133,7 +133,7 @@ class Dispatcher:
             else:
                 self._out.recall(task.worker, [task.id])
                 task.move(ABANDONED, task.worker)
-                program = task.context and self.cache.definitions.get(task.context.program)
+                program = self.cache.definitions.get(task.context.program) if task.context else None
                 if program is None or program.name != p.SHARED:  # `zcluster submit --timeout` only stops waiting
                     task.cancel = Cancel.EVEN_IF_RUNNING
                     self._abandoned.append((now + self.ABANDONED_NS, task))

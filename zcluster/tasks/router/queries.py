@@ -100,7 +100,7 @@ class Reporter:
                 assert_never(query)
 
     def _list_tasks(self, count: int, pids: Pids, now: Nanoseconds) -> Answer:
-        running = {
+        running: dict[str, Answer] = {
             run.worker: self._describe(run.task, pids) | {"seconds": round(run.elapsed_ns / 1e9, 3)}
             for run in self._runs(now)
         }
@@ -108,7 +108,7 @@ class Reporter:
         unfinished: Counter[int | None] = Counter()
         for client in self._dispatcher.clients.values():
             unfinished[pids.get(client.id)] += len(client.tasks)
-        started = Counter(task["client_pid"] for task in running.values())
+        started: Counter[int | None] = Counter(task["client_pid"] for task in running.values())
         programs = [
             {"pid": pid, "waiting": total - started[pid], "running": started[pid]}
             for pid, total in (unfinished | started).most_common()
