@@ -14,7 +14,9 @@ STANDSTILL_S: Final = 2.0
 PACKAGE_S: Final = 0.5  # a package that has taken less processor time is not the reason for a standstill
 SLOW_S: Final = 0.001  # a faster comparison is no loss
 LOST_S: Final = 1.0
-_lost_s: Final[dict[str, float]] = defaultdict(float)
+LOOP_SUBMITS, LOOP_S = 50, 0.15  # a loop of this many submits gets the advice after less time
+_losses: Final[dict[str, list[float]]] = defaultdict(list)
+_advised: Final[set[str]] = set()
 
 
 class Reading:
@@ -47,10 +49,13 @@ reading: Final = Reading()
 
 def count_comparison(subject: str, seconds: float) -> None:
     """Count time that was lost on data which had not changed."""
-    before = _lost_s[subject]
-    _lost_s[subject] = before + seconds
-    if before < LOST_S <= before + seconds:
+    if subject in _advised:
+        return
+    losses = _losses[subject]
+    losses.append(seconds)
+    if sum(losses) >= (LOST_S if len(losses) < LOOP_SUBMITS else LOOP_S):
+        _advised.add(subject)
         notify(
-            f"each submit checks {subject} for changes, which has taken over a second so far. "
+            f"each submit checks {subject} for changes, which has taken {sum(losses):.1f} s so far. "
             "Use one map() for many items, or scatter() it and pass the handle to the tasks"
         )

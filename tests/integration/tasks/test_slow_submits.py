@@ -57,19 +57,20 @@ def test_named_packages_and_modules_count_as_installed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("function", ["predict", "lambda: predict()"])
-def test_the_advice_on_a_global_comes_once_after_a_second(tmp_path: Path, function: str) -> None:
+@pytest.mark.parametrize(("seconds", "checks"), [(0.125, 8), (0.01, 50)])
+def test_the_advice_on_a_global_comes_once_after_a_second_or_in_a_loop(tmp_path, function, seconds, checks):
     text = f"""
         import itertools
         from zcluster.shipping.globals import variables
         model = list(range(5000))
         def predict(): return model[0]
-        def fake_clock(): variables.monotonic = itertools.count(0, 0.125).__next__
+        def fake_clock(): variables.monotonic = itertools.count(0, {seconds}).__next__
         fake_clock()
-        for number in range(20):
+        for number in range(60):
             runner.submit({function})
             print(number)
     """
     lines = script(tmp_path, HEAD + textwrap.dedent(text)).splitlines()
     (notice,) = (line for line in lines if not line.isdigit())
     assert "the global model" in notice
-    assert 4 <= lines.index(notice) <= 8
+    assert checks // 2 <= lines.index(notice) <= checks

@@ -355,8 +355,9 @@ class Worker:
             self._runners.refuse(unstarted, ending.text)
         else:
             self._inbox.put_back(unstarted)
+        has_program = runner.program.key in self._inbox.definitions or runner.program.name == p.SHARED
         for task_id, task in runner.held.items():
-            if ending.status != p.ENDED and runner.program.key in self._inbox.definitions:  # or its program has ended
+            if ending.status != p.ENDED and has_program:
                 self._relay.report_failure(task, failed_run(task_id.client, task_id.number, ending.text))
             stack = runner.noted_stack() if ending.status == p.TIMED_OUT else ""
             self._outbox.add_error(task_id, ending.status, f"{ending.text}\n{stack}" if stack else ending.text)
