@@ -102,7 +102,8 @@ def _wait(journal: Journal, wait: Wait, duration: int | None, interval: int = 0)
         name = records.retried_step(wait.step) or wait.step
         if timeline.has_timeouts():
             LOGGER.warning(
-                "no timeout of asyncio can end the wait for %r, so timeouts stand still during it. To limit it, %s%s",
+                "no timeout of asyncio can end the wait for %r, so timeouts stand still during it, unless it is a "
+                "shorter receive that runs out. To limit it, %s%s",
                 name,
                 "use that call's own `timeout`, or " if wait.signal else "",
                 _advice(wait),

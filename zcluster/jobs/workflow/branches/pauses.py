@@ -1,9 +1,10 @@
 """The times during which a workflow's timers stand still. This is a stored format.
 
 No timer can end a `receive`, a `result` or a sleep that blocks, so no timer counts while the job is suspended
-in one. The history keeps each deadline as it was first stored, and each run adds the pauses since then.
+in one. The history keeps each deadline as it was first stored, and each run adds the pauses since then. The exception
+is a `receive` that runs out: it counts toward each longer timeout, or else a loop of them would never end.
 
-    outcome/pause EPOCH START    the Span of one pause
+    outcome/pause EPOCH START    the Span of one pause. If a `receive` has run out, `began` has the time of that
 
 The run that wakes stores the pause. It takes the start from the times of the job's writes, so that is also known for
 a wait that release 0.6.0 has begun.
@@ -21,7 +22,9 @@ import msgspec
 from msgspec.structs import replace
 
 from zcluster.base.types import MS
+from zcluster.jobs.calls import messages
 from zcluster.jobs.model import records
+from zcluster.jobs.values import NONE
 from zcluster.jobs.workflow import deadlines
 from zcluster.jobs.workflow.branches.history import StoredDeadline
 from zcluster.jobs.workflow.deadlines import Span
@@ -45,6 +48,16 @@ def _ends_of_blocking_waits(journal: Journal) -> Iterator[int]:
             yield outcome.at
 
 
+def _ran_out_at(journal: Journal) -> int:
+    """Return the deadline of the `receive` from which this run wakes without a message, or else 0."""
+    wait = journal.record.wait
+    if wait is None or not wait.expired or wait.signal != records.sent_signal(wait.step):
+        return 0
+    taken = journal.steps.get(messages.step_name(wait.step, wait.call + 1))
+    has_message = wait.signal in journal.signals() if taken is None else taken.value != NONE
+    return 0 if has_message else wait.until
+
+
 class Pauses:
     """The pauses of earlier runs, oldest first, and the awaited sleeps of those runs by name."""
 
@@ -55,6 +68,7 @@ class Pauses:
         self._sleep_starts = sorted(sleep.start for sleep in self.sleeps.values())
         stored = [outcome for name, outcome in journal.outcomes.items() if name.startswith(self._prefix)]
         self.spans = sorted(_decode_span(outcome.value) for outcome in stored)
+        self._run_out = {_decode_span(outcome.value): outcome.began for outcome in stored}
 
     def store_latest(self, called_at: int | None, *, has_listened: bool) -> None:
         """Store the pause from which this run wakes. Call this before the run stores a step.
@@ -69,22 +83,24 @@ class Pauses:
         start = called_at or writes[-1]
         if not self.spans and not has_listened:  # release 0.6.0 has stored none for the waits that are over
             ends = {end for end in _ends_of_blocking_waits(journal) if end <= start}
+            empty = {step.at for step in journal.steps.values() if step.kind == "receive" and step.value == NONE}
             for earlier, later in pairwise(writes):
                 if later in ends and later - earlier > JITTER:
-                    self._store(Span(earlier, later))
-        self._store(Span(start, max(start, time.time_ns())))
+                    self._store(Span(earlier, later), later if later in empty else 0)
+        self._store(Span(start, max(start, time.time_ns())), _ran_out_at(journal))
 
-    def _store(self, pause: Span) -> None:
+    def _store(self, pause: Span, ran_out_at: int) -> None:
         """Store a pause, or extend it. A run may wake many times only to look at a child."""
         journal, name = self._journal, f"{self._prefix}{pause.start:x}"
-        write = step_write(journal.data.outcomes + name, KIND, records.encode(pause))
+        write = step_write(journal.data.outcomes + name, KIND, records.encode(pause), ran_out_at)
         if shorter := journal.outcomes.get(name):
             write = replace(write, expected=records.encode(shorter))
             self.spans.remove(_decode_span(shorter.value))
         journal.commit(write)
         insort(self.spans, pause)
+        self._run_out[pause] = ran_out_at
 
-    def postpone(self, stored: StoredDeadline, delay: int, counted: Collection[Span]) -> int:
+    def postpone(self, stored: StoredDeadline, delay: int, counted: Collection[Span], *, is_timeout: bool) -> int:
         """Return the deadline that a timer has after the pauses since it was stored.
 
         A timer goes on with the time that it had left. If a pause has outlasted its first deadline, it has its whole
@@ -92,6 +108,7 @@ class Pauses:
 
         Args:
             counted: the sleeps and steps that the timer can end in spite of a pause. It counts while they last.
+            is_timeout: see `Timer.is_timeout`.
         """
         deadline = stored.at
         earlier_sleeps = bisect_left(self._sleep_starts, stored.at - delay - JITTER)
@@ -99,6 +116,8 @@ class Pauses:
         for pause in islice(self.spans, earlier_pauses, None):
             if pause.start >= deadline:
                 break
+            if is_timeout and pause.start < self._run_out[pause] < pause.start + delay - JITTER:
+                continue
             start = max([pause.start, *(span.end for span in counted if span.start <= pause.start + JITTER)])
             if start >= min(deadline, pause.end):
                 continue

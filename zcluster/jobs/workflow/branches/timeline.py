@@ -21,7 +21,7 @@ from zcluster.jobs.workflow.branches.events import Event, State
 from zcluster.jobs.workflow.branches.history import NO_TIMER, Begun, Deadline, History, Reached
 from zcluster.jobs.workflow.branches.listening import Listeners
 from zcluster.jobs.workflow.branches.pauses import Pauses
-from zcluster.jobs.workflow.branches.timers import Timer, Timers, package_of
+from zcluster.jobs.workflow.branches.timers import Timer, Timers
 from zcluster.jobs.workflow.deadlines import Span, is_awaited, place_of
 from zcluster.jobs.workflow.journal import Journal, enclosing_step
 
@@ -235,7 +235,7 @@ class Timeline:
 
     def has_timeouts(self) -> bool:
         """Return whether asyncio or AnyIO has a timer for the body, as opposed to a client. Any thread may ask."""
-        return any(package_of(timer.callback) in ("asyncio", "anyio") for timer in list(self.timers.pending.values()))
+        return any(timer.is_timeout for timer in list(self.timers.pending.values()))
 
     def has_other_branches(self) -> bool:
         """Return whether a step or a wait of the body goes on beside the caller's, or a task is about to begin."""

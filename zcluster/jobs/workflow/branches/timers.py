@@ -69,6 +69,11 @@ class Timer(asyncio.TimerHandle):
         return getattr(self.callback, "__module__", "") == "asyncio.futures"
 
     @property
+    def is_timeout(self) -> bool:
+        """Whether asyncio or AnyIO has set it, as opposed to a client."""
+        return package_of(self.callback) in ("asyncio", "anyio")
+
+    @property
     def name(self) -> str:
         kind = "sleep" if self.is_sleep else package_of(self.callback)  # the callback itself differs between Pythons
         return f"timer {self.turn} {kind} {self.delay:.4f}"
@@ -215,7 +220,7 @@ class Timers:
         if reached > time.time_ns():  # a test has skipped the wait, also for timers that fire together with this one
             reached += round(TOGETHER_S * SECOND)
         delay = round(max(0, min(timer.delay, DELAY_MAX_S)) * SECOND)
-        timer.stored_deadline = pauses.postpone(timer.restored, delay, timer.counted)
+        timer.stored_deadline = pauses.postpone(timer.restored, delay, timer.counted, is_timeout=timer.is_timeout)
         timer.deadline = loop_time(self.loop, timer.stored_deadline)
         timer.alarm.cancel()
         timer.alarm = self.loop.call_at(timer.deadline, self._ring, timer)
