@@ -67,6 +67,7 @@ from zcluster.jobs.workflow.journal import (
     Replaced,
     Restart,
     Suspend,
+    Unfit,
     patiently,
 )
 from zcluster.jobs.workflow.run import Run, current
@@ -396,8 +397,12 @@ class JobTask:
         if journal.record.undoing is not None:
             return compensations.await_all(journal) if self.is_async else compensations.run_all(journal)
         run._job_function = self._function
-        args, kwargs = parameters.decode(journal, self._function, self._signature, arguments)
-        return self._function(*args, **kwargs)
+        try:
+            args, kwargs = parameters.decode(journal, self._function, self._signature, arguments)
+            return self._function(*args, **kwargs)
+        except TypeError:
+            parameters.halt_if_unfit(journal, self._function, self._signature, arguments)
+            raise
 
     def _call(self, arguments: bytes) -> Any:
         """Like `_invoke`, but run a returned coroutine to its end."""
@@ -439,6 +444,12 @@ class JobTask:
             return Deferred(RETRY_AFTER, describe(error).error)
         skipped = stacks.count_callers(error)
         outcome = outcome_of(error, self._spec, skipped_frames=skipped, final=error is journal.final_error)
+        if (
+            journal.failed_children
+            and isinstance(outcome, Raised)
+            and child_retries.is_due_to_unfit_child(journal, error)
+        ):
+            outcome = compensations.kept(journal, outcome)
         if journal.record.routing is not None and isinstance(outcome, Raised):
             outcome = replace(outcome, is_stepless=journal.before_wait is None and not journal.is_replay())
         return logs.report_exception(journal, error, outcome, self._spec.retries)
@@ -473,6 +484,9 @@ class JobTask:
 
     def _ended(self, journal: Journal, ending: Ending) -> Outcome:
         """Return the outcome of a run that its journal has ended."""
+        if isinstance(ending, Restart):
+            with suppress(Replaced, Suspend):  # its outcome then counts for nothing
+                compensations.hand_on(journal)
         if isinstance(ending, Restart | Decline):
             return ending.outcome
         if isinstance(ending, Suspend):
@@ -480,6 +494,8 @@ class JobTask:
         if isinstance(ending, Halt):
             error = ending.error.with_traceback(ending.__traceback__)
             outcome = describe(error, skipped_frames=stacks.count_callers(error), final=True)
+            if isinstance(ending, Unfit):
+                outcome = compensations.kept(journal, outcome)
             return logs.report_exception(journal, error, outcome, self._spec.retries)
         return Lost("it was replaced", charged=False)
 

@@ -34,6 +34,7 @@ from zcluster.jobs.model.records import (
     SummaryRecord,
 )
 from zcluster.jobs.model.schedule import NEVER, Schedule
+from zcluster.jobs.model.transitions import undo_signal
 from zcluster.platform.clock import monotonic
 from zcluster.system import module_starts
 from zcluster.system.module_starts import ModuleStart, ModuleStarts
@@ -113,6 +114,14 @@ def start_of(function: str, starts: ModuleStarts) -> ModuleStart | None:
     if start is not None and (function.startswith(records.HOOK_PREFIX) or not start.declared.functions):
         return start
     return None
+
+
+def has_compensations(keys: QueueKeys, job_id: str, record: JobRecord) -> Steps[bool]:
+    """Return whether a cancellation would leave a job compensations to run."""
+    if (yield from read(undo_signal(keys, job_id, record))) is not None:
+        return True
+    inherited = keys.data(job_id, record).inherited(record.generation)
+    return records.is_just_restarted(record) and bool((yield from listing(inherited, limit=1)))
 
 
 def waiting_for(

@@ -26,7 +26,15 @@ from zcluster.errors import (
 )
 from zcluster.jobs import options
 from zcluster.jobs.calls import declarations, messages, room
-from zcluster.jobs.calls.overview import listing, live_runners, queue_names, read, start_of, waiting_for
+from zcluster.jobs.calls.overview import (
+    has_compensations,
+    listing,
+    live_runners,
+    queue_names,
+    read,
+    start_of,
+    waiting_for,
+)
 from zcluster.jobs.model import definition, records, transitions
 from zcluster.jobs.model.definition import Function
 from zcluster.jobs.model.info import HIDDEN, JobInfo, attempt_info, failure, job_info
@@ -391,10 +399,9 @@ def cancel_write(job: StoredJob, undo: bool = True) -> Steps[Write]:
     if record.undoing is not None and record.undoing.state == "failed":
         return transitions.give_up_compensations(keys, job)
     write = transitions.cancel(keys, job, time.time_ns())
-    if not undo or not record.attempt or record.ended:
+    if not undo or not transitions.may_need_undoing(record):
         return write
-    signal = yield from read(transitions.undo_signal(keys, job.id, record))
-    return transitions.with_compensations(keys, job, write, signal is not None)
+    return transitions.with_compensations(keys, job, write, (yield from has_compensations(keys, job.id, record)))
 
 
 def retry(job: Handle, now: bool = False) -> Steps[bool]:

@@ -109,12 +109,14 @@ class Undoing(msgspec.Struct, frozen=True, array_like=True, gc=False):
         failures: the runs of compensations that have failed.
         error: why the latest of those has failed.
         is_given_up: its next run calls none of them, and only lets the job runner end the job.
+        inherits: it was cancelled before the first wait after a restart; see `compensations`.
     """
 
     state: Literal["failed", "cancelled"]
     failures: int = 0
     error: str = ""
     is_given_up: bool = False
+    inherits: bool = False
 
 
 class Routing(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -170,6 +172,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_undone: a compensation may have run, so a retry begins a new generation.
         undone_before: the work of the generations before this one may have been undone.
         routing: set by each claim if hosts can share the store.
+        is_unfit: it has failed because its history, or a child's, does not fit the code. Its compensations are kept.
     """
 
     format: int
@@ -220,6 +223,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_undone: bool = False
     undone_before: int = 0
     routing: Routing | None = None
+    is_unfit: bool = False
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -563,6 +567,11 @@ def is_being_cancelled(record: JobRecord) -> bool:
     return record.undoing is not None and record.undoing.state == "cancelled"
 
 
+def is_just_restarted(record: JobRecord) -> bool:
+    """Return whether a job has called `Run.restart`, and has not waited since."""
+    return record.generation > record.undone_before and record.wait is None
+
+
 def hook_id(job_id: str, failed: JobRecord, number: int) -> str:
     """Return the id of the job that calls one `on_failure` hook for this failure."""
     return f"{job_id}@failure-{failed.ended:x}-{number}"
@@ -658,3 +667,7 @@ class DataKeys:
         self.repeated = prefix + "repeated/"
         self.refused = prefix + "refused/"
         self.message_ids = prefix + "message-id/"
+
+    def inherited(self, generation: int) -> str:
+        """Return the prefix of the compensations that a restart has handed on to this generation."""
+        return f"{self.prefix}inherited/{generation}/"

@@ -47,6 +47,7 @@ from zcluster.jobs.model.records import (
     child_signal,
     encode,
     hook_id,
+    is_just_restarted,
     reference,
 )
 from zcluster.jobs.model.schedule import NEVER
@@ -78,6 +79,7 @@ class Raised(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The function has raised an exception, or was stopped by a limit. `final`: a retry cannot help.
 
     `logged`: the job's process has logged it. `is_stepless`: the job has a `routing`, and is known to have no steps.
+    `is_unfit`: as in a JobRecord.
     """
 
     error: str
@@ -86,6 +88,7 @@ class Raised(msgspec.Struct, frozen=True, array_like=True, tag=1):
     final: bool = False
     logged: bool = False
     is_stepless: bool = False
+    is_unfit: bool = False
 
 
 class Suspended(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -431,7 +434,7 @@ def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int
     if raised.is_stepless and record.routing is not None:
         record = replace(record, routing=replace(record.routing, version=""))
     if is_last:
-        return replace(record, state="failed", ended=now, final=raised.final)
+        return replace(record, state="failed", ended=now, final=raised.final, is_unfit=raised.is_unfit)
     pause = retry_pause(policy, record.failures, b"%d %d" % (record.created, record.serial))
     return replace(record, state="waiting", due=now + pause if pause else 0)
 
@@ -540,6 +543,11 @@ def undo_signal(keys: QueueKeys, job_id: str, record: JobRecord) -> str:
     return keys.signal(reference(job_id, record.created), UNDO_SIGNAL)
 
 
+def may_need_undoing(record: JobRecord) -> bool:
+    """Return whether a job has begun, and has not been through its compensations if it has any."""
+    return record.is_unfit if record.ended else bool(record.attempt)
+
+
 def with_compensations(keys: QueueKeys, job: Stored, write: Write, has_any: bool) -> Write:
     """If a write makes a job fail or cancels it, let the job run its compensations first.
 
@@ -547,14 +555,19 @@ def with_compensations(keys: QueueKeys, job: Stored, write: Write, has_any: bool
         has_any: its `undo_signal` exists, as far as the caller knows. If not, the write depends on that.
     """
     old, ended = job.record, write.record
-    if ended is None or ended.state not in ("failed", "cancelled") or old.ended or not old.attempt:
+    if ended is None or ended.state not in ("failed", "cancelled") or not may_need_undoing(old):
         return write
     if not has_any:
         return replace(write, absent=undo_signal(keys, job.id, old))
+    if ended.state == "failed" and ended.is_unfit:
+        kept = replace(ended, keep_failed=None)  # its deletion would lose them
+        return replace(write, value=encode(kept), record=kept)
     new = replace(
         ended,
         state="waiting",
-        undoing=Undoing("failed" if ended.state == "failed" else "cancelled"),
+        undoing=Undoing("failed") if ended.state == "failed" else Undoing("cancelled", inherits=is_just_restarted(old)),
+        unique="" if old.ended else old.unique,  # another job may hold it by now
+        is_unfit=False,
         is_undone=False,
         resumes=True,
         wait=None,
@@ -567,7 +580,10 @@ def with_compensations(keys: QueueKeys, job: Stored, write: Write, has_any: bool
         interruptions=0,
     )
     at_end = _keys_at_end(keys, old, ended)
-    return _write(keys, job, new, [pair for pair in write.others if pair not in at_end])
+    others = [pair for pair in write.others if pair not in at_end]
+    if old.ended and old.parent is not None:
+        others.append((_parent_signal(old), None))
+    return _write(keys, job, new, others)
 
 
 def _settle_undoing(keys: QueueKeys, job: Stored, outcome: Returned | Raised | Lost | Deferred, now: int) -> Write:
@@ -646,6 +662,7 @@ def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
         started=0,
         ended=0,
         final=False,
+        is_unfit=False,
         error=old.error if old.error_type else "",
         routing=None,
         reserve=b"",

@@ -62,6 +62,15 @@ def store_verdict(journal: Journal, error: BaseException) -> None:
     _store(journal, verdict)
 
 
+def is_due_to_unfit_child(journal: Journal, error: BaseException) -> bool:
+    """Return whether a child is to blame whose history does not fit the code."""
+    for queue, job_id in _failed_jobs(error).intersection(journal.failed_children.values()):
+        child = records.JOB.try_read(journal.get(QueueKeys(queue).jobs + job_id) or b"")
+        if child is not None and child.state == "failed" and child.is_unfit:
+            return True
+    return False
+
+
 def _failed_jobs(error: BaseException) -> set[tuple[str, str]]:
     """Return the queue and id of each job whose JobFailed has led to an exception."""
     infos = [getattr(origin, "info", None) for origin in origins(error) if isinstance(origin, JobFailed)]

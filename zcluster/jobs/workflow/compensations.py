@@ -2,9 +2,13 @@
 
     outcome/undo N      the Nth Compensation, from 1
     outcome/undone N    it has run. The value is empty, or the error with which it has given up
+    inherited/GEN/N     a copy of one from before a restart. N is negative, so that it runs after the newer ones
 
 A compensation is stored with its function and arguments, so running it needs no replay of the workflow, whose path a
 retry or a deploy may have changed. Storing one sets the job's `undo_signal`, which `transitions` obeys.
+
+A restarted job has yet to register its compensations again. So a cancellation before its first wait also runs the
+inherited ones, except those whose names it has registered since.
 """
 
 from __future__ import annotations
@@ -24,15 +28,20 @@ from msgspec.structs import replace
 
 from zcluster.coordination import values as pickles
 from zcluster.errors import Error, InvalidInput, TooLarge, Unpicklable, WrongType
+from zcluster.jobs.calls.overview import listing
 from zcluster.jobs.model import records, transitions
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.records import UNDO_OUTCOMES, UNDONE_OUTCOMES, Compensation
+from zcluster.jobs.model.transitions import Raised, Write
 from zcluster.jobs.options import NAME_LENGTH_MAX, checked_name
 from zcluster.jobs.retries import Abort, Retry
 from zcluster.jobs.workflow import event_loop
 from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, step_write
 
 KIND: Final = "undo"
+KEPT: Final = (
+    ". Its compensations are kept for a retry; to give up and run them, use cancel() or `zcluster jobs cancel`"
+)
 
 _running: Final[ContextVar[int]] = ContextVar("zcluster.jobs.compensation", default=0)
 
@@ -182,6 +191,32 @@ def _are_alike(first: Any, second: Any) -> bool:
     return all(_are_alike(vars(first)[name], vars(second)[name]) for name in vars(first).keys() & vars(second).keys())
 
 
+def kept(journal: Journal, raised: Raised) -> Raised:
+    """Turn a failure into one that runs no compensation, and says so."""
+    if journal.record.undoing is None and journal.has_compensations():
+        headline = raised.error.partition("\n\n")[0].removesuffix(KEPT)  # a child's error may have both
+        raised = replace(raised, error=headline + KEPT)
+    return replace(raised, is_unfit=True)
+
+
+def hand_on(journal: Journal) -> None:
+    """Copy the compensations of a job that restarts, whose history is about to be deleted."""
+    prefix, inherited = journal.data.outcomes + UNDO_OUTCOMES, journal.data.inherited(journal.record.generation + 1)
+    stored = journal.read(partial(listing, prefix))
+    for key, value in stored.items():
+        copy = f"{inherited}{int(key.removeprefix(prefix)) - len(stored) - 1}"
+        journal.commit(Write(copy, journal.get(copy), value))
+
+
+def _inherit(journal: Journal) -> None:
+    prefix = journal.data.inherited(journal.record.generation)
+    renewed = {compensation.name for number, compensation in _stored(journal).items() if number > 0}
+    for key, value in journal.read(partial(listing, prefix)).items():
+        name, compensation = UNDO_OUTCOMES + key.removeprefix(prefix), records.STEP.read(key, value).value
+        if name not in journal.outcomes and records.decode_compensation(compensation).name not in renewed:
+            journal.store_outcome(name, KIND, compensation)
+
+
 # -- running them -----------------------------------------------------------------------------------------------------
 def run_all(journal: Journal) -> None:
     """Call the remaining compensations of a job, newest first.
@@ -217,8 +252,11 @@ def own_name(step: str) -> str:
 
 
 def _remaining(journal: Journal) -> list[tuple[int, Compensation]]:
-    if journal.record.undoing is not None and journal.record.undoing.is_given_up:
+    assert journal.record.undoing is not None
+    if journal.record.undoing.is_given_up:
         return []
+    if journal.record.undoing.inherits:
+        _inherit(journal)
     stored = _stored(journal)
     numbers = [number for number in stored if f"{UNDONE_OUTCOMES}{number}" not in journal.outcomes]
     return [(number, stored[number]) for number in sorted(numbers, reverse=True)]

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from zcluster.base.raising import drop_traceback
 from zcluster.coordination.steps import Steps, run
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
+from zcluster.jobs.calls.overview import has_compensations
 from zcluster.jobs.model import records, transitions
 from zcluster.jobs.model.records import FORMAT, DataKeys, JobRecord, QueueKeys, StepRecord, Wait
 from zcluster.jobs.model.request import CLOCK, check_size
@@ -76,6 +77,10 @@ class Halt(BaseException):
     def __init__(self, error: Exception) -> None:
         super().__init__(str(error))
         self.error = error
+
+
+class Unfit(Halt):
+    """Ends a run whose stored history does not fit the code. A deploy can mend that, so no compensation runs."""
 
 
 Ending = Suspend | Replaced | Halt
@@ -173,6 +178,9 @@ class Journal:
         value = self.get(self.keys.jobs + self.id)
         record = None if value in (None, self._claim) else records.JOB.try_read(value or b"")
         return record is not None and (record.state == "cancelled" or records.is_being_cancelled(record))
+
+    def has_compensations(self) -> bool:
+        return self.read(partial(has_compensations, self.keys, self.id, self.record))
 
     def is_replay(self) -> bool:
         """Return whether an earlier run of this job has stored a step or has waited."""
@@ -377,13 +385,13 @@ class Journal:
             self.before_wait()
         self.end(Decline(Declined(reason, has_begun=self.before_wait is not None)))
 
-    def halt(self, error: Exception) -> NoReturn:
+    def halt(self, error: Exception, kind: type[Halt] = Halt) -> NoReturn:
         """Fail the job in such a way that a retry continues on the same path."""
         self.flush_history()
         name = f"halt {self._attempt_name}"
         if name not in self.outcomes:
             self.store_outcome(name, "halt", self.epoch.encode())
-        self.end(Halt(error))
+        self.end(kind(error))
 
     def release(self) -> None:
         """Let go of the run's data once its outcome is known.

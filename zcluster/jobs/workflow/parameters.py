@@ -62,6 +62,14 @@ def decode(
     return args, kwargs
 
 
+def halt_if_unfit(journal: Journal, function: Function, signature: Signature, arguments: bytes) -> None:
+    """After an exception before the first step, halt a job with compensations if its arguments no longer fit."""
+    has_run = journal.record.attempt > 1 or journal.record.started != journal.record.first_started
+    if has_run and journal.before_wait is None and journal.has_compensations():
+        with reading(journal, "the job's arguments"):
+            signature.check_call(*_decode(journal, function, signature, arguments))
+
+
 def _decline_if_changed(journal: Journal, signature: Signature, arguments: bytes) -> None:
     """Decline a job that this code could run only by giving an argument to another name, or by dropping a field."""
     record = journal.record

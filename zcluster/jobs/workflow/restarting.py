@@ -28,7 +28,8 @@ _OTHER_OPERATIONS: Final = 2
 def delete_old_history(journal: Journal) -> None:
     """Delete the steps and outcomes of the previous generation, and the signals of its children, if they are left."""
     data = journal.data
-    prefixes = (data.steps, data.outcomes, journal.keys.signal(data.ref, records.CHILD_SIGNALS))
+    inherited = data.inherited(journal.record.generation - 1)
+    prefixes = (data.steps, data.outcomes, journal.keys.signal(data.ref, records.CHILD_SIGNALS), inherited)
 
     def finish(transaction: Transaction) -> None:
         for prefix in prefixes:

@@ -238,8 +238,8 @@ class Run:
     def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """End this run, and begin the job again with these arguments, an empty history and all its retries.
 
-        It keeps its id, options and unreceived messages. Its compensations are dropped, its other branches end
-        after their steps in flight, and its children go on alone.
+        It keeps its id, options and unreceived messages. Its other branches end after their steps in flight, and its
+        children go on alone. Its compensations run only if it is cancelled before it waits or registers them again.
 
         Raises:
             WrongType, TooLarge: as for `Jobs.enqueue`.

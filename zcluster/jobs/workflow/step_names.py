@@ -5,7 +5,7 @@ from __future__ import annotations
 from zcluster.errors import Conflict, InvalidInput
 from zcluster.jobs.model.records import StepRecord
 from zcluster.jobs.options import checked_name
-from zcluster.jobs.workflow.journal import Journal, enclosing_step
+from zcluster.jobs.workflow.journal import Journal, Unfit, enclosing_step
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 
@@ -47,7 +47,7 @@ class StepNames:
         stored = journal.steps.get(name)
         if stored is not None and stored.kind != kind:
             message = f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name"
-            journal.halt(Conflict(message))
+            journal.halt(Conflict(message), Unfit)
         has_own_check = kind == "receive" and journal.record.undoing is None  # with better advice
         if stored is not None and not has_own_check and self._is_of_another_call(name, outer):
             raise repeated(name)

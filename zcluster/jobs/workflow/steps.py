@@ -32,7 +32,7 @@ from zcluster.jobs.model import records
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.values import Signature
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, enclosing_step, step_write
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Unfit, enclosing_step, step_write
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 FAILURE_HEADER_BYTES: Final = records.STEP_HEADER_BYTES + len("failure")
@@ -72,7 +72,7 @@ def reading(journal: Journal, what: str) -> Iterator[None]:
         journal.decline_if_allowed(f"{what} cannot be read: {describe(error).error}")
         unfit = WrongType(f"the code no longer fits {what}: {error}. Mend the code, deploy it, and retry the job")
         unfit.__cause__ = error
-        journal.halt(unfit)
+        journal.halt(unfit, Unfit)
 
 
 @cache

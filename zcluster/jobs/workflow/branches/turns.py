@@ -27,7 +27,7 @@ from zcluster.jobs.model.schedule import NEVER
 from zcluster.jobs.workflow.branches.events import Event, State
 from zcluster.jobs.workflow.branches.history import Entry
 from zcluster.jobs.workflow.branches.timers import Timer
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Halt, Journal
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Halt, Journal, Unfit
 
 if TYPE_CHECKING:
     from zcluster.jobs.workflow.branches.timeline import Timeline
@@ -52,7 +52,7 @@ def refuse_uncancelled(journal: Journal, event_name: str) -> NoReturn:
         f"an earlier run of job {journal.id!r} has cancelled the step {step!r}, but this run waits for it. Either the "
         "code has changed, or it depends on something outside its steps. A retry of the job runs that step again"
     )
-    journal.end(Halt(Conflict(message)))
+    journal.end(Unfit(Conflict(message)))
 
 
 class Turns:
