@@ -56,6 +56,7 @@ from zcluster.jobs.workflow import (
     receiving,
     restarting,
     stacks,
+    threads,
 )
 from zcluster.jobs.workflow.journal import (
     ENDINGS,
@@ -407,14 +408,18 @@ class JobTask:
     def _call(self, arguments: bytes) -> Any:
         """Like `_invoke`, but run a returned coroutine to its end."""
         journal = current.get()._journal
+        has_returned = False
         try:
             result = self._invoke(arguments)
             if type(result) is CoroutineType:  # from a decorator's plain wrapper
-                return event_loop.run(event_loop.run_body(journal, lambda: result))
+                result = event_loop.run(event_loop.run_body(journal, lambda: result))
+            has_returned = True
             return result
         finally:
             if journal.in_flight and not interrupt.requested:
                 journal.drain()
+            for seconds in threads.pauses(journal, has_returned):
+                time.sleep(seconds)
 
     def _await(self, run: Run, arguments: bytes) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that runs an `async def` inside the hooks of `around`."""

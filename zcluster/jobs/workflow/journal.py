@@ -120,6 +120,7 @@ class Journal:
         may_rerun: False once a job with `rerun=False` has begun. A fault must then not start it again.
         timeline: orders the branches of an `async def`.
         in_flight: the steps that have begun and are not stored yet, on any thread.
+        threads: each call that a step has in progress on another thread -> that step.
         places: the waits that this run has come to; see `deadlines.place_of`.
         before_wait: is called before the run is suspended.
         fallbacks: the timeouts that a retry keeps. It is set with `before_wait`, at the first step or wait.
@@ -147,6 +148,7 @@ class Journal:
         self.connect = connect
         self.failed_children: dict[str, tuple[str, str]] = {}
         self.in_flight: set[object] = set()
+        self.threads: dict[object, str] = {}
         self.places: set[str] = set()
         self.enclosures: dict[str, str] = {}
         self._claim = claim

@@ -9,6 +9,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
+from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.branches import awaiting
 from zcluster.jobs.workflow.branches.timeline import Timeline
 from zcluster.jobs.workflow.branches.timers import package_of
@@ -67,6 +68,8 @@ class JobLoop(_Loop):
         return task
 
     def run_in_executor(self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+        if enclosing_step.get() and isinstance(executor, ThreadPoolExecutor | None) and (owner := _current.get()):
+            func = threads.counted(owner.journal, func)
         timeline = _observer(None)
         if timeline is None or (executor is not None and type(executor) is not ThreadPoolExecutor):
             return super().run_in_executor(executor, func, *args)
@@ -139,6 +142,8 @@ async def run_body(journal: Journal, call: Callable[[], Any]) -> Any:
         finally:
             timeline.close()
             del loop.timelines[task]
+            for seconds in threads.pauses(journal, not has_failed):
+                await asyncio.sleep(seconds)
 
 
 def stop(task: asyncio.Task[Any]) -> bool:

@@ -1,0 +1,66 @@
+"""The threads that go on after their step was cancelled or has timed out.
+
+Such a thread could have its effect after the compensation that undoes it. So a run of a job with compensations does not
+end before its threads have. If they take too long, it ends its process, and the next run replays up to the same point.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, enclosing_step
+from zcluster.tasks import interrupt
+from zcluster.tasks.worker import runner
+
+T = TypeVar("T")
+
+PATIENCE_S: Final = 30.0
+POLL_S: Final = 0.05
+
+
+def counted(journal: Journal, function: Callable[..., T]) -> Callable[..., T]:
+    """Wrap a function that the current step passes to a thread, so that `pauses` waits for it."""
+    step, token = enclosing_step.get(), object()
+
+    def call(*args: Any) -> T:
+        journal.threads[token] = step
+        try:
+            return function(*args)
+        finally:
+            del journal.threads[token]
+
+    return call
+
+
+def pauses(journal: Journal, has_returned: bool) -> Iterator[float]:
+    """At the end of a job's function, yield the seconds to sleep until no step of it can follow a compensation."""
+    if not (journal.threads or journal.in_flight) or interrupt.requested or not journal.has_compensations():
+        return
+    if has_returned and journal.ending is None and not journal.is_cancelled():
+        return
+    deadline = time.monotonic() + PATIENCE_S
+    while (journal.threads or journal.in_flight) and not interrupt.requested:
+        if time.monotonic() >= deadline:
+            deadline += PATIENCE_S
+            _give_up(journal)
+        yield POLL_S
+
+
+def _give_up(journal: Journal) -> None:
+    """End this process, unless it belongs to Dask or Ray."""
+    LOGGER.warning(
+        "job %s %s, because %s still runs on a thread, and a compensation must not come before it. Give the blocking "
+        "call a timeout of its own",
+        journal.id,
+        "ends its process" if runner.inside else "waits",
+        next((f"the step {name!r}" for name in list(journal.threads.values())), "a step"),
+    )
+    if runner.inside:
+        with suppress(*ENDINGS):
+            journal.flush_history()
+        runner.flush_output()
+        os._exit(1)
