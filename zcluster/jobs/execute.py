@@ -449,11 +449,7 @@ class JobTask:
             return Deferred(RETRY_AFTER, describe(error).error)
         skipped = stacks.count_callers(error)
         outcome = outcome_of(error, self._spec, skipped_frames=skipped, final=error is journal.final_error)
-        if (
-            journal.failed_children
-            and isinstance(outcome, Raised)
-            and child_retries.is_due_to_unfit_child(journal, error)
-        ):
+        if isinstance(outcome, Raised) and child_retries.is_due_to_unfit_child(journal, error):
             outcome = compensations.kept(journal, outcome)
         if journal.record.routing is not None and isinstance(outcome, Raised):
             outcome = replace(outcome, is_stepless=journal.before_wait is None and not journal.is_replay())

@@ -118,13 +118,22 @@ class JobsUnderTest(metaclass=HidesInternals):
             raise AssertionError(f"{'; '.join(problems)}. Pass the module of the jobs to zcluster_jobs.run()")
         if allow_failures:
             return jobs
-        failed = [job for job in jobs if job.state == "failed" or (job.undoing and job.awaits_retry)]
+        failed = [job for job in jobs if job.state == "failed" or self._has_failing_compensation(job)]
         if failed:
             raise AssertionError(f"{plural(len(failed), 'job')} failed:\n{describe_jobs(self.client, failed)}")
         failures = list(consumers.failures())
         if failures:
             raise AssertionError(escape_lines("\n".join(failures)))
         return jobs
+
+    def _has_failing_compensation(self, job: JobInfo) -> bool:
+        """One whose step has further tries has not failed yet."""
+        if not (job.undoing and job.awaits_retry):
+            return False
+        return all(
+            step.kind != "sleep" or step.state != "waiting"
+            for step in self.client.jobs.get(job.id, queue=job.queue).steps()
+        )
 
     def _wait_idle(self, timeout: float) -> list[JobInfo]:
         """Wait up to `timeout` seconds for each job runner to be idle, and return the descriptions of all jobs."""

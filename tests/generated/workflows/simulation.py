@@ -208,33 +208,36 @@ class Life(Store):
         with self._simulated_clock():
             return steps.run(self.client.kv, single_job.cancel(single_job.Handle("default", "job", ""), True, undo))
 
-    def is_signalled(self) -> bool:
+    def is_signalled(self, job_id: str = "job") -> bool:
         """Return whether a signal has come for which the job waits."""
-        record = self.job().record
+        record = self.job(job_id).record
         names = (record.wait.signal, *record.wait.signals) if record.wait and record.wait.pending else ()
-        return any(KEYS.signal(KEYS.data("job", record).ref, name) in self.data for name in names)
+        return any(KEYS.signal(KEYS.data(job_id, record).ref, name) in self.data for name in names)
 
-    def run_once(self, function: Callable[..., Any], *, skip_delays: bool = False) -> records.JobRecord:
+    def run_once(self, function: Callable[..., Any], *, skip_delays: bool = False, job_id: str = "job") -> records.JobRecord:
         """Let the time pass for which the job waits, run it, and return its new record."""
-        record = self.job().record
-        is_expired = bool(record.due) and not self.is_signalled()
+        record = self.job(job_id).record
+        is_expired = bool(record.due) and not self.is_signalled(job_id)
         if is_expired and not skip_delays:
             self.seconds = max(self.seconds, (record.due - EPOCH) / 1e9)
         policy = POLICY._replace(retries=required_spec(function).retries)
-        self._commit(transitions.claim(KEYS, self.job(), "runner", policy, is_expired, self.now()))
+        self._commit(transitions.claim(KEYS, self.job(job_id), "runner", policy, is_expired, self.now()))
         with self.process():
             task = execute.JobTask(execute.Target(function, "default", "runner", b"", "", hooks=((), ())))
-            outcome, _ = contextvars.Context().run(task.run, "job", self.job().value)
+            outcome, _ = contextvars.Context().run(task.run, job_id, self.job(job_id).value)
         if self._at_death is not None:
             outcome, self._at_death = transitions.Lost("it was killed", charged=False), None
         if isinstance(outcome, transitions.Suspended) and outcome.wait is not None:
             self.notes.append(Note("suspended", outcome.wait.step, self.seconds))
-        write = transitions.settle(KEYS, self.job(), outcome, policy, RUNS_MAX, self.now())
+        write = self._settle(self.job(job_id), outcome, policy)
         if record.undoing is None:
-            has_any = transitions.undo_signal(KEYS, "job", record) in self.data
-            write = transitions.with_compensations(KEYS, self.job(), write, has_any)
+            has_any = transitions.undo_signal(KEYS, job_id, record) in self.data
+            write = transitions.with_compensations(KEYS, self.job(job_id), write, has_any)
         self._commit(write)
-        return self.job().record
+        return self.job(job_id).record
+
+    def _settle(self, job: transitions.Version, outcome: transitions.Outcome, policy: transitions.Policy) -> transitions.Write:
+        return transitions.settle(KEYS, job, outcome, policy, RUNS_MAX, self.now())
 
     def finish(self, function: Callable[..., Any]) -> Any:
         """Run the job until it has ended, and return its result, or else its error."""

@@ -91,7 +91,7 @@ def test_a_timer_that_has_counted_a_sleep_goes_on_with_the_rest(limit: Callable,
 def test_a_timer_stands_still_during_a_short_wait() -> None:
     async def body() -> None:
         await step("ask", 60)
-        await receive(20)
+        await bare_sleep(20)
         await nap("nap", 60)
 
     assert outcome(limited(timeout, body, 100)) == ("late", 120)
@@ -100,10 +100,36 @@ def test_a_timer_stands_still_during_a_short_wait() -> None:
 def test_a_guard_outlasts_any_number_of_short_waits() -> None:
     async def body() -> None:
         for number in range(20):
-            await receive(30)
+            current_job().sleep(f"pause {number}", 30)
             await step(str(number), 10)
 
     assert outcome(limited(wait_for, body, 100)) == ("in time", 800)
+
+
+async def reminders() -> None:
+    for number in range(20):
+        await step(str(number))
+        await receive(30)
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_short_receives_that_run_out_count_toward_a_timeout(limit: Callable) -> None:
+    expected = ("in time", 620) if limit is timed_flows.call_later else ("late", 124)
+    assert outcome(limited(limit, reminders, 100)) == expected
+
+
+@pytest.mark.parametrize("seconds", [29, 30])
+def test_a_receive_that_is_no_shorter_than_a_timeout_does_not_count(seconds: int) -> None:
+    assert outcome(limited(timeout, reminders, seconds))[0] == "in time"
+
+
+def test_a_receive_that_gets_a_message_does_not_count() -> None:
+    flow = limited(timeout, reminders, 100)
+    life = enqueued(flow)
+    while life.run_once(flow).state == "waiting":
+        life.seconds += 29
+        life.send("approval", True)
+    assert life.result() == "in time"
 
 
 def test_a_timer_stands_still_while_another_branch_finishes_its_step() -> None:

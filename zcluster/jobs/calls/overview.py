@@ -139,11 +139,17 @@ def waiting_for(
     if record.function not in deployed:
         return f"no job runner of queue {queue!r} has the function {record.function}; deploy its module: {DEPLOY}"
     is_delayed = record.due > time.time_ns()
-    until = ""
-    if is_delayed:
-        until = f" until {datetime.fromtimestamp(record.due // SECOND, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    until = _until(record.due) if is_delayed else ""
     if wait is not None and wait.pending and (is_delayed or not record.due):
-        return _describe_wait(wait, until)
+        backoff = wait.backoff
+        if backoff is None:
+            return _describe_wait(wait, until)
+        cause = "" if record.undoing is None else f", after {backoff.error}"  # the job's `error` is its own then
+        if records.retried_step(wait.step):
+            return _describe_wait(wait, _until(backoff.until)) + cause
+        return (
+            f"{_describe_wait(wait, until)}, and waits to retry the step {backoff.step!r}{_until(backoff.until)}{cause}"
+        )
     if record.undoing is not None and record.undoing.error:
         return f"a compensation has failed: {record.undoing.error}; it waits for another try{until}"
     if is_delayed and record.failures:
@@ -159,6 +165,10 @@ def waiting_for(
     if record.key:
         return f"it waits for earlier jobs with the key {record.key!r}, a free worker or its function's limits"
     return "it waits for a free worker or its function's limits"
+
+
+def _until(at: int) -> str:
+    return f" until {datetime.fromtimestamp(at // SECOND, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _describe_wait(wait: records.Wait, until: str) -> str:

@@ -17,7 +17,7 @@ from zcluster.jobs.calls.overview import live_runners, read
 from zcluster.jobs.calls.single_job import StoredJob
 from zcluster.jobs.model.definition import Function
 from zcluster.jobs.model.info import JobPage
-from zcluster.jobs.model.records import JobRecord, QueueKeys
+from zcluster.jobs.model.records import JobRecord, QueueKeys, latest_error
 from zcluster.jobs.values import shown_arguments
 
 Order = Literal["oldest", "newest", "latest"]
@@ -96,7 +96,8 @@ def find(query: Query, take: Callable[[list[StoredJob]], object]) -> Steps[None]
     def visit(jobs: list[StoredJob]) -> Steps[None]:
         matches = []
         for job in jobs:
-            if error and error not in job.record.error.casefold() and error != job.record.error_type.casefold():
+            latest = latest_error(job.record)
+            if error and error not in latest.error.casefold() and error != latest.error_type.casefold():
                 continue
             if not argument or _has_match((yield from arguments.visible(job)), argument):
                 matches.append(job)

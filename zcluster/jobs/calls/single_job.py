@@ -236,6 +236,7 @@ def _full_info(stored: StoredJob, directory: str, reveal: bool = False) -> Steps
     kwargs: dict[str, Any] = {}
     if arguments and not is_hidden:
         args, kwargs = shown_arguments(arguments)
+    has_traceback = record.error_type and brief.error == record.error  # the error of a step has none
     steps = {}
     if values.get(data.history) != records.OLD_HISTORY:
         named = (key for key in values if key.startswith(data.steps) and not records.retried_step(key))
@@ -246,7 +247,7 @@ def _full_info(stored: StoredJob, directory: str, reveal: bool = False) -> Steps
         args=args,
         kwargs=kwargs,
         result=shown(values[data.result]) if data.result in values else brief.result,
-        traceback=values.get(data.traceback, b"").decode(errors="replace") if brief.error_type else "",
+        traceback=values.get(data.traceback, b"").decode(errors="replace") if has_traceback else "",
         progress=shown(values[data.progress]) if data.progress in values else None,
         steps=[messages.shown_step(key[len(data.steps) :]) for key in sorted(steps, key=steps.__getitem__)],
         unreceived={

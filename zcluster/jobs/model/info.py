@@ -8,7 +8,7 @@ import msgspec
 
 from zcluster.base.types import SECOND
 from zcluster.errors import JobCancelled, JobFailed
-from zcluster.jobs.model.records import AttemptRecord, JobRecord, State, StoredSchedule, awaits_retry
+from zcluster.jobs.model.records import AttemptRecord, JobRecord, State, StoredSchedule, awaits_retry, latest_error
 from zcluster.jobs.model.schedule import NEVER, Schedule
 from zcluster.jobs.values import shown, shown_arguments
 
@@ -40,7 +40,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
         unreceived: name -> the values of `Job.send` that it has not received, in order.
         waiting_for: a sentence that says why it waits; empty in other states.
         parent, parent_queue: the id and queue of the job that has enqueued it as a child.
-        awaits_retry: it waits after a failed attempt or a `Retry`; `Job.retry(now=True)` ends its back-off.
+        awaits_retry: it waits after a failed attempt or try, or a `Retry`; `Job.retry(now=True)` ends its back-off.
         runner: the id of the job runner that runs it.
         attempts: the latest 20 attempts that ended without a result, oldest first.
         arguments_hidden: its function has `hide_arguments`, so only `Job.info(reveal=True)` has args and kwargs.
@@ -304,8 +304,8 @@ def job_info(queue: str, job_id: str, record: JobRecord, **further: Any) -> JobI
         args=args,
         kwargs=kwargs,
         result=shown(record.result) if record.result else None,
-        error=record.error,
-        error_type=record.error_type,
+        error=latest_error(record).error,
+        error_type=latest_error(record).error_type,
         parent=None if record.parent is None else record.parent.id,
         parent_queue=None if record.parent is None else record.parent.queue,
         awaits_retry=awaits_retry(record),

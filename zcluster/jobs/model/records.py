@@ -63,6 +63,15 @@ STATES: Final[tuple[State, ...]] = get_args(State)
 ENDED: Final = frozenset({"done", "failed", "cancelled"})
 
 
+class StepBackoff(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
+    """The time of a step's next try, and the exception of its latest."""
+
+    until: int
+    step: str
+    error: str
+    error_type: str
+
+
 class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The reason for which a workflow was suspended.
 
@@ -77,6 +86,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
         deadline: the end of the timeout, if `until` is only the next look at a job that sends no signal.
         signals: further signals that wake the job, for which other branches wait.
         is_awaited: the wait holds up no branch and no timer. An awaited sleep may lack this; see `deadlines`.
+        backoff: the back-off of a step that ends first. It may be in another branch than this wait.
+        ends_backoffs: a user has woken the job, to end the back-offs that have begun.
     """
 
     step: str
@@ -89,6 +100,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deadline: int = 0
     signals: tuple[str, ...] = ()
     is_awaited: bool = False
+    backoff: StepBackoff | None = None
+    ends_backoffs: bool = False
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -555,8 +568,27 @@ def stored_schedule_key(name: str) -> str:
     return f"schedule named {name}"
 
 
+def step_backoff(record: JobRecord) -> StepBackoff | None:
+    """Return the back-off of a step in which a job was suspended, unless it has been claimed since."""
+    wait = record.wait
+    if wait is None or not wait.pending:
+        return None
+    if wait.backoff is None and (step := retried_step(wait.step)):  # from release 0.7.0
+        return StepBackoff(wait.deadline or wait.until, step, record.error, record.error_type)
+    return wait.backoff
+
+
+def latest_error(record: JobRecord) -> StepBackoff | JobRecord:
+    """Return what has the `error` and `error_type` that users see."""
+    if record.state != "waiting" or record.undoing is not None:
+        return record
+    return step_backoff(record) or record
+
+
 def awaits_retry(record: JobRecord) -> bool:
-    """Return whether a job was given a back-off, after an exception or `Retry`, and has not been claimed since."""
+    """Return whether a job or one of its steps was given a back-off, and the job has not been claimed since."""
+    if step_backoff(record) is not None:
+        return record.state == "waiting"
     if record.undoing is not None:
         return record.state == "waiting" and bool(record.due) and record.wait is None
     return record.state == "waiting" and bool(record.started and record.due) and not record.resumes

@@ -49,6 +49,8 @@ from zcluster.jobs.model.records import (
     hook_id,
     is_just_restarted,
     reference,
+    retried_step,
+    step_backoff,
 )
 from zcluster.jobs.model.schedule import NEVER
 
@@ -645,7 +647,7 @@ def without_attempt(keys: QueueKeys, job: Stored, write: Write) -> Write:
 
 def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
     """Put a failed or cancelled job at the end of the queue, with all its retries. Its steps stay, unless undone."""
-    old = job.record
+    old = _without_step_backoffs(job.record)
     new = replace(
         old,
         state="waiting",
@@ -679,8 +681,17 @@ def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
 
 def end_backoff(keys: QueueKeys, job: Stored) -> Write:
     """Let a job that awaits a retry start at once. It gains no retries."""
-    old = job.record
+    old = _without_step_backoffs(job.record)
     return _write(keys, job, replace(old, serial=old.serial + 1, due=0, due_set=0))
+
+
+def _without_step_backoffs(record: JobRecord) -> JobRecord:
+    """End the back-offs of a job's steps. Its next run takes up its other waits again."""
+    wait = record.wait
+    if wait is None or step_backoff(record) is None:
+        return record
+    expired = retried_step(wait.step) is not None and not wait.deadline  # release 0.7.0 knows only this field
+    return replace(record, wait=replace(wait, pending=False, expired=expired, ends_backoffs=True))
 
 
 def delete(keys: QueueKeys, job: Stored) -> Write:

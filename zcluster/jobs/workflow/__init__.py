@@ -4,11 +4,12 @@ Begin with `run`, which has `Run`, a job's handle on itself. `direct` has that o
 
     journal         a run's reads and fenced writes
     steps           one call of a step; `uncommitted` holds back steps until their SQL transaction commits
-    step_names      one name for one call; `step_retries` tries a step again, and `unawaited` finds forgotten ones
+    step_names      one name for one call; `digests` compares calls, and `unawaited` finds forgotten ones
+    step_retries    trying a step again; `time_limits` ends a try
     waits           the waits that hold up the workflow; `aio` has the others, and `call_site` tells them apart
     receiving       taking the values of `send`
     children        storing a workflow's children; also `child_results` and `child_retries`
-    compensations   `Run.undo`
+    compensations   `Run.undo`; `threads` keeps them from overtaking a step
     restarting      beginning again with an empty history
     deadlines       keeping waits right across deploys; `parameters` does the same for arguments
     branches        the order of events in an async workflow; `fallbacks` keeps its timeouts across retries

@@ -30,13 +30,13 @@ class Span(NamedTuple):
     end: int
 
 
-def _outcome_name(wait: Wait) -> str:
+def outcome_name(wait: Wait) -> str:
     return f"deadline {wait.call} {wait.retried:x} {wait.step}"
 
 
 def _in_record(journal: Journal, wait: Wait) -> Wait | None:
     latest = journal.record.wait
-    return latest if latest is not None and _outcome_name(latest) == _outcome_name(wait) else None
+    return latest if latest is not None and outcome_name(latest) == outcome_name(wait) else None
 
 
 def _deadline(wait: Wait) -> int:
@@ -51,6 +51,9 @@ def place_of(wait: Wait) -> str:
 def has_expired(journal: Journal, wait: Wait) -> bool:
     """Return whether the job runner has woken the job for this deadline. A test may have it do so early."""
     latest = _in_record(journal, wait)
+    if journal.record.wait is not None and journal.record.wait.ends_backoffs and records.retried_step(wait.step):
+        kept = journal.outcomes.get(outcome_name(wait))
+        return latest is not None or (kept is not None and bool(kept.at))  # those of this run have no time
     return latest is not None and latest.expired and not latest.deadline
 
 
@@ -59,7 +62,7 @@ def of(journal: Journal, wait: Wait, duration: int) -> int:
     latest = _in_record(journal, wait)
     if latest is not None and _deadline(latest) != NEVER:
         return _deadline(latest)
-    if kept := journal.outcomes.get(_outcome_name(wait)):
+    if kept := journal.outcomes.get(outcome_name(wait)):
         return int(decode_plain(kept.value))
     return time.time_ns() + duration
 
@@ -68,7 +71,7 @@ def is_awaited(journal: Journal, wait: Wait) -> bool:
     """Return whether branches and timers go on beside a wait."""
     if wait.is_awaited:
         return True
-    kept = journal.outcomes.get(_outcome_name(wait))
+    kept = journal.outcomes.get(outcome_name(wait))
     return not wait.signal and kept is not None and (kept.kind == AWAITED or bool(wait.deadline))
 
 
@@ -82,8 +85,8 @@ def awaited_sleeps(journal: Journal) -> dict[str, Span]:
 
 
 def keep(journal: Journal, wait: Wait, deadline: int, kind: str = AWAITED) -> None:
-    if deadline != NEVER and _outcome_name(wait) not in journal.outcomes:
-        journal.store_outcome(_outcome_name(wait), kind, records.encode(deadline))
+    if deadline != NEVER and outcome_name(wait) not in journal.outcomes:
+        journal.store_outcome(outcome_name(wait), kind, records.encode(deadline))
 
 
 def keep_displaced(journal: Journal) -> None:

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import inspect
+import itertools
 import os
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import Token
+from functools import partial
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
+from zcluster.base.types import SECOND
 from zcluster.errors import Conflict, NotSupported, WrongType
 from zcluster.jobs import options
 from zcluster.jobs.model import django_tasks
@@ -18,14 +23,14 @@ from zcluster.jobs.model.info import failure, job_info
 from zcluster.jobs.model.records import FORMAT, JobRecord
 from zcluster.jobs.model.request import Options
 from zcluster.jobs.values import PLAIN, UNTYPED, decode_plain, signature_of
-from zcluster.jobs.workflow import children, compensations
+from zcluster.jobs.workflow import children, compensations, digests
 from zcluster.jobs.workflow.call_site import Use
+from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step
 from zcluster.jobs.workflow.run import Child, EndedSleep, Run, current
-from zcluster.jobs.workflow.step_names import repeated
+from zcluster.jobs.workflow.step_names import repeated, sharing_warning
+from zcluster.jobs.workflow.step_retries import is_retried
 from zcluster.jobs.workflow.steps import encode_result
-
-if TYPE_CHECKING:
-    from zcluster.jobs.workflow.journal import Journal
+from zcluster.jobs.workflow.time_limits import TimeLimit
 
 _LOCAL: Final = "__zcluster_run__"
 
@@ -100,6 +105,12 @@ def _inline_function(target: Any) -> tuple[Callable[..., Any], JobSpec]:
     return target, required_spec(target)
 
 
+class _InnerStep(NamedTuple):
+    outer: str
+    digest: bytes
+    result: object
+
+
 class DirectRun(Run):
     """Calls steps and children inline, and checks that their values could be stored. Every wait is over at once."""
 
@@ -108,6 +119,7 @@ class DirectRun(Run):
         self._created = time.time()
         self._metadata = metadata
         self._used: set[str] = set()
+        self._inner: dict[str, _InnerStep] = {}
         self._order: list[str] = []
         self._received: set[str] = set()
 
@@ -135,31 +147,67 @@ class DirectRun(Run):
     def _prepare_step(
         self, name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Callable[[], Any]:
-        """Return a function that calls the step's, and checks that its result could be stored."""
+        return self._retried_step(name, JobSpec(""), function, args, kwargs)
+
+    def _retried_step(
+        self, name: str, spec: JobSpec, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Callable[[], Any]:
+        """Return a function that makes the step's tries without a pause, and checks that its result could be stored."""
         self._check_step(name, function)
-        self._begin(name, "step")
-        self._used.discard(name)  # a step that raises may be tried again
+        bound, is_async = partial(function, *args, **kwargs), inspect.iscoroutinefunction(function)
+        outer, earlier = enclosing_step.get(), self._inner.get(options.checked_name("the name of a step", name))
+        digest = digests.of_call(bound) if outer or earlier else b""
+        shared = (
+            earlier if earlier and name in self._used and earlier.digest == digest and earlier.outer != outer else None
+        )
+        if shared:
+            LOGGER.warning("%s", sharing_warning(name))
+        else:
+            self._begin(name, "step")
+            self._used.discard(name)  # a step that raises may be tried again
+        attempt = partial(TimeLimit(name, spec.timeout / SECOND, is_async), bound) if spec.timeout else bound
 
         def finish(result: object) -> object:
             self._used.add(name)
             encode_result(name, signature_of(function), result)
+            if digest:
+                self._inner[name] = _InnerStep(outer, digest, result)
             return result
 
-        async def finish_later() -> object:
-            return finish(await function(*args, **kwargs))
+        def call() -> Any:
+            for tries in itertools.count(1):
+                with self._trying(name, spec, tries):
+                    return finish(shared.result if shared else attempt())
+            raise AssertionError
 
-        return finish_later if inspect.iscoroutinefunction(function) else lambda: finish(function(*args, **kwargs))
+        async def call_async() -> Any:
+            for tries in itertools.count(1):
+                with self._trying(name, spec, tries):
+                    return finish(shared.result if shared else await attempt())
+            raise AssertionError
+
+        return call_async if is_async else call
+
+    @contextmanager
+    def _trying(self, name: str, spec: JobSpec, tries: int) -> Iterator[None]:
+        """Surround a try. If another is to follow, suppress its exception, and free the names of its inner steps."""
+        first_inner = len(self._order)
+        tokens: list[Token[Any]] = [enclosing_step.set(name)]
+        if spec.timeout:  # the stack of another thread does not lead to this run
+            tokens.append(current.set(self))
+        try:
+            yield
+        except Exception as error:
+            if not is_retried(spec, tries, error):
+                raise
+            self._used.difference_update(self._order[first_inner:])
+        finally:
+            for token in tokens:
+                with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                    token.var.reset(token)
 
     def _hand_out(self, name: str, begin: Callable[[], Coroutine[Any, Any, Any]], use: Use) -> Any:
         return begin()
-
-    def _back_off(self, step: str, duration: int) -> None:
-        """Do not wait, and let the next try make its inner steps again."""
-        first_inner = len(self._order) - self._order[::-1].index(step)
-        self._used.difference_update(self._order[first_inner:])
-
-    async def _back_off_async(self, step: str, duration: int) -> None:
-        self._back_off(step, duration)
 
     def undo(self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
         """Check that the compensation could be stored. It is never called."""
@@ -237,7 +285,7 @@ class DirectRun(Run):
         finally:
             current.reset(token)
 
-    def _begin(self, name: str, kind: str) -> None:
+    def _begin(self, name: str, kind: str, is_shared: bool = False) -> None:
         """Reserve the name of a step. Unlike `Run._begin`, this never finds a stored value."""
         if options.checked_name("the name of a step", name) in self._used:
             raise repeated(name)
@@ -247,5 +295,5 @@ class DirectRun(Run):
     def _sleep(self, name: str, duration: int, use: Use) -> Coroutine[Any, Any, None]:
         return EndedSleep()
 
-    async def _sleep_async(self, name: str, duration: int) -> None:
+    async def _sleep_async(self, name: str, duration: int, *, is_folded: bool = False) -> None:
         pass

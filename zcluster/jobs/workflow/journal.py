@@ -121,6 +121,8 @@ class Journal:
         timeline: orders the branches of an `async def`.
         in_flight: the steps that have begun and are not stored yet, on any thread.
         threads: each call that a step has in progress on another thread -> that step.
+        cancelled_after: name -> the seconds after which this run has last cancelled a call of that step.
+        backoffs: the back-offs of steps in which this run waits, by the name of their sleep.
         places: the waits that this run has come to; see `deadlines.place_of`.
         before_wait: is called before the run is suspended.
         fallbacks: the timeouts that a retry keeps. It is set with `before_wait`, at the first step or wait.
@@ -149,6 +151,8 @@ class Journal:
         self.failed_children: dict[str, tuple[str, str]] = {}
         self.in_flight: set[object] = set()
         self.threads: dict[object, str] = {}
+        self.cancelled_after: dict[str, float] = {}
+        self.backoffs: dict[str, records.StepBackoff] = {}
         self.places: set[str] = set()
         self.enclosures: dict[str, str] = {}
         self._claim = claim
@@ -206,9 +210,10 @@ class Journal:
         """Fill the cached properties, before several threads can ask for them."""
         _ = self.steps, self.outcomes, self.epoch
 
-    def read_again(self, step: str, outcome: str) -> None:
-        """Bring a step and an outcome up to date that this run may have stored."""
-        for table, prefix, name in ((self.steps, self.data.steps, step), (self.outcomes, self.data.outcomes, outcome)):
+    def read_again(self, step: str) -> None:
+        """Bring a step and its outcomes up to date, which this run may have stored."""
+        outcomes = [(self.outcomes, self.data.outcomes, f"{kind} {step}") for kind in ("exact", "call")]
+        for table, prefix, name in (*outcomes, (self.steps, self.data.steps, step)):
             if value := self.get(prefix + name):
                 table[name] = records.STEP.read(name, value)
 

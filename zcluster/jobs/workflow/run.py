@@ -31,13 +31,22 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.jobs.calls import messages, room
-from zcluster.jobs.model import records
+from zcluster.jobs.model.definition import JobSpec
 from zcluster.jobs.model.request import NO_OPTIONS, EnqueueOptions, Options
 from zcluster.jobs.model.schedule import NEVER
 from zcluster.jobs.model.transitions import Restarted, add_write
 from zcluster.jobs.options import Duration, checked_flag, checked_name
 from zcluster.jobs.values import NONE, decode_plain, signature_of
-from zcluster.jobs.workflow import children, compensations, deadlines, parameters, restarting, step_retries, waits
+from zcluster.jobs.workflow import (
+    children,
+    compensations,
+    deadlines,
+    digests,
+    parameters,
+    restarting,
+    step_retries,
+    waits,
+)
 from zcluster.jobs.workflow.aio import AwaitableWaits
 from zcluster.jobs.workflow.call_site import Use, use_of_result
 from zcluster.jobs.workflow.child_results import ChildName, FanOut, ResultCall
@@ -47,7 +56,7 @@ from zcluster.jobs.workflow.progress import Progress
 from zcluster.jobs.workflow.receiving import ReceiveCall
 from zcluster.jobs.workflow.step_names import StepNames
 from zcluster.jobs.workflow.step_retries import RetriedStep, StepOptions
-from zcluster.jobs.workflow.steps import Call, StepCall, enclosing_tries
+from zcluster.jobs.workflow.steps import Call, StepCall
 from zcluster.jobs.workflow.unawaited import UnawaitedSteps
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
@@ -178,23 +187,25 @@ class Run:
         self, name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Callable[[], Any]:
         """Reserve the name of a step, and return a function that runs or replays it, or makes its coroutine."""
+        return self._new_call(name, function, args, kwargs).prepare(inspect.iscoroutinefunction(function))
+
+    def _new_call(
+        self, name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> StepCall:
         self._check_step(name, function)
-        self._begin(name, "step")
+        self._enter()
         journal, names = self._journal, self._names
         bound = partial(function, *args, **kwargs)
+        checked_name("the name of a step", name)
+        is_compared = enclosing_step.get() or name in names.calls or f"call {name}" in journal.outcomes
+        digest = digests.of_call(bound) if is_compared else b""
+        is_shared = bool(digest) and names.is_shared(name, digest)
+        self._begin(name, "step", is_shared)
         signature = signature_of(function.__func__ if inspect.ismethod(function) else function)  # which is cached
-        call = StepCall(journal, name, names.count_call(name), names.used, bound, signature, self._uncommitted)
-        if inspect.iscoroutinefunction(function):
-            from zcluster.jobs.workflow.branches import awaiting
-
-            return partial(awaiting.step, call)
-        if journal.timeline is None:
-            call.warn_if_concurrent()
-        else:
-            from zcluster.jobs.workflow.branches import awaiting
-
-            awaiting.before_blocking_step(journal.timeline, call)
-        return call.run
+        number = names.count_call(name)
+        call = StepCall(journal, name, number, names.used, bound, signature, self._uncommitted, first=number)
+        call.digest, call.is_shared = digest, is_shared
+        return call
 
     def _hand_out(self, name: str, begin: Callable[[], Coroutine[Any, Any, Any]], use: Use) -> Any:
         """Return the coroutine of an async function's step."""
@@ -204,22 +215,13 @@ class Run:
         if not callable(function):
             raise WrongType(f"a step takes a function and its arguments, as in step({name!r}, f, x), not its result")
 
-    def _back_off(self, step: str, duration: int) -> None:
-        """Wait before the next try of a step."""
-        name = self._begin_back_off(step)
-        if duration:
-            waits.sleep(self._journal, name, duration)
-
-    async def _back_off_async(self, step: str, duration: int) -> None:
-        name = self._begin_back_off(step)
-        if duration:
-            await self._sleep_async(name, duration)
-
-    def _begin_back_off(self, step: str) -> str:
-        """Free the names that a failed try has used inside a step, and return that of the sleep before the next."""
-        self._enter()
-        self._names.free_inside(step)
-        return records.backoff_step(step, f"{self._journal.epoch} {self._names.calls[step]}{enclosing_tries.get()}")
+    def _retried_step(
+        self, name: str, spec: JobSpec, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Callable[[], Any]:
+        """Like `_prepare_step`, for a step with options."""
+        is_async = inspect.iscoroutinefunction(function)
+        step = RetriedStep(self, self._new_call(name, function, args, kwargs), spec, is_async)
+        return step.call_async if is_async else step.call
 
     def undo(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Register a compensation: a call that is made if the job fails for good or is cancelled.
@@ -278,11 +280,11 @@ class Run:
         waits.sleep(self._journal, name, duration)
         return EndedSleep()
 
-    async def _sleep_async(self, name: str, duration: int) -> None:
+    async def _sleep_async(self, name: str, duration: int, *, is_folded: bool = False) -> None:
         from zcluster.jobs.workflow.branches import awaiting
 
         if timeline := awaiting.timeline_for_wait(self._journal, name):
-            await awaiting.SleepCall(timeline, name, duration).wait()
+            await awaiting.SleepCall(timeline, name, duration, is_folded=is_folded).wait()
         else:
             waits.sleep(self._journal, name, duration)
 
@@ -359,7 +361,8 @@ class Run:
     def options(self, **chosen: Unpack[RunOptions]) -> ChildOptions:
         """Return a view with options for its `step` or its `enqueue`.
 
-        A step takes `retries`, `backoff`, `backoff_max`, `jitter` and `retry_on`, as `zcluster.job` does.
+        A step takes `retries`, `backoff`, `backoff_max`, `jitter` and `retry_on`, as `zcluster.job` does. Its `timeout`
+        ends each try with `TaskTimeout`. A plain function then runs on a thread, which that cannot stop.
 
         A child takes those of `Jobs.options`. If another job of the same function has the `id` or `unique` text, it
         stands in for the child. A `delay` that has become negative counts as 0.
@@ -444,8 +447,11 @@ class Run:
         except Exception:
             self._names.used.discard(name)
             raise
-        with self._call_of(name).attempting():
+        call = self._call_of(name)
+        with call.attempting():
             if stored is None:
+                for key, value in call.success_keys():
+                    transaction.put(key, value or b"")
                 journal.flush_history()
                 journal.fallbacks.warn_if_replaced(name)
                 self._commit_transaction(name, transaction)
@@ -475,10 +481,10 @@ class Run:
             raise Conflict(f"a comparison of the transaction {name!r} has failed, so nothing was changed")
 
     # -- the bookkeeping of steps -------------------------------------------------------------------------------------
-    def _begin(self, name: str, kind: str) -> bytes | None:
+    def _begin(self, name: str, kind: str, is_shared: bool = False) -> bytes | None:
         """Reserve the name of a step, and return its stored value if it has one."""
         self._enter()
-        stored = self._names.reserve(name, kind)
+        stored = self._names.reserve(name, kind, is_shared)
         self._note_step(name)
         if kind != "sleep" and not enclosing_step.get():
             self._journal.fallbacks.note_call(name)
@@ -502,7 +508,8 @@ class Run:
             restarting.warn_of_long_history(journal)
 
     def _call_of(self, name: str) -> Call:
-        return Call(self._journal, name, self._names.count_call(name), self._names.used)
+        number = self._names.count_call(name)
+        return Call(self._journal, name, number, self._names.used, first=number)
 
     def _enter(self) -> None:
         """Prepare for a step or a wait. The first one makes the job a workflow."""
@@ -553,7 +560,7 @@ class ChildOptions:
     def options(self, **chosen: Unpack[RunOptions]) -> ChildOptions:
         """Return a view with further options. See `Run.options`."""
         for_children: dict[str, Any] = dict(chosen)
-        for_steps = {name: for_children.pop(name) for name in step_retries.DEFAULTS if name in chosen}
+        for_steps = {name: for_children.pop(name) for name in step_retries.NAMES if name in chosen}
         if for_children.get("delay") is not None:
             for_children["delay"] = waits.remaining("delay", for_children["delay"]) / SECOND
         return ChildOptions(self._run, self._chosen.updated(for_children), {**self._for_steps, **for_steps})
@@ -569,13 +576,13 @@ class ChildOptions:
         run = self._run
         if self._chosen != NO_OPTIONS:
             raise WrongType(
-                f"a step takes only the options {', '.join(step_retries.DEFAULTS)}; the others are for enqueue"
+                f"a step takes only the options {', '.join(step_retries.NAMES)}; the others are for enqueue"
             )
         name = compensations.own_name(name)
         spec = step_retries.checked(self._for_steps)
-        step = RetriedStep(run, name, spec, partial(run._prepare_step, name, function, args, kwargs))
+        step = run._retried_step(name, spec, function, args, kwargs)
         is_async = inspect.iscoroutinefunction(function)
-        result: T = run._hand_out(name, step.call_async, use_of_result()) if is_async else step.call()
+        result: T = run._hand_out(name, step, use_of_result()) if is_async else step()
         return result
 
     @overload

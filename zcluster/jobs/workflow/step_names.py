@@ -6,11 +6,19 @@ from zcluster.errors import Conflict, InvalidInput
 from zcluster.jobs.model.records import StepRecord
 from zcluster.jobs.options import checked_name
 from zcluster.jobs.workflow.journal import Journal, Unfit, enclosing_step
+from zcluster.jobs.workflow.steps import success_of
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 
 def repeated(name: str) -> InvalidInput:
     return InvalidInput(f"the step {name!r} comes twice in this run; in a loop, put a number or id in its name")
+
+
+def sharing_warning(name: str) -> str:
+    return (
+        f"the step {name!r} comes again with the same function and arguments, and returns its first result. To call it "
+        "again, give it another name"
+    )
 
 
 class StepNames:
@@ -35,7 +43,23 @@ class StepNames:
         self._journal = journal
         self._uncommitted = uncommitted
 
-    def reserve(self, name: str, kind: str) -> StepRecord | None:
+    def is_shared(self, name: str, digest: bytes) -> bool:
+        """Return whether an equal call inside another step has stored this step. If so, free its name, and warn."""
+        journal, outer = self._journal, enclosing_step.get()
+        is_taken = name in self.used and journal.enclosures.get(name, "") != outer
+        if is_taken:
+            journal.read_again(name)
+        success = success_of(journal, name)
+        if success is None or success.digest != digest:
+            return False
+        if not is_taken and (name in self.used or not self._is_of_another_call(name, outer)):
+            return False
+        journal.warn_once(f"shared {name}", sharing_warning(name))
+        self.used.discard(name)
+        self.calls.pop(name, None)  # a replay skips the other step's function, and must count alike
+        return True
+
+    def reserve(self, name: str, kind: str, is_shared: bool = False) -> StepRecord | None:
         """Reserve the name of a step, and return what an earlier run has stored under it.
 
         Raises:
@@ -49,7 +73,7 @@ class StepNames:
             message = f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name"
             journal.halt(Conflict(message), Unfit)
         has_own_check = kind == "receive" and journal.record.undoing is None  # with better advice
-        if stored is not None and not has_own_check and self._is_of_another_call(name, outer):
+        if stored is not None and not has_own_check and not is_shared and self._is_of_another_call(name, outer):
             raise repeated(name)
         self.used.add(name)
         if outer:
@@ -100,4 +124,4 @@ class StepNames:
             self.used.discard(name)
             self.calls.pop(name, None)
             self.received.pop(name, None)
-            journal.read_again(name, f"exact {name}")
+            journal.read_again(name)

@@ -1,20 +1,35 @@
 """Trying one step again, for `run.options(retries=...).step`.
 
 Each try is a call of the step, whose failure is stored. Each back-off is a sleep, so it takes no worker.
+
+Each run would replay all earlier tries. So those after the first TRIES_KEPT are *folded*: each deletes what the one
+before it has stored, and a replay skips to the latest. Only the end of the last try has a place in the order of
+branches, since the workflow sees no other.
+
+    outcome/folded EPOCH CALL NAME    the number of the try at which a replay goes on. CALL is the first folded one
 """
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Callable, Iterator, Mapping
+import dataclasses
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
-from zcluster.jobs.model import definition, transitions
+from msgspec.structs import replace
+
+from zcluster.base.types import SECOND
+from zcluster.jobs.model import definition, records, transitions
 from zcluster.jobs.model.definition import Exceptions, JobSpec
-from zcluster.jobs.options import Duration
+from zcluster.jobs.model.exceptions import describe
+from zcluster.jobs.model.records import StepBackoff, Wait
+from zcluster.jobs.options import Duration, checked_duration
 from zcluster.jobs.retries import outcome_of
-from zcluster.jobs.workflow.steps import enclosing_tries
+from zcluster.jobs.workflow import deadlines, waits
+from zcluster.jobs.workflow.journal import LOGGER, step_write
+from zcluster.jobs.workflow.steps import StepCall, enclosing_tries
+from zcluster.jobs.workflow.time_limits import TimeLimit
 
 if TYPE_CHECKING:
     from zcluster.jobs.workflow.run import Run
@@ -28,9 +43,12 @@ class StepOptions(TypedDict, total=False):
     backoff_max: Duration | None
     jitter: float
     retry_on: Exceptions | None
+    timeout: Duration | None
 
 
 DEFAULTS: Final[Mapping[str, Any]] = {"retries": 0, "backoff": 0, "retry_on": None, "backoff_max": None, "jitter": 0}
+NAMES: Final = (*DEFAULTS, "timeout")
+TRIES_KEPT: Final = 5
 
 
 def checked(chosen: Mapping[str, Any]) -> JobSpec:
@@ -39,52 +57,132 @@ def checked(chosen: Mapping[str, Any]) -> JobSpec:
     Raises:
         InvalidInput, WrongType: A value is not valid, or has no effect.
     """
-    return definition.with_retries(JobSpec(""), **{**DEFAULTS, **chosen})
+    values = {**DEFAULTS, **chosen}
+    timeout = values.pop("timeout", None)
+    spec = JobSpec("", timeout=0 if timeout is None else checked_duration("timeout", timeout))
+    return definition.with_retries(spec, **values)
+
+
+def is_retried(spec: JobSpec, tries: int, error: Exception) -> bool:
+    """Return whether another try follows this many, of which the last has raised this exception."""
+    outcome = outcome_of(error, spec)
+    return isinstance(outcome, transitions.Raised) and not outcome.final and tries <= spec.retries
 
 
 class RetriedStep:
-    """One call of a step with retries.
+    """One call of a step with retries. `call` is its first try."""
 
-    Args:
-        prepare: reserves the step's name for a try, and returns the function that makes that try.
-    """
+    _error: transitions.Raised
 
-    def __init__(self, run: Run, name: str, spec: JobSpec, prepare: Callable[[], Callable[[], Any]]) -> None:
+    def __init__(self, run: Run, call: StepCall, spec: JobSpec, is_async: bool) -> None:
         self._run = run
-        self._name = name
+        self._journal = call.journal
+        self._call = call
         self._spec = spec
-        self._prepare = prepare
-        self._next_try = prepare()  # as for any step, the name is reserved at the call
+        self._is_async = is_async
+        self._folded = ""  # the name of that outcome, once tries are folded
+        self._spent: list[str] = []  # the keys of the previous folded try
+        if spec.timeout:
+            call.limit = TimeLimit(call.name, spec.timeout / SECOND, is_async, call.journal)
+        self._next_try = call.prepare(is_async)
+
+    @property
+    def _tries(self) -> int:
+        return self._call.number - self._call.first + 1
 
     def call(self) -> Any:
-        for number in itertools.count(1):
-            with self._trying(number):
+        while True:
+            with self._trying():
                 return self._next_try()
-            self._run._back_off(self._name, self._pause(number))
-            self._next_try = self._prepare()
-        raise AssertionError
+            with self._backing_off() as (name, pause):
+                if pause:
+                    waits.sleep(self._journal, name, pause)
+            self._advance()
 
     async def call_async(self) -> Any:
-        for number in itertools.count(1):
-            with self._trying(number):
+        while True:
+            with self._trying():
                 return await self._next_try()
-            await self._run._back_off_async(self._name, self._pause(number))
-            self._next_try = self._prepare()
-        raise AssertionError
+            with self._backing_off() as (name, pause):
+                if pause and not (self._folded and name in self._journal.steps):
+                    await self._run._sleep_async(name, pause, is_folded=bool(self._folded))
+            self._advance()
+
+    @property
+    def _inner_tries(self) -> str:
+        return f"{self._call.tries}.{self._tries}" if self._tries > 1 else self._call.tries
 
     @contextmanager
-    def _trying(self, number: int) -> Iterator[None]:
+    def _trying(self) -> Iterator[None]:
         """Surround a try, and suppress its exception if another one is to follow."""
-        token = enclosing_tries.set(f"{enclosing_tries.get()}.{number}" if number > 1 else enclosing_tries.get())
+        token = enclosing_tries.set(self._inner_tries)
         try:
             yield
         except Exception as error:
-            outcome = outcome_of(error, self._spec)
-            if not isinstance(outcome, transitions.Raised) or outcome.final or number > self._spec.retries:
+            if not is_retried(self._spec, self._tries, error):
                 raise
+            self._error = describe(error)
         finally:
             with suppress(ValueError):  # an abandoned coroutine is closed in another context
                 enclosing_tries.reset(token)
 
-    def _pause(self, failures: int) -> int:
-        return transitions.retry_pause(self._spec, failures, f"{self._run.id} {self._name} {failures}".encode())
+    @contextmanager
+    def _backing_off(self) -> Iterator[tuple[str, int]]:
+        """Surround the sleep after a failed try, and yield its name and its nanoseconds."""
+        journal, call, error = self._journal, self._call, self._error
+        name = records.backoff_step(call.name, call.serial)
+        pause = transitions.retry_pause(self._spec, self._tries, f"{journal.id} {call.name} {self._tries}".encode())
+        failure = journal.outcomes.get(call.failure_name)
+        if failure is not None and not failure.at:  # those of this run have no time
+            text = "job %r (%s) will try the step %r again in %g s, after try %d: %s"
+            LOGGER.warning(text, journal.id, self._run.function, call.name, pause / SECOND, self._tries, error.error)
+        self._run._enter()
+        if self._folded:
+            self._fold(name)
+        self._run._names.free_inside(call.name)
+        until = deadlines.of(journal, Wait(name), pause)
+        journal.backoffs[name] = StepBackoff(until, call.name, error.error, error.error_type)
+        try:
+            yield name, pause
+        finally:
+            del journal.backoffs[name]
+
+    def _fold(self, sleep: str) -> None:
+        """Let replays go on at the try that has just failed, and delete the one before it."""
+        journal, call, data = self._journal, self._call, self._journal.data
+        inner = [name for name, outer in list(journal.enclosures.items()) if outer == call.name]
+        if self._spent:
+            spent = self._spent + [
+                f"{data.outcomes}failure {journal.epoch} 1{self._inner_tries} {one}" for one in inner[-1:]
+            ]
+            write = step_write(data.outcomes + self._folded, "folded", b"%d" % call.number)
+            journal.commit(replace(write, expected=journal.get(write.key), others=tuple((key, None) for key in spent)))
+        deadline = deadlines.outcome_name(Wait(sleep))
+        self._spent = [data.steps + sleep, data.outcomes + deadline, data.outcomes + call.failure_name]
+
+    def _advance(self) -> None:
+        """Prepare the next try, or in a replay the latest of the folded ones."""
+        names, name = self._run._names, self._call.name
+        call = self._call = dataclasses.replace(self._call, number=self._call.number + 1)
+        if not self._folded and self._tries > TRIES_KEPT:
+            self._begin_folding()
+        if self._folded:
+            names.reserve(name, "step")
+            call.is_retried = partial(is_retried, self._spec, self._tries)
+        else:
+            self._run._begin(name, "step")
+        names.calls[name] = call.number
+        self._next_try = call.prepare(self._is_async)
+
+    def _begin_folding(self) -> None:
+        """Fold the tries from this one on, unless release 0.7.0 has made it."""
+        journal, call = self._journal, self._call
+        name = f"folded {call.serial} {call.name}"
+        if name not in journal.outcomes:
+            has_begun = journal.timeline is not None and call.event_name in journal.timeline.history.begun
+            if has_begun or call.ended_at() is not None:
+                return
+            journal.flush_history()
+            journal.store_outcome(name, "folded", b"%d" % call.number)
+        self._folded = name
+        call.number = int(journal.outcomes[name].value)

@@ -4,6 +4,7 @@
     outcome/exact NAME                 a pickle of the result, if that encoding loses a type such as a tuple
     outcome/inside NAME                the name of the step in whose function it was called
     outcome/failure EPOCH CALL NAME    the exception of the step's Nth call in a run
+    outcome/call NAME                  a Success, if it was inside a step, or an earlier call had the same name
 
 A step that has succeeded never looks like a failed one. If its result cannot be stored or read, the job is halted.
 """
@@ -11,15 +12,17 @@ A step that has succeeded never looks like a failed one. If its result cannot be
 from __future__ import annotations
 
 import inspect
+import operator
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from zcluster import tracing
@@ -27,9 +30,10 @@ from zcluster.base.raising import origins
 from zcluster.coordination import values as pickles
 from zcluster.databases.watching import watch_writes
 from zcluster.databases.writes import Block
-from zcluster.errors import TooLarge, WrongType
+from zcluster.errors import Conflict, TooLarge, WrongType
 from zcluster.jobs.model import records
 from zcluster.jobs.model.exceptions import describe
+from zcluster.jobs.model.transitions import Keys
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.values import Signature
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Unfit, enclosing_step, step_write
@@ -44,6 +48,25 @@ enclosing_tries: Final[ContextVar[str]] = ContextVar("zcluster.jobs.tries", defa
 class Encoded(NamedTuple):
     value: bytes
     pickle: bytes = b""
+
+
+class Success(msgspec.Struct, frozen=True, array_like=True):
+    """Which call has stored the result of a step. This is a stored format. See `Call` for most fields.
+
+    Attributes:
+        cancelled_after: the seconds after which an earlier call was cancelled, if one was.
+    """
+
+    digest: bytes
+    epoch: str
+    tries: str
+    first: int
+    cancelled_after: float | None
+
+
+def success_of(journal: Journal, name: str) -> Success | None:
+    stored = journal.outcomes.get(f"call {name}")
+    return None if stored is None else msgspec.msgpack.decode(stored.value, type=Success)
 
 
 def encode_result(name: str, signature: Signature, result: object) -> Encoded:
@@ -100,6 +123,9 @@ class Call:
     Attributes:
         number: counts the calls with this name in a run, from 1.
         used_names: the names that the run may not use again.
+        first: the number of its first try, if the step has retries; or else `number`.
+        digest: see `digests`. It is empty unless a Success needs it.
+        is_shared: it gets the result of an equal call inside another step.
         began: the time at which it was last attempted.
         is_clean_up: it is made while an interruption, such as a cancellation, passes through the workflow.
     """
@@ -108,13 +134,42 @@ class Call:
     name: str
     number: int
     used_names: set[str]
+    first: int = field(kw_only=True)
+    digest: bytes = field(default=b"", kw_only=True)
+    is_shared: bool = field(default=False, kw_only=True)
     began: int = field(default=0, init=False)
     tries: str = field(default_factory=enclosing_tries.get, init=False)
     is_clean_up: bool = field(default_factory=_is_interrupted, init=False)
 
     @property
+    def later_success(self) -> Success | None:
+        """The Success of a later, different call of this name. This one must then end as before, also in a retry."""
+        success = success_of(self.journal, self.name)
+        if success is None or self.first >= success.first or (self.digest and self.digest == success.digest):
+            return None
+        return success
+
+    @property
+    def serial(self) -> str:
+        """Tells this try from all others of its name."""
+        if success := self.later_success:
+            return f"{success.epoch} {self.number}{success.tries}"
+        return f"{self.journal.epoch} {0 if self.is_shared else self.number}{self.tries}"
+
+    @property
     def failure_name(self) -> str:
-        return f"failure {self.journal.epoch} {self.number}{self.tries} {self.name}"
+        return f"failure {self.serial} {self.name}"
+
+    def success(self) -> bytes:
+        cancelled_after = self.journal.cancelled_after.get(self.name)
+        return records.encode(Success(self.digest, self.journal.epoch, self.tries, self.first, cancelled_after))
+
+    def success_keys(self) -> Keys:
+        """Return the keys to store with this call's result."""
+        if self.first == 1 and not self.digest:
+            return ()
+        write = step_write(f"{self.journal.data.outcomes}call {self.name}", "call", self.success())
+        return ((write.key, write.value),)
 
     def repeat_failure(self) -> None:
         """Raise the exception that an earlier run has stored for this call, if there is one since the last retry."""
@@ -168,11 +223,18 @@ class Call:
 
 @dataclass(eq=False)
 class StepCall(Call):
-    """One call of `Run.step`. `function` has its arguments."""
+    """One call of `Run.step`. `function` has its arguments.
+
+    Attributes:
+        limit: calls the function; see `time_limits`.
+        is_retried: for a folded try, tells whether another one follows an exception; see `step_retries`.
+    """
 
     function: Callable[[], Any]
     signature: Signature
     uncommitted: UncommittedSteps
+    limit: Callable[[Callable[[], Any]], Any] = operator.call
+    is_retried: Callable[[Exception], bool] | None = None
     _block: Block | None = None
     _has_result: bool = False
 
@@ -190,10 +252,27 @@ class StepCall(Call):
         if self.journal.in_flight and not enclosing_step.get():
             _warn_of_lost_order(self.journal.record.function)
 
+    def prepare(self, is_async: bool) -> Callable[[], Any]:
+        """Return a function that runs or replays this call, or makes its coroutine."""
+        timeline = self.journal.timeline
+        if timeline is None and not is_async:
+            self.warn_if_concurrent()
+            return self.run
+        from zcluster.jobs.workflow.branches import awaiting
+
+        if is_async or timeline is None:
+            return partial(awaiting.step, self)
+        awaiting.before_blocking_step(timeline, self)
+        return self.run
+
     def replay(self) -> Any:
         """Return the stored result, or raise the stored exception."""
         journal = self.journal
         with self.attempting(), reading(journal, f"the step {self.name!r}"):
+            if self.first > 1 and success_of(journal, self.name) is None:  # release 0.7.0 has stored none
+                journal.store_outcome(f"call {self.name}", "call", self.success())
+            if self.number > self.first and self.later_success:
+                raise Conflict("its result belongs to a later call of that name; give each call a name of its own")
             if exact := journal.outcomes.get(f"exact {self.name}"):
                 return pickles.load(exact.value)
             return self.signature.decode_result(journal.steps[self.name].value, in_workflow=True)
@@ -204,7 +283,7 @@ class StepCall(Call):
             return self.replay()
         with self.journal.flying(self):
             with self.calling():
-                result = self.function()
+                result = self.limit(self.function)
             self.store(result)
         return result
 
@@ -229,6 +308,7 @@ class StepCall(Call):
         except (WrongType, TooLarge) as error:
             journal.halt(error)
         write = journal.step_write(name, "step", encoded.value, self.began)
+        write = replace(write, others=write.others + self.success_keys())
         if encoded.pickle:
             exact = step_write(f"{journal.data.outcomes}exact {name}", "exact", encoded.pickle)
             write = replace(write, others=(*write.others, (exact.key, exact.value)))
@@ -240,4 +320,4 @@ class StepCall(Call):
         """Let the workflow try a cancelled step again. If it had just ended, the next call gets its result."""
         self.used_names.discard(self.name)
         if self._has_result:
-            self.journal.read_again(self.name, f"exact {self.name}")
+            self.journal.read_again(self.name)

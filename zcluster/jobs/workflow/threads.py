@@ -7,26 +7,27 @@ end before its threads have. If they take too long, it ends its process, and the
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar, TypeVarTuple
 
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, enclosing_step
+from zcluster.platform.clock import monotonic
 from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 PATIENCE_S: Final = 30.0
 POLL_S: Final = 0.05
 
 
-def counted(journal: Journal, function: Callable[..., T]) -> Callable[..., T]:
+def counted(journal: Journal, function: Callable[[*Ts], T]) -> Callable[[*Ts], T]:
     """Wrap a function that the current step passes to a thread, so that `pauses` waits for it."""
     step, token = enclosing_step.get(), object()
 
-    def call(*args: Any) -> T:
+    def call(*args: *Ts) -> T:
         journal.threads[token] = step
         try:
             return function(*args)
@@ -42,9 +43,9 @@ def pauses(journal: Journal, has_returned: bool) -> Iterator[float]:
         return
     if has_returned and journal.ending is None and not journal.is_cancelled():
         return
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = monotonic() + PATIENCE_S
     while (journal.threads or journal.in_flight) and not interrupt.requested:
-        if time.monotonic() >= deadline:
+        if monotonic() >= deadline:
             deadline += PATIENCE_S
             _give_up(journal)
         yield POLL_S

@@ -111,7 +111,7 @@ def _wait(journal: Journal, wait: Wait, duration: int | None, interval: int = 0)
         elif timeline.has_other_branches() and (wait.signal or enclosing_step.get()):
             text = f"the wait for {name!r} holds up the other branches of job {journal.id}. To let them go on, "
             journal.warn_once("holds up", text + _advice(wait))
-    journal.suspend(left)
+    journal.suspend(replace(left, backoff=journal.backoffs.get(wait.step)))
 
 
 def _advice(wait: Wait) -> str:

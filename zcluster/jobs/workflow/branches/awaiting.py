@@ -44,14 +44,27 @@ async def step(call: StepCall) -> Any:
         if timeline is None or not timeline.is_in_body():
             return await _unordered_step(call)
         timeline.wait_for_kept()
-        if timeline.is_alone() and call.event_name not in timeline.history.begun:
+        if call.is_retried is not None:
+            _repeat_folded_failure(call, call.is_retried)
+        elif timeline.is_alone() and call.event_name not in timeline.history.begun:
             return await _unordered_step(call)
         return await _OrderedStep(timeline, call).run()
     except asyncio.CancelledError:
         call.free_name()
+        journal.cancelled_after[call.name] = time.monotonic() - began
         if _has_timed_out(journal):
             journal.fallbacks.note_timeout(call.name, call.event_name, time.monotonic() - began)
         raise
+
+
+def _repeat_folded_failure(call: StepCall, is_retried: Callable[[Exception], bool]) -> None:
+    """Raise the stored exception of a folded try at once, unless it is the last and so has a turn."""
+    try:
+        call.repeat_failure()
+    except Exception as error:
+        if is_retried(error):
+            call.free_name()
+            raise
 
 
 def _has_timed_out(journal: Journal) -> bool:
@@ -69,7 +82,7 @@ def _current_task() -> asyncio.Task[Any]:
 
 async def _call_function(call: StepCall) -> Any:
     with call.calling():
-        return await Sheltered(call.function(), call.journal, _current_task())
+        return await Sheltered(call.limit(call.function), call.journal, _current_task())
 
 
 def _store_on_a_thread(call: StepCall, result: object) -> asyncio.Future[None]:
@@ -97,6 +110,14 @@ def _cut_after(call: StepCall) -> float | None:
     """Return the seconds after which an earlier run has cancelled a step, if that is stored outside the history."""
     if cut := call.journal.outcomes.get(_cut_name(call)):
         return float(decode_plain(cut.value))
+    success = call.later_success
+    if (
+        success
+        and success.digest
+        and success.cancelled_after is not None
+        and call.failure_name not in call.journal.outcomes
+    ):
+        return success.cancelled_after
     mark = call.journal.fallbacks.kept.get(call.event_name)
     return None if mark is None else mark.seconds
 
@@ -147,7 +168,7 @@ class _OrderedStep:
     def __init__(self, timeline: Timeline, call: StepCall) -> None:
         self._timeline = timeline
         self._call = call
-        self._event = Event(call.event_name, State.HELD)
+        self._event = Event(call.event_name, State.HELD, is_folded=call.is_retried is not None)
         self._cancellation = asyncio.CancelledError()
 
     async def run(self) -> Any:
@@ -189,6 +210,8 @@ class _OrderedStep:
                 if call.journal.is_draining() or event.name in timeline.inserted:
                     _store_cut(call, timeline.loop.time() - began)
             except Exception as error:
+                if call.is_retried is not None and call.is_retried(error):
+                    raise
                 failure = error
         if not timeline.is_closed:
             timeline.end(event, CLOCK.read())
@@ -242,6 +265,7 @@ class SleepCall:
     duration: int
     has_blocked: bool = False
     is_made_up: bool = False
+    is_folded: bool = False
 
     def block(self) -> None:
         """Wait as a call without `await` does, and store the step."""
@@ -261,10 +285,12 @@ class SleepCall:
         journal.check_going()
         if self.is_made_up:
             return
-        event = Event(f"sleep {self.name}", State.SLEEPING, gate=timeline.loop.create_future())
+        event = Event(
+            f"sleep {self.name}", State.SLEEPING, gate=timeline.loop.create_future(), is_folded=self.is_folded
+        )
         is_alone = timeline.is_only_task() if self.has_blocked else timeline.is_alone()
         is_alone = is_alone and event.name not in timeline.history.begun
-        if is_alone or timeline.is_inserted(event.name) or not timeline.is_in_body():
+        if is_alone or (timeline.is_inserted(event.name) and not self.is_folded) or not timeline.is_in_body():
             if not self.has_blocked:
                 self.block()
             return

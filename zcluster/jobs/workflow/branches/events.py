@@ -37,6 +37,7 @@ class Event:
         when: that deadline on the loop's clock.
         span: for a step that an earlier run has ended or cancelled, the time during which it ran.
         is_served: the workflow has already waited for this sleep, before it was known to have company.
+        is_folded: the history has neither its beginning nor, if it is a back-off, its end; see `step_retries`.
     """
 
     name: str
@@ -49,6 +50,7 @@ class Event:
     when: float = 0.0
     span: Span | None = None
     is_served: bool = False
+    is_folded: bool = False
 
     def is_ready(self) -> bool:
         return self.state is State.ENDED and (self.storing is None or self.storing.done())

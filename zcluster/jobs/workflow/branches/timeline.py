@@ -276,10 +276,11 @@ class Timeline:
             self.held[event.name] = event
         elif event.state is State.SLEEPING:
             heapq.heappush(self._sleeps, (event.when, next(_order), event))
-        if self.is_inserted(event.name):
-            self.inserted[event.name] = event
-        elif event.name not in self.history.begun:
-            self.history.add(Begun(event.name), can_wait=True)
+        if not event.is_folded and event.name not in self.history.begun:
+            if self.is_inserted(event.name):
+                self.inserted[event.name] = event
+            else:
+                self.history.add(Begun(event.name), can_wait=True)
         self.note_activity()
         self.wake()
 

@@ -274,7 +274,8 @@ class Turns:
         self._journal.suspend(sleep.wait)
 
     def _record(self, event: Event) -> None:
-        if event.name not in self._history.by_name:  # otherwise it has come late, and its entry was skipped
+        is_late = event.name in self._history.by_name  # its entry was skipped
+        if not is_late and not (event.is_folded and event.state is State.SLEEPING):
             self._history.add(Entry(event.name, event.is_cancelled))
             self._pass_entry()
         self._deliver(event)
@@ -304,7 +305,7 @@ class Turns:
         if not self._has_rested(GLANCE_S if timeline.branches.keys() <= accounted else PATIENCE_S):
             return
         timeline.leave(self._place())
-        wait = sleep.wait
+        wait = replace(sleep.wait, backoff=min(self._journal.backoffs.values(), default=None))
         if timer is not None:
             wait = replace(wait, until=timer.stored_deadline, deadline=wait.until or NEVER)
         self._journal.suspend(timeline.listeners.waking(wait))

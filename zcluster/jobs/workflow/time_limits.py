@@ -1,0 +1,64 @@
+"""The `timeout` of each try of a step."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import Any
+
+from zcluster.databases.connections import connection_care
+from zcluster.errors import TaskTimeout
+from zcluster.jobs.workflow import threads
+from zcluster.jobs.workflow.journal import Journal
+from zcluster.tasks.worker import runner
+
+
+@dataclass
+class TimeLimit:
+    """Calls a step's function, and raises TaskTimeout after `seconds`. A direct call has no journal."""
+
+    step: str
+    seconds: float
+    is_async: bool
+    journal: Journal | None = None
+
+    def __call__(self, function: Callable[[], Any]) -> Any:
+        return self._await(function) if self.is_async else self._call_on_a_thread(function)
+
+    def _error(self) -> TaskTimeout:
+        return TaskTimeout(f"a try of the step {self.step!r} ran longer than its timeout of {self.seconds:g} s")
+
+    async def _await(self, function: Callable[[], Any]) -> Any:
+        import asyncio
+
+        try:
+            async with asyncio.timeout(self.seconds) as limit:
+                return await function()
+        except TimeoutError as error:
+            if limit.expired():
+                raise self._error() from error
+            raise
+
+    def _call_on_a_thread(self, function: Callable[[], Any]) -> Any:
+        from concurrent.futures import Future
+
+        outcome: Future[Any] = Future()
+
+        def call() -> None:
+            try:
+                with connection_care(is_async=False):
+                    outcome.set_result(function())
+            except BaseException as error:
+                outcome.set_exception(error)
+
+        target = call if self.journal is None else threads.counted(self.journal, call)
+        thread = threading.Thread(target=copy_context().run, args=(target,), name="zcluster-step", daemon=True)
+        thread.start()
+        thread.join(self.seconds)
+        if outcome.done():
+            return outcome.result()
+        if self.journal is not None:
+            runner.exit_after_task()  # nothing else stops a thread
+        raise self._error()
