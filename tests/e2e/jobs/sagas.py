@@ -9,6 +9,7 @@ import time
 
 import zcluster
 from zcluster import current_job
+from zcluster.jobs.workflow import threads
 
 
 def note(tag: str, effect: str) -> int:
@@ -45,6 +46,38 @@ def trip(tag: str, ending: str) -> None:
     elif ending == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
     raise KeyError("flight")
+
+
+def book_for_ever(tag: str) -> None:
+    current_job().client.kv.put(f"pid/{tag}", b"%d" % os.getpid())
+    hang(tag)
+
+
+def release(tag: str) -> None:
+    is_same_process = current_job().client.kv.get(f"pid/{tag}") == b"%d" % os.getpid()
+    note(tag, "too early" if is_same_process else "released")
+
+
+async def sell_out(tag: str) -> None:
+    while not current_job().client.kv.get(f"effects/{tag}"):
+        await asyncio.sleep(0.05)
+    raise KeyError("flight")
+
+
+@zcluster.job(overlap=2)
+async def stuck_on_a_thread(tag: str, fails: bool) -> None:
+    run = current_job()
+    threads.PATIENCE_S = 0.2 if fails else 3600
+    run.undo("hotel", release, tag)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(run.step("hotel", asyncio.to_thread, book_for_ever, tag))
+        if fails:
+            group.create_task(run.step("flight", sell_out, tag))
+
+
+@zcluster.job
+def patient(tag: str) -> None:
+    current_job().options(retries=99, backoff=3600).step("charge", refuse, tag)
 
 
 @zcluster.job

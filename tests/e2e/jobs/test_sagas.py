@@ -8,6 +8,7 @@ import zcluster
 from tests.e2e.cli.commands import z_json
 from tests.e2e.jobs import sagas
 from tests.polling import until
+from zcluster.dashboard import records as dashboard
 
 WAIT_S = 60
 
@@ -68,3 +69,27 @@ def test_a_restarting_job_keeps_its_unique_text_and_messages_but_not_its_childre
 def test_a_restart_deletes_a_history_that_no_transaction_could(client):
     job = client.jobs.enqueue(sagas.bloated, True)
     assert (job.result(WAIT_S), job.info().steps) == (7, ["row 0 0"])
+
+
+@pytest.mark.parametrize("state", ["failed", "cancelled"])
+def test_the_process_of_a_stuck_thread_ends_before_the_compensation(client, state):
+    job = client.jobs.enqueue(sagas.stuck_on_a_thread, state, state == "failed")
+    until(lambda: effects(client, state), WAIT_S)
+    if state == "cancelled":
+        job.cancel(running=True)
+    assert (job.wait(WAIT_S).state, effects(client, state)) == (state, ["hanging", "released"])
+
+
+def test_the_commands_and_the_dashboard_show_and_end_the_back_off_of_a_step(client):
+    job, command = client.jobs.enqueue(sagas.patient, "patient"), ("-c", client.spec.directory, "jobs")
+    controls = (
+        lambda: z_json(*command, "retry", "--now", job.id),
+        lambda: z_json(*command, "retry", "--now", "--all", "--error", "bank is closed"),
+        lambda: dashboard.JOB_ACTIONS["retry_job_now"][1](job),
+        job.cancel,
+    )
+    for tries, control in enumerate(controls, 1):
+        until(lambda tries=tries: len(effects(client, "patient")) == tries and job.info().awaits_retry, WAIT_S)
+        assert z_json(*command, "show", job.id)["last_error"] == "ConnectionError: the bank is closed"
+        assert "closed; it waits to retry the step 'charge' until 2" in dashboard._summary(job.info())["note"]
+        control()

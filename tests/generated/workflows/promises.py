@@ -15,8 +15,11 @@ RAISED = ("Declined", "ExceptionGroup", "restart")
 def broken(tree: Node, notes: list[Note], unreceived: dict[str, list[str]]) -> Iterator[str]:
     yield from _messages(notes, unreceived)
     yield from _endings(tree, notes)
+    earlier: list[Note] = []
     for history in split(notes, "history"):
-        yield from _compensations(history)
+        inherits = history[0][:2] == ("history", "restart") and names(history, "cancelled")
+        yield from _compensations(history, set(names(earlier, "registering") if inherits else ()))
+        earlier = history
         yield from _order_in_runs(tree, history, names(notes, "sent"))
     for attempt in split(without_cancelled_work(notes), "history", "attempt"):
         yield from _receivers(attempt)
@@ -51,17 +54,24 @@ def _endings(tree: Node, notes: list[Note]) -> Iterator[str]:
             failures, is_cancelled, is_halted = 0, False, False
 
 
-def _compensations(notes: list[Note]) -> Iterator[str]:
-    """If a job fails or is cancelled, each compensation runs once, newest first, as the last thing before its end."""
+def _compensations(notes: list[Note], inherited: set[str]) -> Iterator[str]:
+    """If a job fails or is cancelled, each compensation runs once, newest first, as the last thing before its end.
+
+    A halt runs none. `tests.generated.sagas` judges when those that are `inherited` from before a restart may run.
+    """
     undone = list(dict.fromkeys(names(notes, "undone")))
     for index, note in enumerate(notes):
-        is_given_up = note.kind == "job" and note.name != "done"
+        is_halted = note[:2] == ("job", "failed") and names(split(notes[:index], "job")[-1], "halted")
+        if is_halted and names(notes[:index], "undoing"):
+            yield "compensations have run after a halt"
+        is_given_up = note.kind == "job" and note.name != "done" and not is_halted
         if is_given_up and (missed := set(names(notes[:index], "registered")) - set(undone)):
             yield f"the job has ended without its compensations {sorted(missed)}"
     if notes[-1][:2] not in (("job", "failed"), ("job", "cancelled")):
         if names(notes, "undoing"):
             yield f"{names(notes, 'undoing')} were undone, although the job has neither failed nor been cancelled"
         return
+    undone = [name for name in undone if name not in inherited or name in names(notes, "registered")]
     if unknown := set(undone) - set(names(notes, "registering")):
         yield f"{sorted(unknown)} were undone, but not registered"
         return

@@ -214,7 +214,9 @@ class Life(Store):
         names = (record.wait.signal, *record.wait.signals) if record.wait and record.wait.pending else ()
         return any(KEYS.signal(KEYS.data(job_id, record).ref, name) in self.data for name in names)
 
-    def run_once(self, function: Callable[..., Any], *, skip_delays: bool = False, job_id: str = "job") -> records.JobRecord:
+    def run_once(
+        self, function: Callable[..., Any], *, skip_delays: bool = False, job_id: str = "job"
+    ) -> records.JobRecord:
         """Let the time pass for which the job waits, run it, and return its new record."""
         record = self.job(job_id).record
         is_expired = bool(record.due) and not self.is_signalled(job_id)
@@ -236,7 +238,9 @@ class Life(Store):
         self._commit(write)
         return self.job(job_id).record
 
-    def _settle(self, job: transitions.Version, outcome: transitions.Outcome, policy: transitions.Policy) -> transitions.Write:
+    def _settle(
+        self, job: transitions.Version, outcome: transitions.Outcome, policy: transitions.Policy
+    ) -> transitions.Write:
         return transitions.settle(KEYS, job, outcome, policy, RUNS_MAX, self.now())
 
     def finish(self, function: Callable[..., Any]) -> Any:

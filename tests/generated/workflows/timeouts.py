@@ -12,6 +12,7 @@ from tests.generated.workflows.trees import BLOCKING_WAITS, EXPLICIT_BLOCKING_WA
 
 EARLINESS_MAX_S = 0.1
 LATENESS_MAX_S = 30
+RECEIVES = ("receive", "kept receive")
 OUTLASTING = ("finally", "catch all", "group")
 """The forms that can go on after a cancellation."""
 
@@ -44,7 +45,8 @@ class Timetable:
         cut_steps: the others, up to the end of their run.
     """
 
-    def __init__(self, tree: Node, notes: list[Note]) -> None:
+    def __init__(self, tree: Node, notes: list[Note], counted_receives: tuple[str, ...] = RECEIVES) -> None:
+        self._counted_receives = counted_receives
         self._nodes = {node.name: node for node in tree.walk()}
         self._first: dict[str, dict[str, float]] = defaultdict(dict)
         self.waits: list[Period] = []
@@ -90,9 +92,16 @@ class Timetable:
                 yield Limit(node, period, {part.name for part in node.parts[0].walk()})
 
     def blocking_waits(self, limit: Limit) -> list[Period]:
-        """Return the waits in a timeout's life that no timeout can end."""
+        """Return the waits in a timeout's life during which it stands still."""
         in_life = [wait for wait in self.waits if limit.period.start <= wait.start and wait.end <= limit.period.end]
-        return [wait for wait in in_life if self.kind_of(wait.name) in BLOCKING_WAITS]
+        blocking = [wait for wait in in_life if self.kind_of(wait.name) in BLOCKING_WAITS]
+        return [wait for wait in blocking if not self._runs_out_within(wait, limit)]
+
+    def _runs_out_within(self, wait: Period, limit: Limit) -> bool:
+        """Return whether a wait is a `receive` that has run out, and is shorter than a timeout."""
+        node = self._nodes[_node_name(wait.name)]
+        has_run_out = node.kind in self._counted_receives and wait.end - wait.start >= node.seconds - EARLINESS_MAX_S
+        return has_run_out and node.seconds < limit.node.seconds
 
     def counted(self, limit: Limit, beside: list[Period], around: list[Period]) -> float:
         """Return the time that a timeout has counted.
@@ -111,8 +120,8 @@ class Timetable:
 
 
 def expired_too_soon(tree: Node, notes: list[Note]) -> Iterator[str]:
-    """No timeout counts during a wait that it cannot end."""
-    timetable = Timetable(tree, notes)
+    """No timeout counts during a wait that it cannot end, except a shorter `receive` that runs out."""
+    timetable = Timetable(tree, notes, (*RECEIVES, "receive in a step"))
     activities = timetable.sleeps + timetable.steps + timetable.cut_steps
     for limit in timetable.limits("expired"):
         counted = timetable.counted(limit, activities, timetable.cut_steps)

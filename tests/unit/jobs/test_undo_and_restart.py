@@ -11,6 +11,7 @@ from enum import Enum
 import msgspec
 import pytest
 
+from tests.generated.workflows import simulation
 from tests.unit.jobs.flows import DAY, Flow, echo, effects, fail_first, no_effects, note, work  # noqa: F401
 from zcluster import current_job
 from zcluster.jobs import Abort
@@ -296,3 +297,26 @@ def test_a_long_history_warns_once_and_names_restart(monkeypatch, caplog):
     monkeypatch.setattr(restarting, "LONG_HISTORY", 5)
     Flow(flow).end()
     assert caplog.text.count("run.restart") == 1
+
+
+def test_an_unfit_job_names_the_way_to_give_up_and_is_kept_until_then(monkeypatch):
+    def mistaken():
+        current_job().sleep("car", 1)
+
+    monkeypatch.setattr(simulation, "POLICY", simulation.POLICY._replace(keep_failed=0))
+    life = waiting_trip()
+    record = life.run_once(Flow(mistaken).function)
+    assert (record.state, record.keep_failed, "zcluster jobs cancel" in record.error) == ("failed", None, True)
+    assert (life.cancel(), life.run().state, effects) == (True, "cancelled", ["car", "cancel car"])
+
+
+def test_restarts_keep_only_the_latest_compensations():
+    def flow(month):
+        current_job().undo("access", note, month)
+        current_job().restart(month + 1)
+
+    life, sizes = Flow(flow, 1), []
+    for _ in range(5):
+        life.run()
+        sizes.append(len(life.data))
+    assert (life.cancel(), life.end(), effects, sizes[-1]) == (True, "cancelled: ", [5], sizes[1])

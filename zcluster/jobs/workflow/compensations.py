@@ -3,12 +3,13 @@
     outcome/undo N      the Nth Compensation, from 1
     outcome/undone N    it has run. The value is empty, or the error with which it has given up
     inherited/GEN/N     a copy of one from before a restart. N is negative, so that it runs after the newer ones
+    outcome/renewed     since the restart, a step has followed a compensation
 
 A compensation is stored with its function and arguments, so running it needs no replay of the workflow, whose path a
 retry or a deploy may have changed. Storing one sets the job's `undo_signal`, which `transitions` obeys.
 
-A restarted job has yet to register its compensations again. So a cancellation before its first wait also runs the
-inherited ones, except those whose names it has registered since.
+A restarted job has yet to register its compensations again. Until then, a cancellation also runs the inherited ones of
+other names. That ends with its first wait, or with a step after a new one, so that finished work is not undone.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from zcluster.jobs.workflow import event_loop
 from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, step_write
 
 KIND: Final = "undo"
+RENEWED: Final = "renewed"
 KEPT: Final = (
     ". Its compensations are kept for a retry; to give up and run them, use cancel() or `zcluster jobs cancel`"
 )
@@ -138,6 +140,15 @@ class Registrations:
                     earlier.append(new)
             except (WrongType, TooLarge) as error:
                 journal.halt(error)
+        if step:
+            self.note_step()
+
+    def note_step(self) -> None:
+        """Drop the inherited compensations, if this step follows a new one."""
+        journal = self._journal
+        with self._lock:
+            if self._count and records.is_just_restarted(journal.record) and RENEWED not in journal.outcomes:
+                journal.store_outcome(RENEWED, RENEWED, b"")
 
     def _store(self, compensation: Compensation) -> None:
         journal = self._journal
@@ -255,7 +266,7 @@ def _remaining(journal: Journal) -> list[tuple[int, Compensation]]:
     assert journal.record.undoing is not None
     if journal.record.undoing.is_given_up:
         return []
-    if journal.record.undoing.inherits:
+    if journal.record.undoing.inherits and RENEWED not in journal.outcomes:
         _inherit(journal)
     stored = _stored(journal)
     numbers = [number for number in stored if f"{UNDONE_OUTCOMES}{number}" not in journal.outcomes]

@@ -241,7 +241,7 @@ class Run:
         """End this run, and begin the job again with these arguments, an empty history and all its retries.
 
         It keeps its id, options and unreceived messages. Its other branches end after their steps in flight, and its
-        children go on alone. Its compensations run only if it is cancelled before it waits or registers them again.
+        children go on alone. Its compensations run only if it is cancelled before it waits or has registered new ones.
 
         Raises:
             WrongType, TooLarge: as for `Jobs.enqueue`.
@@ -486,6 +486,7 @@ class Run:
         self._enter()
         stored = self._names.reserve(name, kind, is_shared)
         self._note_step(name)
+        self._compensations.note_step()
         if kind != "sleep" and not enclosing_step.get():
             self._journal.fallbacks.note_call(name)
         timeline = self._journal.timeline

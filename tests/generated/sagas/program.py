@@ -1,0 +1,210 @@
+"""Sagas from seeds. They use only public calls that release 0.7.0 has, and leave their effects in `outside`."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import zcluster
+from tests.generated.sagas.ledger import LASTING
+from zcluster import current_job
+
+BLOCKING = ("book", "inner undo", "flaky", "cards", "retried cards", "helper", "sleep", "child")
+ASYNC = ("pair", "thread beside a failure", "late thread", "reminders", "flaky beside a sleep", "slow card")
+MISTAKES = ("result", "kind", "argument")
+
+outside: Any = None
+"""The current `World`. Compensations are stored by name, so they cannot hold it."""
+
+
+class Saga(NamedTuple):
+    """A `run.restart` begins each further period. A flaky step has so many `failures`."""
+
+    parts: tuple[str, ...]
+    is_async: bool
+    periods: int
+    failures: int
+    is_doomed: bool
+
+
+def generate(seed: int) -> Saga:
+    """Return a saga. Consecutive seeds go through all kinds of parts."""
+    chance, kinds = random.Random(seed), BLOCKING + ASYNC
+    parts = [kinds[seed % len(kinds)]]
+    is_async = parts[0] in ASYNC or chance.random() < 0.4
+    parts += chance.choices(kinds if is_async else BLOCKING, k=chance.randint(0, 2))
+    chance.shuffle(parts)
+    return Saga(tuple(parts), is_async, 1 + (seed % 3 == 0), chance.choice((1, 2, 8)), chance.random() < 0.25)
+
+
+class Declined(Exception):
+    pass
+
+
+def book(key: str) -> str:
+    outside.effect("book", key)
+    return key
+
+
+def undo(key: str) -> None:
+    outside.effect("undo", key)
+
+
+def book_with_undo(key: str) -> None:
+    current_job().undo(key, undo, key)
+    book(key)
+
+
+def flaky(key: str) -> str:
+    if outside.ledger.entries.count(("refuse", key)) < outside.saga.failures:
+        outside.effect("refuse", key)
+        raise Declined(key)
+    return book(key)
+
+
+def charge(key: str) -> None:
+    if key.endswith("visa"):
+        raise Declined(key)
+    book(key)
+
+
+def mail(key: str) -> str:
+    return current_job().step(key, book, key)
+
+
+def count(key: str) -> int:
+    raise Declined("the mistaken version is used only for a stored step")
+
+
+async def later(seconds: float, function: Any, key: str) -> Any:
+    await asyncio.sleep(seconds)
+    return function(key)
+
+
+async def book_on_a_thread(key: str) -> None:
+    await asyncio.get_running_loop().run_in_executor(outside.threads, outside.book_slowly, key)
+
+
+def blocking_part(kind: str, key: str) -> None:
+    run = current_job()
+    if kind in ("book", "flaky", "helper"):
+        run.undo(key, undo, key)
+    if kind == "book":
+        run.step(key, book, key)
+    elif kind == "inner undo":
+        run.step(key, book_with_undo, key)
+    elif kind == "flaky":
+        run.options(retries=9, backoff=5).step(key, flaky, key)
+    elif kind == "helper":
+        run.step(f"welcome {key}", mail, key)
+        run.sleep(f"week {key}", 60)
+        assert run.step(f"tips {key}", mail, key) == key
+    elif kind == "sleep":
+        run.sleep(key, 60)
+    elif kind == "child":
+        run.enqueue(key, child, f"child {run.restarts} {key}").result()
+    else:
+        steps = run if kind == "cards" else run.options(retries=outside.saga.failures, backoff=5)
+        for card in (f"{key} visa", f"{key} amex"):
+            run.undo(card, undo, card)
+            with suppress(Declined):
+                steps.step(key, charge, card)
+                break
+        outside.ledger_note("credit", card)
+
+
+async def async_part(kind: str, key: str) -> None:
+    run, other = current_job(), f"{key} other"
+    run.undo(key, undo, key)
+    run.undo(other, undo, other)
+
+    async def sleep_and_book() -> None:
+        await run.aio.sleep(f"before {other}", 400)
+        await run.step(other, later, 1, book, other)
+
+    if kind == "pair":
+        await asyncio.gather(run.step(key, later, 2, book, key), run.step(other, later, 1, book, other))
+    elif kind == "flaky beside a sleep":
+        await asyncio.gather(run.options(retries=9, backoff=5).step(key, later, 1, flaky, key), sleep_and_book())
+    elif kind == "thread beside a failure":
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(run.step(key, book_on_a_thread, key))
+                group.create_task(run.step(other, later, 0.1, charge, "visa"))
+    elif kind == "late thread":
+        with suppress(TimeoutError):
+            await asyncio.wait_for(run.step(key, book_on_a_thread, key), 0.1)
+    elif kind == "slow card":
+        for seconds, card in ((99, other), (1, key)):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(run.step(key, later, seconds, book, card), 20)
+                break
+        outside.ledger_note("credit", card)
+    else:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(100):
+                for number in range(12):
+                    await run.step(f"remind {number} {key}", later, 1, outside.reminders.append, key)
+                    run.receive(key, timeout=40)
+                if outside.reminders.count(key) > 8:
+                    outside.ledger_note("overrun", key)
+
+
+def open_order() -> None:
+    run = current_job()
+    mistake = outside.mistake_for(run.id)
+    if mistake == "kind":
+        run.sleep("open", 1)
+    run.step("open", count if mistake == "result" else str.lower, "order")
+
+
+def parts(period: int) -> Any:
+    """Yield the kind and the key of each part, and do what lies between them."""
+    run, saga = current_job(), outside.saga
+    open_order()
+    for key in LASTING:
+        run.undo(key, undo, key)
+    for key in LASTING:
+        run.step(key, book, key)
+    for index, kind in enumerate((*saga.parts, "book")):
+        if outside.maybe_take("run.restart"):
+            run.restart(period + 1)
+        if outside.maybe_take("exception"):
+            if saga.is_doomed:  # this may be its last attempt
+                outside.ledger_note("doom", "")
+            raise ConnectionError
+        yield kind, f"{period} {index} {kind}"
+    if period < saga.periods:
+        run.restart(period + 1)
+    if saga.is_doomed:
+        outside.ledger_note("doom", "")
+        raise Declined("doomed")
+
+
+@zcluster.job(name="sagas:child")
+def child(key: str) -> None:
+    open_order()
+    blocking_part("book", key)
+    current_job().sleep("deliver", 60)
+
+
+@zcluster.job(name="sagas:blocking", retries=1)
+def blocking(period: int) -> None:
+    for kind, key in parts(period):
+        blocking_part(kind, key)
+
+
+@zcluster.job(name="sagas:awaiting", retries=1)
+async def awaiting(period: int) -> None:
+    for kind, key in parts(period):
+        if kind in ASYNC:
+            await async_part(kind, key)
+        else:
+            blocking_part(kind, key)
+
+
+@zcluster.job(name="sagas:with_another_parameter", retries=1)
+def with_another_parameter(period: int, currency: str) -> None:
+    raise AssertionError
