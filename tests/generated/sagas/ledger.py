@@ -66,8 +66,8 @@ class Ledger:
                 case "undo", _:
                     standing.discard(key)
                     done.add((kind, key))
-                    if key in under_way:
-                        yield f"undone before it happened: {key}"
+                    if under_way:
+                        yield f"undone before it happened: {under_way[0]}"
                     if not is_cancelled and not has_failed:
                         yield f"undone without a reason: {key}"
                     if key[0].isdigit() and int(key[0]) <= (settled if is_cancelled else period - 1):

@@ -172,7 +172,7 @@ def parts(period: int) -> Any:
         if outside.maybe_take("run.restart"):
             run.restart(period + 1)
         if outside.maybe_take("exception"):
-            if saga.is_doomed:  # this may be its last attempt
+            if saga.is_doomed and run.attempt > 1:  # its last attempt
                 outside.ledger_note("doom", "")
             raise ConnectionError
         yield kind, f"{period} {index} {kind}"

@@ -136,6 +136,9 @@ def met_too_late(tree: Node, notes: list[Note]) -> Iterator[str]:
         if limit.node.parts[0].has(*OUTLASTING):
             continue
         period, start = limit.period, limit.period.start
+        for wait in reversed(timetable.waits):  # it cannot expire before the body awaits something again
+            if timetable.kind_of(wait.name) in RECEIVES and abs(wait.end - period.end) < EARLINESS_MAX_S:
+                period = period._replace(end=wait.start)
         for wait in timetable.blocking_waits(limit):
             has_slept = any(period.start <= sleep.start < wait.start for sleep in timetable.sleeps)
             is_outlasted = wait.end >= period.start + limit.node.seconds

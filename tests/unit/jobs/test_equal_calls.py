@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import uuid
 from contextlib import suppress
@@ -93,6 +94,29 @@ def test_a_retry_credits_the_call_that_has_succeeded(form, retried):
         return pay() if retried == "job" else current_job().options(retries=1).step("pay", pay)
 
     assert Flow(flow, retries=1).end() == "amex"
+
+
+@pytest.mark.parametrize("cause", ["timeout", "failure"])
+def test_a_retry_does_not_credit_a_cancelled_call(cause):
+    async def charge(card, _client):
+        await asyncio.sleep(99 if card == "visa" else 1)
+
+    async def check():
+        await asyncio.sleep(1)
+        fail_first(cause == "failure", "check")
+
+    async def flow():
+        run, client = current_job(), threading.Lock() if cause == "timeout" else None
+        for card in ("visa", "amex"):
+            with suppress(TimeoutError, ExceptionGroup):
+                async with asyncio.timeout(9 if client else None), asyncio.TaskGroup() as group:
+                    group.create_task(run.step("charge", charge, card, client))
+                    group.create_task(run.step(f"check {card}", check))
+                break
+        fail_first(1, "mail")
+        return card
+
+    assert Flow(flow, retries=1).end().endswith("amex" if cause == "timeout" else "give this call another name")
 
 
 def test_a_retry_gives_an_equal_call_the_result_at_once():

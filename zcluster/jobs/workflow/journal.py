@@ -121,7 +121,7 @@ class Journal:
         timeline: orders the branches of an `async def`.
         in_flight: the steps that have begun and are not stored yet, on any thread.
         threads: each call that a step has in progress on another thread -> that step.
-        cancelled_after: name -> the seconds after which this run has last cancelled a call of that step.
+        cancelled_after: name -> the seconds after which this run has last cancelled that step, and if by a timeout.
         backoffs: the back-offs of steps in which this run waits, by the name of their sleep.
         places: the waits that this run has come to; see `deadlines.place_of`.
         before_wait: is called before the run is suspended.
@@ -151,7 +151,7 @@ class Journal:
         self.failed_children: dict[str, tuple[str, str]] = {}
         self.in_flight: set[object] = set()
         self.threads: dict[object, str] = {}
-        self.cancelled_after: dict[str, float] = {}
+        self.cancelled_after: dict[str, tuple[float, bool]] = {}
         self.backoffs: dict[str, records.StepBackoff] = {}
         self.places: set[str] = set()
         self.enclosures: dict[str, str] = {}

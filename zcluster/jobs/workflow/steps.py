@@ -161,7 +161,8 @@ class Call:
         return f"failure {self.serial} {self.name}"
 
     def success(self) -> bytes:
-        cancelled_after = self.journal.cancelled_after.get(self.name)
+        seconds, is_timeout = self.journal.cancelled_after.get(self.name, (None, False))
+        cancelled_after = seconds if is_timeout or self.digest else None  # only a timeout is sure to come again
         return records.encode(Success(self.digest, self.journal.epoch, self.tries, self.first, cancelled_after))
 
     def success_keys(self) -> Keys:

@@ -51,7 +51,7 @@ async def step(call: StepCall) -> Any:
         return await _OrderedStep(timeline, call).run()
     except asyncio.CancelledError:
         call.free_name()
-        journal.cancelled_after[call.name] = time.monotonic() - began
+        journal.cancelled_after[call.name] = time.monotonic() - began, _has_timed_out(journal)
         if _has_timed_out(journal):
             journal.fallbacks.note_timeout(call.name, call.event_name, time.monotonic() - began)
         raise
@@ -111,12 +111,7 @@ def _cut_after(call: StepCall) -> float | None:
     if cut := call.journal.outcomes.get(_cut_name(call)):
         return float(decode_plain(cut.value))
     success = call.later_success
-    if (
-        success
-        and success.digest
-        and success.cancelled_after is not None
-        and call.failure_name not in call.journal.outcomes
-    ):
+    if success and success.cancelled_after is not None and call.failure_name not in call.journal.outcomes:
         return success.cancelled_after
     mark = call.journal.fallbacks.kept.get(call.event_name)
     return None if mark is None else mark.seconds

@@ -28,6 +28,7 @@ from zcluster.jobs.workflow.branches.events import Event, State
 from zcluster.jobs.workflow.branches.history import Entry
 from zcluster.jobs.workflow.branches.timers import Timer
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Halt, Journal, Unfit
+from zcluster.jobs.workflow.steps import success_of
 
 if TYPE_CHECKING:
     from zcluster.jobs.workflow.branches.timeline import Timeline
@@ -52,6 +53,8 @@ def refuse_uncancelled(journal: Journal, event_name: str) -> NoReturn:
         f"an earlier run of job {journal.id!r} has cancelled the step {step!r}, but this run waits for it. Either the "
         "code has changed, or it depends on something outside its steps. A retry of the job runs that step again"
     )
+    if (success := success_of(journal, step)) and success.cancelled_after is not None:
+        message = f"the result of the step {step!r} belongs to a later call of that name; give this call another name"
     journal.end(Unfit(Conflict(message)))
 
 
