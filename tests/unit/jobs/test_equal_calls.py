@@ -24,12 +24,15 @@ def digest(value):
 
 
 def closure(number):
-    return lambda: number
+    def local():
+        return number
+
+    return local
 
 
 def values():
     closures = [closure(1), closure(2)]
-    functions = [lambda: 1, lambda: 2, str.title, str.lower, "a".upper, "b".upper, note, len, Visa(1).__eq__]
+    functions = [str.title, str.lower, "a".upper, "b".upper, note, len, Visa(1).__eq__]
     plain = [1, True, 1.0, "1", b"1", [1], (1,), {1}, {1: 2}, {2: 1}, None, date(2027, 1, 1), uuid.UUID(int=1)]
     return [*closures, *functions, *plain, Visa(1), Visa(2), Amex(1), Amex(2)]
 
@@ -43,7 +46,7 @@ def test_only_equal_calls_have_the_same_digest():
 def test_hidden_state_and_cycles_cannot_be_compared():
     cycle = []
     cycle.append(cycle)
-    assert {*map(digest, [threading.Lock(), iter([1]), {}.keys(), object(), cycle, [0] * 20_000])} == {b""}
+    assert {*map(digest, [threading.Lock(), iter([1]), {}.keys(), object(), lambda: 1, cycle, [0] * 20_000])} == {b""}
 
 
 @pytest.mark.parametrize("form", ["one run", "two runs", "direct"])
@@ -51,8 +54,11 @@ def test_hidden_state_and_cycles_cannot_be_compared():
     "users", [("ada", "ada"), ("ada", "bob"), (threading.Lock(),) * 2], ids=["equal", "other", "opaque"]
 )
 def test_a_helper_shares_its_step_only_between_equal_calls(form, users, caplog):
+    def look_up(_user):
+        return note("Ada")
+
     def helper(user):
-        return current_job().step("name", lambda _: note("Ada"), user)
+        return current_job().step("name", look_up, user)
 
     def flow():
         run = current_job()

@@ -14,7 +14,7 @@ from enum import Enum
 from functools import partial
 from hashlib import blake2b
 from pathlib import PurePath
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType, MethodType, ModuleType, NoneType
+from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, MethodType, ModuleType, NoneType
 from typing import Any, Final
 
 import msgspec
@@ -25,7 +25,7 @@ _SHOWN_IN_FULL: Final = (*_NUMBERS, NoneType, range, date, time, timedelta, Pure
 
 
 def of_call(call: partial[Any]) -> bytes:
-    """Return the digest of a call. It is empty if the call is too large, or has a part with hidden state."""
+    """Return the digest of a call. It is empty if the call is too large, or has a lambda or hidden state."""
     count = itertools.count()
 
     def digest(value: Any) -> bytes:
@@ -65,14 +65,12 @@ def _parts(value: Any) -> Iterable[object]:
         return [value.__name__]
     if kind in (MethodType, BuiltinFunctionType):
         return value.__self__, value.__qualname__
-    if kind is CodeType:
-        return value.co_code, value.co_consts, value.co_names
     name = getattr(value, "__qualname__", "") if callable(value) else ""
     if name and getattr(sys.modules.get(value.__module__), name, None) is value:
         return value.__module__, name
-    if kind is FunctionType:
+    if kind is FunctionType and value.__name__ != "<lambda>":
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
-        return value.__module__, name, value.__code__, cells, value.__defaults__, value.__kwdefaults__
+        return value.__module__, name, cells, value.__defaults__, value.__kwdefaults__
     has_attributes = hasattr(kind, "__slots__") or hasattr(value, "__dict__")
     if not has_attributes or kind.__new__ is not vars(object)["__new__"]:
         raise ValueError

@@ -187,7 +187,21 @@ class Run:
         self, name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Callable[[], Any]:
         """Reserve the name of a step, and return a function that runs or replays it, or makes its coroutine."""
-        return self._new_call(name, function, args, kwargs).prepare(inspect.iscoroutinefunction(function))
+        return self._prepare_call(self._new_call(name, function, args, kwargs), inspect.iscoroutinefunction(function))
+
+    def _prepare_call(self, call: StepCall, is_async: bool) -> Callable[[], Any]:
+        journal = self._journal
+        if is_async:
+            from zcluster.jobs.workflow.branches import awaiting
+
+            return partial(awaiting.step, call)
+        if journal.timeline is None:
+            call.warn_if_concurrent()
+        else:
+            from zcluster.jobs.workflow.branches import awaiting
+
+            awaiting.before_blocking_step(journal.timeline, call)
+        return call.run
 
     def _new_call(
         self, name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]

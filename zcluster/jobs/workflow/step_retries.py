@@ -84,7 +84,7 @@ class RetriedStep:
         self._spent: list[str] = []  # the keys of the previous folded try
         if spec.timeout:
             call.limit = TimeLimit(call.name, spec.timeout / SECOND, is_async, call.journal)
-        self._next_try = call.prepare(is_async)
+        self._next_try = run._prepare_call(call, is_async)
 
     @property
     def _tries(self) -> int:
@@ -172,7 +172,7 @@ class RetriedStep:
         else:
             self._run._begin(name, "step")
         names.calls[name] = call.number
-        self._next_try = call.prepare(self._is_async)
+        self._next_try = self._run._prepare_call(call, self._is_async)
 
     def _begin_folding(self) -> None:
         """Fold the tries from this one on, unless release 0.7.0 has made it."""

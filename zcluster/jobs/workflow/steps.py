@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -252,19 +252,6 @@ class StepCall(Call):
         """Warn if this step, whose end has no place in a history, begins beside another."""
         if self.journal.in_flight and not enclosing_step.get():
             _warn_of_lost_order(self.journal.record.function)
-
-    def prepare(self, is_async: bool) -> Callable[[], Any]:
-        """Return a function that runs or replays this call, or makes its coroutine."""
-        timeline = self.journal.timeline
-        if timeline is None and not is_async:
-            self.warn_if_concurrent()
-            return self.run
-        from zcluster.jobs.workflow.branches import awaiting
-
-        if is_async or timeline is None:
-            return partial(awaiting.step, self)
-        awaiting.before_blocking_step(timeline, self)
-        return self.run
 
     def replay(self) -> Any:
         """Return the stored result, or raise the stored exception."""
