@@ -102,7 +102,7 @@ LOCAL = _paths(
     tasks.client.backend tasks.client.cluster tasks.client.cluster_aio tasks.client.dependants tasks.client.futures
     tasks.client.inputs tasks.client.loan tasks.client.printing tasks.client.signatures tasks.interrupt tasks.options
     tasks.router tasks.running tasks.shared_files shipping.globals.changes shipping.globals.merging
-    shipping.program shipping.script shipping.selection shipping.setup.replay_plan
+    shipping.program shipping.script shipping.selection shipping.setup.replay_plan shipping.together
     shipping.setup.applying shipping.setup.preparation
     shipping.setup.module_reach shipping.setup.module_reading shipping.setup.module_values
     shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox

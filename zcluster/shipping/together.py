@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import pickle
 import sys
-from gc import get_referents
-from itertools import compress
+from itertools import chain, compress
 from typing import Any, Final
 
 from zcluster.shipping.payload import ATOMS, finds_names
 from zcluster.shipping.pickling import reducers
 from zcluster.shipping.pickling.plain import BoundedFile, Evaluated
 
-DEPTH_MAX: Final = 16
+PARTS_MAX: Final = 32
+"""For items with more parts, on average, the check costs more than a pickle for each."""
 _CONTAINERS: Final = frozenset((tuple, list, dict, set, frozenset))
 _HOOKS: Final = frozenset(
     ("__new__", "__del__", "__slots__", "__getattr__", "__getattribute__", "__reduce__", "__reduce_ex__")
@@ -46,8 +46,10 @@ def copy_result(value: Any) -> Any | None:
     """Return a copy that later calls cannot change, or None if only pickling can make one."""
     kind = type(value)
     if kind is dict or kind is list:
-        return value.copy() if ATOMS.issuperset(map(type, get_referents(value))) else None
-    if _is_plain_array(value):
+        if len(value) > PARTS_MAX or not ATOMS.issuperset(map(type, value)):
+            return None
+        return value.copy() if kind is list or ATOMS.issuperset(map(type, value.values())) else None
+    if _is_plain_array(value) and value.flags.forc:
         return value.copy(order="A")
     if _is_record(kind) and (fields := copy_result(vars(value))) is not None:
         copy = object.__new__(kind)
@@ -59,7 +61,8 @@ def copy_result(value: Any) -> Any | None:
 def _are_independent(values: list[Any]) -> bool:
     """Return whether the values consist only of atoms and built-in containers, and no container occurs twice."""
     seen: set[int] = set()
-    for _ in range(DEPTH_MAX):  # level by level, so that no Python code runs for each value
+    room = PARTS_MAX * len(values)
+    while True:  # level by level, so that no Python code runs for each value
         kinds = set(map(type, values))
         if kinds <= ATOMS or not kinds <= ATOMS | _CONTAINERS:
             return kinds <= ATOMS
@@ -67,10 +70,11 @@ def _are_independent(values: list[Any]) -> bool:
             values = list(compress(values, map(_CONTAINERS.__contains__, map(type, values))))
         expected = len(seen) + len(values)
         seen.update(map(id, values))
-        if len(seen) < expected:
+        room -= sum(map(len, values))
+        if len(seen) < expected or room < 0:
             return False
-        values = get_referents(*values)
-    return False
+        dictionaries = values if kinds == {dict} else filter(dict.__instancecheck__, values)
+        values = [*chain.from_iterable(values), *chain.from_iterable(map(dict.values, dictionaries))]
 
 
 def _is_plain_array(value: Any) -> bool:
@@ -78,7 +82,9 @@ def _is_plain_array(value: Any) -> bool:
 
 
 def _is_record(kind: type) -> bool:
-    """Return whether the pickle of an instance is just its class and its `__dict__`."""
+    """Return whether the pickle of an instance is just the name of its class and its `__dict__`."""
     if type(kind) is not type or kind.__bases__ != (object,) or "__weakref__" not in vars(kind):
+        return False
+    if getattr(sys.modules.get(kind.__module__), "__dict__", {}).get(kind.__qualname__) is not kind:
         return False
     return _HOOKS.isdisjoint(vars(kind)) and kind not in reducers.tables().by_value["result"]

@@ -120,3 +120,12 @@ def test_cycles_large_chunks_and_registered_classes_stay_separate(monkeypatch):
     monkeypatch.setitem(copyreg.dispatch_table, Record, lambda record: (int, ()))
     for items in ([cycle, []], [["x" * 200], []], [Record(1), Record(2)]):
         assert join_arguments(items, items, 200) is None
+
+
+def test_a_result_whose_class_goes_by_value_is_pickled_at_once():
+    assert copy_result(type("Record", (), {"numbers": []})()) is None  # a later call could change `numbers`
+
+
+def test_items_with_many_parts_are_not_searched():
+    items = [[[0] * 100], [[1] * 100]]
+    assert join_arguments(items, items, 10_000) is None
