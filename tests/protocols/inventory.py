@@ -103,7 +103,7 @@ LOCAL = _paths(
     tasks.client.inputs tasks.client.loan tasks.client.printing tasks.client.signatures tasks.interrupt tasks.options
     tasks.router tasks.running tasks.shared_files shipping.globals.changes shipping.globals.merging
     shipping.program shipping.script shipping.selection shipping.setup.replay_plan shipping.together
-    shipping.setup.applying shipping.setup.preparation
+    shipping.setup.applying shipping.setup.preparation shipping.pickling.markers._State
     shipping.setup.module_reach shipping.setup.module_reading shipping.setup.module_values
     shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
     tasks.worker.output actors.pickling._dump_objects shipping.payload.load_exception shipping.payload.outcome

@@ -45,7 +45,7 @@ class Kind(enum.IntEnum):
     ENVIRONMENT = 6  # the program's environment, if it has changed since the program's own definition was made
     INITIALIZER = 7  # (function, arguments), called before the first task
     DATA = 8  # the value of a mutable global, then a serial that stays the same while the object changes in place
-    IMPORTED = 9  # a global whose value belongs to an imported module: its name there, and optionally its content
+    IMPORTED = 9  # a global whose value belongs to an imported module: its name there, any content, and any label
     INHERITED = 10  # a global that has not changed since the fork
     SETUP = 11  # a part of the program's set-up; see `setup.preparation`
     EAGER = 12  # the globals that tasks may find without naming them, in the order of their definition

@@ -164,3 +164,31 @@ def test_a_swap_of_two_bare_markers_arrives_beside_the_changes_of_a_task(tmp_pat
         assert run(look) == (2, ["B"])
     """
     assert noticed(tmp_path, text, f"A, B = {kind}(), {kind}()") == []
+
+
+@pytest.mark.parametrize(("make", "read"), [("{}", "{}"), *HOLDERS[:3]])
+@pytest.mark.parametrize(("value", "notices"), [(1, []), (2, ["marks.SHARED"])])
+def test_a_lost_change_of_an_object_that_the_script_names_gives_a_notice(tmp_path, make, read, value, notices):
+    text = f"""
+        held = {make.format(f"marks.SHARED.holding({value})")}
+        assert run(lambda: {read.format("held")} is marks.SHARED)
+    """
+    assert noticed(tmp_path, text, "Box.holding = lambda box, value: vars(box).update(value=value) or box") == notices
+
+
+def test_a_change_that_the_set_up_repeats_gives_no_notice(tmp_path):
+    text = """
+        held, alias = [marks.SHARED], marks.SHARED
+        marks.SHARED.value = 5
+        assert run(lambda: (held[0].value, alias.value)) == (5, 5)
+    """
+    assert noticed(tmp_path, text) == []
+
+
+def test_a_random_generator_the_environment_and_a_cache_are_no_lost_changes(tmp_path):
+    library = "import random\nDICE = Box(random.Random())\ndef use(box): return vars(box).setdefault('cache', 3)"
+    text = """
+        held = [marks.SHARED, marks.DICE, os.environ]
+        assert marks.use(held[0]) == run(lambda: marks.use(held[0]))
+    """
+    assert noticed(tmp_path, text, library) == []

@@ -16,6 +16,7 @@ instead, the two changes are merged (`merging`). A global that the initializer h
 from __future__ import annotations
 
 import importlib
+import io
 import pickle
 import sys
 import types
@@ -25,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster.shipping.definitions import SERIAL_BYTES, GlobalName, Kind, UnpackedDefinition
 from zcluster.shipping.globals import merging
-from zcluster.shipping.pickling import rebuild
+from zcluster.shipping.pickling import markers, rebuild
 from zcluster.shipping.pickling.modules import current_script, globals_of, is_importable, is_script, refilled
 from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, is_unavailable, unavailable_class
 from zcluster.shipping.pickling.rebuild import cell_content
@@ -302,8 +303,11 @@ class Binder:
 
     def _load_imported(self, definition: UnpackedDefinition, previous: UnpackedDefinition | None) -> Any:
         """Return the object that an imported module holds, with the program's changes to its content."""
-        imported, content = pickle.loads(definition.data)
+        file = io.BytesIO(definition.data)
+        imported, content = pickle.load(file)
         ours = getattr(importlib.import_module(imported.module), imported.variable)
+        if label := file.read():
+            markers.resolve(label, ours)
         if not content:
             return ours
         globals_of(definition.name.module)[definition.name.variable] = base = ours

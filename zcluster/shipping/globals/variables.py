@@ -57,6 +57,7 @@ from zcluster.shipping.globals.reach import HARMLESS_MODULES, is_reflective, nam
 from zcluster.shipping.globals.references import Scattered, being_recorded, recording
 from zcluster.shipping.pickling import arrays, generators, rebuild
 from zcluster.shipping.pickling.bytecode import analyze
+from zcluster.shipping.pickling.markers import label_by_name
 from zcluster.shipping.pickling.modules import (
     current_script,
     exported_method,
@@ -435,7 +436,9 @@ class Variables:
         if imported is not None:
             variable.code = [imported, type(value)]
             variable.detector.add_part(globals_of(imported.module).get, imported.variable, value)
-            return Kind.IMPORTED, plain_pickle((imported, self._content_of_imported(name, imported, variable)))
+            # The set-up follows changes that are made under the library's own name.
+            label = b"" if name.variable == imported.variable else label_by_name(value, tuple(imported))
+            return Kind.IMPORTED, plain_pickle((imported, self._content_of_imported(name, imported, variable))) + label
         if _is_unseeded(name, value):
             return Kind.GLOBAL, plain_pickle(generators.new_generator(value))
         return None

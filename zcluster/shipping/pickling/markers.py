@@ -3,6 +3,8 @@
 A library may compare such a *marker* with `is`, and a copy then fails the test in silence. So inside a global, the copy
 goes with a label: the places that hold the object, and a digest of its state. A runner takes the object that its own
 library holds there if that has the same state. Otherwise it keeps the copy.
+
+An object that the script names goes by that name, and its label only shows whether the program's changes are missing.
 """
 
 from __future__ import annotations
@@ -13,9 +15,10 @@ import importlib
 import pickle
 import sys
 import types
+from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
 from zcluster.shipping.pickling.modules import goes_by_value
@@ -30,8 +33,13 @@ _CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.MethodDescr
 _NEVER: Final = (PLAIN - DATA) | {*_CODE, types.ModuleType, property, classmethod, staticmethod}
 
 adopted: Final[dict[int, Any]] = {}  # in a runner: the instances that have taken the place of a copy, by `id`
-doubts: Final[dict[Place, Any]] = {}  # in a runner: the copies that `report_doubts` has yet to judge
+doubts: Final[dict[Place, Any]] = {}  # in a runner: the copies for `report_doubts`; a _State if only a name came
 _reported: Final[set[Place]] = set()
+
+
+class _State(NamedTuple):
+    names: list[str]
+    digest: bytes
 
 
 @functools.lru_cache(maxsize=4)
@@ -50,9 +58,7 @@ def index(module_count: int, package: str = "") -> dict[int, list[Place]]:
                 add((*path, name), value)
 
     for name, module in sys.modules.copy().items():
-        top = name.partition(".")[0]
-        is_wanted = package in ("", top) and top not in ("zcluster", "builtins") and type(module) is types.ModuleType
-        if is_wanted and not goes_by_value(name) and not script.is_own_file(vars(module)):
+        if package in ("", name.partition(".")[0]) and _is_library(name):
             with suppress(Exception):  # a metaclass may make its classes unhashable
                 add((name,), module)
     return places
@@ -69,8 +75,9 @@ def held_at(place: Place) -> Any:
 class _StatePickler(pickle.Pickler):
     """Writes equal bytes for equal states in any process. The result cannot be loaded."""
 
-    def __init__(self, file: BoundedFile) -> None:
+    def __init__(self, file: BoundedFile, is_named: bool) -> None:
         super().__init__(file, 5)
+        self._ignored = script.GENERATORS if is_named else ()  # each process has its own
         self.fast = True  # the memo would tell equal strings apart
         self._seen: dict[int, tuple[int, Any]] = {}
 
@@ -88,10 +95,10 @@ class _StatePickler(pickle.Pickler):
             return value.__module__, value.__qualname__, value.__code__.co_firstlineno, value.__defaults__, cells
         if issubclass(kind, type | types.ModuleType):
             return repr(value)
-        return kind.__name__ if kind in (_thread.LockType, _thread.RLock) else None
+        return kind.__name__ if kind in (_thread.LockType, _thread.RLock) or kind.__name__ in self._ignored else None
 
 
-def _digest(value: Any, names: list[str]) -> bytes | None:
+def _digest(value: Any, names: list[str], is_named: bool = False) -> bytes | None:
     """Return a digest of an object's class and state; None if that is large or cannot be pickled.
 
     A cached property counts if it is among `names`, the attributes that the object has in the program.
@@ -103,22 +110,45 @@ def _digest(value: Any, names: list[str]) -> bytes | None:
             for name in set(names) - vars(value).keys():
                 getattr(value, name)
             value = kind, [(name, vars(value)[name]) for name in sorted(stored.union(names))]
-        _StatePickler(file).dump(value)
+        _StatePickler(file, is_named).dump(value)
     except Exception:
         return None
     return blake2b(file.getvalue(), digest_size=16).digest()
 
 
-def make_label(value: Any, places: list[Place]) -> bytes:
+def make_label(value: Any, places: list[Place], is_named: bool = False) -> bytes:
     """Return the label of an object that `index` has found at these places; empty if it is only to be copied."""
     places = [place for place in places if held_at(place) is value]
     names = list(own_attributes(value))
-    return pickle.dumps((places, names, digest), 5) if places and (digest := _digest(value, names)) else b""
+    return pickle.dumps((places, names, digest), 5) if places and (digest := _digest(value, names, is_named)) else b""
+
+
+def label_by_name(value: Any, place: Place) -> bytes:
+    """Return the label of an object that goes by its name; empty unless a pickle would be its attributes."""
+    return make_label(value, [place], is_named=True) if _pickles_attributes(value) and _is_library(place[0]) else b""
+
+
+def _is_library(name: str) -> bool:
+    module = sys.modules.get(name)
+    if name.partition(".")[0] in ("zcluster", "builtins") or type(module) is not types.ModuleType:
+        return False
+    return not goes_by_value(name) and not script.is_own_file(vars(module))
+
+
+def _pickles_attributes(value: Any) -> bool:
+    kind: Any = type(value)
+    has_own_reduction = kind.__reduce__ is not object.__reduce__ or kind.__reduce_ex__ is not object.__reduce_ex__
+    return is_plain_instance(value) and not has_own_reduction and not issubclass(kind, Mapping)
 
 
 def resolve(label: bytes, copy: Any) -> Any:
     """Return the one object of this process that fits the label, or else the copy."""
     places, names, digest = pickle.loads(label)
+    doubts.pop(places[0], None)
+    if held_at(places[0]) is copy:
+        if _pickles_attributes(copy) and _digest(copy, names, is_named=True) != digest:
+            doubts[places[0]] = _State(names, digest)
+        return copy
     fitting: dict[int, Any] = {}
     for place in places:
         if not fitting:
@@ -133,7 +163,6 @@ def resolve(label: bytes, copy: Any) -> Any:
     if len(fitting) != 1:
         doubts[places[0]] = copy
         return copy
-    doubts.pop(places[0], None)
     if type(copy) not in DATA:
         adopted.update(fitting)
     return fitting.popitem()[1]
@@ -156,11 +185,16 @@ def report_doubts() -> None:
         place, copy = doubts.popitem()
         own = held_at(place)
         kind: Any = type(copy)
-        if own is copy or place in _reported or kind.__eq__ is not object.__eq__:
+        if own is copy or place in _reported:
             continue
-        if type(own) is kind or _is_stateless(copy):
-            _reported.add(place)
-            notify(
-                f"a global holds {'.'.join(place)}, which differs between the program and its runner. Tasks get a "
-                "copy, which the library will not know by `is` or `==`. If it must, make the global in an initializer"
+        if kind is _State and _digest(own, copy.names, is_named=True) != copy.digest:  # the task may have filled caches
+            effect = "Tasks get the runner's own. If you have changed it, change a copy, or do so in an initializer"
+        elif kind.__eq__ is object.__eq__ and (type(own) is kind or _is_stateless(copy)):
+            effect = (
+                "Tasks get a copy, which the library will not know by `is` or `==`. If it must, make the global in an "
+                "initializer"
             )
+        else:
+            continue
+        _reported.add(place)
+        notify(f"a global holds {'.'.join(place)}, which differs between the program and its runner. {effect}")

@@ -500,7 +500,7 @@ class Pickler(pickle.Pickler):
         if not is_immutable and not is_root:
             name = self.name_of(value)
             if name is not None:
-                return self.refer(name)[1] if kind in CONTAINERS else None
+                return self.refer(name)[1] if kind in CONTAINERS else self._identify_named(value, name)
             if self._tokens is not None and has_identity(value):
                 self.contents[id(value)] = value
                 token = self._tokens.get(id(value))
@@ -513,6 +513,14 @@ class Pickler(pickle.Pickler):
             return None
         self._tagged = value  # it is written next, as a part of this persistent id
         return token, value
+
+    def _identify_named(self, value: Any, name: GlobalName) -> Any:
+        """Return the persistent id of a library's object that is written as its name, the first time that it is met."""
+        if id(value) in self._labels:
+            return None
+        label = markers.label_by_name(value, tuple(name))
+        self._labels[id(value)] = value, label
+        return ((float("nan"), label), value) if label else None
 
     def _meet(self, kind: type) -> None:
         """Note whether instances of a class may be markers. Only the first such instance has the libraries indexed."""
