@@ -97,7 +97,7 @@ LOCAL = _paths(
     mapreduce.driver mapreduce.keys mapreduce.scratch mapreduce.streaming.run
     services.batching.Result services.batching.batching_of services.overview services.release services.routing
     services.error_log services.figures services.scaling services.annotations services.upload_paths
-    services.schemas services.results._as_base
+    jobs.schemas services.results._as_base
     services.upload_parts services.validation.read_json services.http_calls._read_shell_argument
     tasks.client.backend tasks.client.cluster tasks.client.cluster_aio tasks.client.dependants tasks.client.futures
     tasks.client.inputs tasks.client.loan tasks.client.printing tasks.client.signatures tasks.interrupt tasks.options

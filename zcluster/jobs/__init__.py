@@ -16,8 +16,8 @@ There are five parts. Each imports only those before it, and its `__init__` list
     client     `Jobs` and `Job`, blocking and for coroutines
 
 Services and consumers share five modules of this folder: `values` and `packing` (arguments and results), `options`
-(checks), `processes` (a program's own processes) and `hooks` (`on_start` and `around`). `difference`, `restoring`
-and `field_names` serve `values`.
+(checks), `processes` (a program's own processes) and `hooks` (`on_start` and `around`). `difference`, `restoring`,
+`schemas` and `field_names` serve `values`.
 
 Four modules are here because stored values and running job runners name them: `execute` (the task that runs a job),
 `host` (the task of an own process), `retries` (`Retry` and `Abort`) and `replay` (stored exceptions). The remaining

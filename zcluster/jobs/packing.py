@@ -26,6 +26,7 @@ import msgspec
 
 from zcluster.guest import fakes
 from zcluster.jobs.difference import ATOMS, is_model, model_fields, parts
+from zcluster.jobs.schemas import validator_for
 
 MARK: Final = "\0zcluster"
 _MARK_BYTES: Final = MARK.encode()
@@ -226,7 +227,7 @@ def _from_plain(notes: Notes, kind: Any, value: Any) -> object:
         mapping.update(_convert(value, GenericAlias(dict, (key_type, item_type)), notes))
         return mapping
     if hasattr(kind, "model_validate"):  # not strictly, because the JSON form has strings for dates and the like
-        return apply_notes(kind.model_validate(value, strict=False), notes.get(id(value)))
+        return apply_notes(validator_for(kind, value)(value, strict=False), notes.get(id(value)))
     if isinstance(kind, type) and issubclass(kind, PurePath):
         return kind(value)
     if fakes.real_type(kind) is not kind:  # the annotation was evaluated under freezegun

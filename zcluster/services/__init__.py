@@ -12,7 +12,6 @@ A replica is an actor. Calls go straight to it; the store only tells callers whi
     spans                   the spans of calls, in the caller and in the replica
     http_calls, results     a replica's conversion of the gateway's arguments, and of results to JSON
     validation              `validate=True`; `annotations` reads the types, and `deploy_warnings` reports on them
-    schemas                 pydantic's schemas, for both
     responses               `Response` and `HTTPException`, with which a method chooses its answer
     upload_parts            an upload's charsets and numbers; `upload_paths` keeps it from becoming a path
     handle, routing         the caller's side; `rebalancing` chooses the calls that move

@@ -12,11 +12,11 @@ from typing import Any, Final, Union, get_origin
 
 import msgspec.inspect as kinds
 
+from zcluster.jobs.schemas import required_classes
 from zcluster.jobs.values import Converter
 from zcluster.services.annotations import Unresolved, inner_types, is_union, resolved_signature
 from zcluster.services.batching import batching_of
 from zcluster.services.http_calls import CHOOSE_VALIDATION
-from zcluster.services.schemas import required_classes
 from zcluster.services.upload_paths import has_path
 from zcluster.services.validation import Validation, Validator
 
@@ -53,7 +53,9 @@ def _parameter_warnings(method: Callable[..., Any], validation: Validation | Non
                 yield f"lets a caller name any file in {name}. Check the path, or take the content as bytes"
             schema = validator and validator.checks[name].schema
             classes = required_classes(schema) if schema else _unmade_classes(parameter.annotation, [])
-            if classes:
+            if classes and not validator and not any(_parameter_warnings(method, Validation.ON)):
+                yield f"expects {classes[0].__name__} in {name}, which JSON can fill only with validate=True"
+            elif classes:
                 yield f"expects {classes[0].__name__} in {name}, which JSON cannot fill. For HTTP, take plain values"
 
 

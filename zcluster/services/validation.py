@@ -15,20 +15,18 @@ import typing
 from collections import abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache, cached_property
+from functools import cache
 from types import GenericAlias, ModuleType, NoneType
 from typing import Any, Final
 
 import msgspec
 
 from zcluster.jobs.packing import fill_defaults, pack_atoms
+from zcluster.jobs.schemas import ITEMS_MAX, validator_for
 from zcluster.jobs.values import Converter
 from zcluster.services.annotations import Unresolved, aliased_type, all_types, is_union, metadata_of, resolved_signature
-from zcluster.services.schemas import fail_fast_validator
 
 REASONS_MAX: Final = 10
-ITEMS_MAX: Final = 1_000
-"""In an argument with more items, each collection is checked only up to its first invalid item."""
 _Parameter = inspect.Parameter
 _BATCH_TYPES: Final = (list, tuple, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
 
@@ -120,29 +118,14 @@ class _PydanticCheck(Check):
     def own_default(self) -> Any:
         return self._validate({})
 
-    @cached_property
-    def _fail_fast(self) -> Any:
-        return fail_fast_validator(self.schema)
-
     def _validate(self, fields: dict[str, Any]) -> Any:
-        validate = self._fail_fast.validate_python if _is_large(fields) else self._model.model_validate
         try:
-            return validate(fields).value
+            return validator_for(self._model, fields)(fields).value
         except self._error_class as error:
             reasons = [_pydantic_reason(one) for one in _first_errors(error)]
             raise Misfit(", ".join(reasons)) from None
         except Exception as error:  # a validator may raise anything, and its message may quote the value
             raise Misfit(str(error)) from None
-
-
-def _is_large(value: Any) -> bool:
-    items = [value]
-    for item in items:
-        if type(item) in (list, dict):
-            if len(items) + len(item) > ITEMS_MAX:
-                return True
-            items.extend(item.values() if type(item) is dict else item)
-    return False
 
 
 def _first_errors(error: Any) -> Any:

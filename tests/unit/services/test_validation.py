@@ -11,7 +11,7 @@ from datetime import date
 from decimal import Decimal
 from pathlib import Path
 from random import Random
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import attrs
 import msgspec
@@ -29,7 +29,7 @@ from zcluster.jobs.model.shell_arguments import ShellArgument
 from zcluster.services import validation
 from zcluster.services.backend import Blueprint
 from zcluster.services.definition import service_of
-from zcluster.services.http_calls import CallFailed, validate_other_call
+from zcluster.services.http_calls import CallFailed, HttpCall, validate_other_call
 from zcluster.services.validation import RejectedCall, Validation
 
 SECRET = "open-sesame"
@@ -360,3 +360,43 @@ def test_a_deploy_warns_of_paths_and_of_classes_that_json_cannot_fill(nest, vali
     made = model_of(Annotated[Tensor, pydantic.BeforeValidator(lambda _: Tensor())], arbitrary_types_allowed=True)
     for fine in (Any, object, bytes, date, Order, Sequence[int], Literal["a"], Tensor | str, Annotated[int, ""], made):
         assert found(fine) == (False, False, False), fine
+
+
+@pytest.mark.parametrize("config", [{}, {"defer_build": True}, {"hide_input_in_errors": True}, {"strict": True}])
+def test_without_the_option_a_large_model_is_checked_up_to_its_first_error(config):
+    receiver = Receiver(method_with(parameter("value", model_of(list[int], **config))), validate=None)
+    call = HttpCall(receiver.parameters, AS_JSON)
+    invalid = {"type": [SECRET] * 2000}
+    assert call.arguments([invalid], {}) == ((invalid,), {})
+    assert ": 1 validation error for Model type.0 " in call.mismatch
+    assert (SECRET in call.mismatch) != ("hide_input_in_errors" in config)
+    assert receiver([{"type": ["1"] * 2000}])["value"].type == [1] * 2000
+
+
+def test_a_large_model_keeps_its_own_model_validate():
+    class Wrapped(model_of(list[int])):
+        @classmethod
+        def model_validate(cls, value, **options):
+            return super().model_validate({"type": value}, **options)
+
+    assert Receiver(method_with(parameter("value", Wrapped)), validate=None)([[1] * 2000])["value"].type == [1] * 2000
+
+
+@pytest.mark.parametrize("validate", [True, None])
+@pytest.mark.parametrize(("option", "given"), [("str_strip_whitespace", " 1 "), ("coerce_numbers_to_str", 1)])
+def test_the_config_of_a_large_model_reaches_a_type_that_it_uses_twice(validate, option, given):
+    class Tag(NamedTuple):
+        name: str
+
+    model = model_of(model_of(list[tuple[Tag, Tag]], **{option: True}))
+    receiver = Receiver(method_with(parameter("value", model)), validate)
+    for count in (1, 2000):
+        value = receiver([{"type": {"type": [[[given], [given]]] * count}}])["value"]
+        assert set(value.type.type) == {(Tag("1"), Tag("1"))}
+
+
+@pytest.mark.parametrize("validate", [False, None])
+def test_a_deploy_advises_the_option_for_a_class_that_only_pydantic_makes(validate):
+    for annotation, is_made in [(pydantic.HttpUrl, True), (list[pydantic.SecretStr], True), (Tensor, False)]:
+        (warning,) = warnings_of(validate, take=method_with(parameter("value", annotation)))
+        assert ("validate=True" in warning) == is_made

@@ -3,22 +3,52 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from functools import lru_cache
 from typing import Any, Final
 
+ITEMS_MAX: Final = 1_000
+"""In a value with more items, each collection is checked only up to its first invalid item."""
+_CONTAINERS: Final = frozenset({list, dict})
 _COLLECTIONS: Final = frozenset(
     {"list", "deque", "tuple", "set", "frozenset", "dict", "frozendict", "ordered-dict", "counter"}
 )
 _NOT_SCHEMAS: Final = frozenset({"default", "expected", "metadata", "serialization", "custom_error_context"})
 
 
-def fail_fast_validator(schema: Any) -> Any:
+def validator_for(model: Any, value: Any) -> Any:
+    """Return a model's `model_validate`, or an equivalent that refuses this value at less cost."""
+    if _is_large(value) and getattr(model.model_validate, "__module__", "") == "pydantic.main":  # not overridden
+        return _fail_fast(model)
+    return model.model_validate
+
+
+def _is_large(value: Any) -> bool:
+    count = 0
+    pending = [value]
+    for item in pending:
+        if type(item) in _CONTAINERS:
+            count += len(item)
+            if count > ITEMS_MAX:
+                return True
+            inner = item.values() if type(item) is dict else item
+            if not _CONTAINERS.isdisjoint(map(type, inner)):
+                pending.extend(inner)
+    return False
+
+
+@lru_cache(maxsize=256)
+def _fail_fast(model: Any) -> Any:
     """Return a validator whose collections stop at their first invalid item. Pydantic keeps an error for each."""
     from pydantic_core import SchemaValidator
 
     nodes: list[Any] = []
-    schema = _copy(schema, nodes)
-    if any(map(_shows_errors_of_items, nodes)):
-        return SchemaValidator(schema)
+    schema = _copy(dict(model.__pydantic_core_schema__), nodes)  # `dict` builds a deferred schema
+    # A type that is used twice has one definition, outside its models, where their options would not reach it.
+    shares_types = any(one["type"] not in ("model", "enum") for one in schema.get("definitions", ()))
+    has_options = any(node.get("config", {}).keys() - {"title"} for node in nodes)
+    if (shares_types and has_options) or any(map(_shows_errors_of_items, nodes)):
+        return model.model_validate
+    config = next((node.get("config") for node in nodes if node.get("cls") is model), None)
     with ExitStack() as restoring:
         for node in nodes:
             if node["type"] in _COLLECTIONS:
@@ -26,7 +56,7 @@ def fail_fast_validator(schema: Any) -> Any:
             elif node["type"] in ("model", "dataclass") and vars(node["cls"]).get("__pydantic_complete__"):
                 node["cls"].__pydantic_complete__ = False  # or the class's own validator would replace this node
                 restoring.callback(setattr, node["cls"], "__pydantic_complete__", True)
-        return SchemaValidator(schema)
+        return SchemaValidator(schema, config).validate_python
 
 
 def _copy(schema: Any, nodes: list[Any]) -> Any:
