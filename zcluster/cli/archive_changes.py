@@ -76,7 +76,7 @@ def show_changes(
 
 def _suggest(app: App, undo: Undo, restore: str, keys: str) -> None:
     if len(undo.before_deletions) > STATES_MAX:
-        app.say(f"The deleted keys are spread over more than {STATES_MAX} states. For commands, list fewer changes.")
+        app.say(f"The deleted keys are spread over more than {STATES_MAX} states. Give --since or a longer prefix.")
         return
     if undo.before_deletions:
         app.say("To put back the deleted keys, and overwrite none:")
@@ -85,6 +85,7 @@ def _suggest(app: App, undo: Undo, restore: str, keys: str) -> None:
     if undo.has_puts:
         app.say("To undo the puts on keys that existed before these changes, overwriting any later value too:")
         app.say(f"{restore} --index {undo.before_all} {keys}")
+        app.say("To go back only to before a later change, give its index minus 1.")
 
 
 def _time_ms(option: str, text: str | None, default: float) -> float:

@@ -180,6 +180,13 @@ def test_a_loop_of_deletions_needs_one_command_and_churn_gets_none(tmp_path):
     assert suggested(archive, "churn") == []
 
 
+def test_a_listing_of_puts_says_how_to_undo_only_the_later_ones(tmp_path):
+    archive = generated(tmp_path, bases=1, entries=1)
+    archive.commands([wire.OP_PUT, "price", b"right"])
+    archive.commands([wire.OP_PUT, "price", b"wrong"])
+    assert "index minus 1" in run(archive, "--changes", "price").stderr
+
+
 def test_a_suggested_prefix_keeps_its_control_characters(tmp_path):
     archive = generated(tmp_path, bases=1, entries=1)
     archive.commands([wire.OP_PUT, "a'\n", b""])
