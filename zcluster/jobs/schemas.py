@@ -17,8 +17,9 @@ _NOT_SCHEMAS: Final = frozenset({"default", "expected", "metadata", "serializati
 
 def validator_for(model: Any, value: Any) -> Any:
     """Return a model's `model_validate`, or an equivalent that refuses this value at less cost."""
-    if _is_large(value) and getattr(model.model_validate, "__module__", "") == "pydantic.main":  # not overridden
-        return _fail_fast(model)
+    if _is_large(value) and getattr(model, "__pydantic_complete__", False):  # a deferred model has no schema yet
+        is_overridden = model.model_validate.__module__ != "pydantic.main"
+        return model.model_validate if is_overridden else _fail_fast(model)
     return model.model_validate
 
 
@@ -42,7 +43,7 @@ def _fail_fast(model: Any) -> Any:
     from pydantic_core import SchemaValidator
 
     nodes: list[Any] = []
-    schema = _copy(dict(model.__pydantic_core_schema__), nodes)  # `dict` builds a deferred schema
+    schema = _copy(model.__pydantic_core_schema__, nodes)
     # A type that is used twice has one definition, outside its models, where their options would not reach it.
     shares_types = any(one["type"] not in ("model", "enum") for one in schema.get("definitions", ()))
     has_options = any(node.get("config", {}).keys() - {"title"} for node in nodes)

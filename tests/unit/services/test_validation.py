@@ -365,12 +365,12 @@ def test_a_deploy_warns_of_paths_and_of_classes_that_json_cannot_fill(nest, vali
 @pytest.mark.parametrize("config", [{}, {"defer_build": True}, {"hide_input_in_errors": True}, {"strict": True}])
 def test_without_the_option_a_large_model_is_checked_up_to_its_first_error(config):
     receiver = Receiver(method_with(parameter("value", model_of(list[int], **config))), validate=None)
+    assert receiver([{"type": ["1"] * 2000}])["value"].type == [1] * 2000
     call = HttpCall(receiver.parameters, AS_JSON)
     invalid = {"type": [SECRET] * 2000}
     assert call.arguments([invalid], {}) == ((invalid,), {})
     assert ": 1 validation error for Model type.0 " in call.mismatch
     assert (SECRET in call.mismatch) != ("hide_input_in_errors" in config)
-    assert receiver([{"type": ["1"] * 2000}])["value"].type == [1] * 2000
 
 
 def test_a_large_model_keeps_its_own_model_validate():
