@@ -302,14 +302,16 @@ def test_ten_times_the_log_takes_no_more_memory(tmp_path, monkeypatch):
     archive.base()
     archive.work(100, record_bytes=100_000)
     peaks = []
-    for entry in (archive.applied.index // 10, archive.applied.index):
+    # Each comes twice: the interpreter's table of interned strings, to which paths add, may be reallocated in one.
+    for entry in (archive.applied.index // 10, archive.applied.index) * 2:
         tracemalloc.start()
         try:
             with replayed(Moment(str(archive.root), entry=entry), tmp_path) as (_, manifest):
                 peaks.append(tracemalloc.get_traced_memory()[1])
         finally:
             tracemalloc.stop()
-    assert peaks[1] - peaks[0] < manifest.files_bytes / 4  # the threads' read buffers may coincide or not
+    short, long = min(peaks[::2]), min(peaks[1::2])
+    assert long - short < manifest.files_bytes / 4  # the threads' read buffers may coincide or not
 
 
 def test_small_logs_are_fetched_side_by_side(tmp_path, monkeypatch):
