@@ -1,7 +1,7 @@
 """Name the programs that use the router, and the order in which it serves them, for `top` and the dashboard."""
 
 import os
-from itertools import pairwise
+import re
 from pathlib import Path
 
 from zcluster import platform
@@ -29,11 +29,16 @@ def _script_name(pid: int) -> str:
     Of the other arguments nothing is shown: a secret may be among them.
     """
     arguments = [os.fsencode(argument).decode(errors="replace") for argument in platform.command_line(pid)]
-    for before, argument in pairwise(without_snapshot(arguments)):
-        if before == "-c":
-            return "python -c"
-        if before == "-m":
-            return f"python -m {argument}"
-        if argument and not argument.startswith("-"):
-            return Path(argument).name
+    words = iter(without_snapshot(arguments)[1:])
+    for word in words:
+        if word == "-":
+            return "python -"
+        if word and not word.startswith("-"):
+            return Path(word).name
+        if option := re.fullmatch(r"-[A-Za-z]*?([cmWX])(.*)", word, re.DOTALL):  # those that take a value
+            value = option[2] or next(words, "")
+            if option[1] == "c":
+                return "python -c"
+            if option[1] == "m":
+                return f"python -m {value}"
     return ""

@@ -16,6 +16,7 @@ from zcluster import events
 from zcluster.cli.status import status_text
 from zcluster.cli.top import Meter, fill, frame, summary
 from zcluster.errors import Degraded
+from zcluster.status.programs import program_name
 from zcluster.status.records import Status
 from zcluster.status.replies import BalancingPolicy, RouterReply
 
@@ -152,3 +153,18 @@ def test_top_shows_the_policy_that_is_in_force(working: FakeCluster, monkeypatch
         policy = BalancingPolicy(active=active, failures=1, error="broken")
         found.status = a_status(balance="mine:last", router=RouterReply(policy=policy))
         assert summary(found)[-1] == f"Policy: {shown} · tasks start in order of arrival"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "name"),
+    [
+        ("-uc secret", "python -c"),
+        ("-csecret", "python -c"),
+        ("- --token secret", "python -"),
+        ("-W ignore -Ximporttime -u tools/report.py secret", "report.py"),
+        ("-um report secret", "python -m report"),
+    ],
+)
+def test_a_program_is_named_by_its_script_alone(monkeypatch, arguments, name):
+    monkeypatch.setattr("zcluster.platform.command_line", lambda pid: ["python", *arguments.split()])
+    assert program_name(7) == f"{name} (7)"
