@@ -460,6 +460,7 @@ def from_stored(stored: Mapping[str, Any]) -> dict[str, Any]:
     known = {name: value for name, value in stored.items() if name in Settings.__struct_fields__}
     if known.get("balance") == STORED_AUTO_BALANCE and not stored.get(_NAMED_MARK):
         known["balance"] = AUTO_BALANCE
+    known.setdefault("queue_order", "arrival")  # the only order up to 0.7.0
     return known
 
 

@@ -133,7 +133,7 @@ def test_priority_of_a_job_counts_among_tasks(cluster: Cluster, runner: str) -> 
         stack.enter_context(other_program(cluster, Path("second.py"), code))
         low = client.jobs.options(priority=-1).enqueue("notes:urgent", "low")
         high = client.jobs.enqueue("notes:urgent", "high")
-        assert order_on_one_worker(cluster, 6) == ["high", "task", "a1", "a2", "a3", "low"]
+        assert order_on_one_worker(cluster, 6) == ["high", "task", "low", "a1", "a2", "a3"]  # "low" takes its turn
         assert low.result(60) is high.result(60) is None
 
 

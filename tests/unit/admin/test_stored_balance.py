@@ -25,7 +25,11 @@ def test_each_policy_is_stored_under_a_name_that_earlier_releases_know(balance, 
 
 @pytest.mark.parametrize(("stored", "read"), [("round_robin", "auto"), ("random", "random")])
 def test_settings_of_an_earlier_release_keep_their_behaviour(stored, read):
-    assert config.from_stored({"balance": stored, "nodes": 5, "of_the_future": 1}) == {"balance": read, "nodes": 5}
+    assert config.from_stored({"balance": stored, "nodes": 5, "of_the_future": 1}) == {
+        "balance": read,
+        "nodes": 5,
+        "queue_order": "arrival",
+    }
 
 
 @pytest.mark.parametrize("name", config.NAMED_BALANCERS)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from zcluster.tasks.protocol import TaskId
@@ -51,12 +51,15 @@ class Model:
 
     def hand_out(self, batches: dict[int, list[Call]]) -> None:
         """Check the assignments of one turn."""
+        before = list(self.waiting)
         for worker, batch in batches.items():
             assert self.waiting.issuperset(batch)
             self.waiting.difference_update(batch)
             self.held[worker] += batch
         assert not self.waiting or all(self.held.values()), "a worker idles while a task waits"
         heads = {self.line(call): call.arrival for call in sorted(self.waiting, key=lambda call: -call.arrival)}
+        lengths = Counter(map(self.line, self.waiting))
+        in_groups = [call for call in before if lengths[self.line(call)] <= len(self.held)]
         for line in list(self._overtaken_by):
             if line not in heads or self._workers_of(line):
                 del self._overtaken_by[line]
@@ -70,13 +73,15 @@ class Model:
                 assert all(call.priority >= priority for priority, _ in heads), f"{call} overtakes a higher priority"
             equals = {line: arrival for line, arrival in heads.items() if line[0] == batch[-1].priority}
             if equals and min(equals.values()) < batch[-1].arrival:
-                self._check_overtaking(self.line(batch[-1]), equals)
+                self._check_overtaking(self.line(batch[-1]), equals, in_groups)
 
-    def _check_overtaking(self, served: LineKey, heads: dict[LineKey, int]) -> None:
+    def _check_overtaking(self, served: LineKey, heads: dict[LineKey, int], in_groups: list[Call]) -> None:
         oldest = min(heads.values())
         assert any(calls[-1].arrival < oldest for calls in self.held.values()), "no worker is kept for the oldest task"
         own = sum(all(self.line(call) == served and not call.is_dropped for call in c) for c in self.held.values())
-        for line in heads:
+        for line, arrival in heads.items():
+            if any(call.priority == line[0] and call.arrival < arrival for call in in_groups):
+                continue  # it may not overtake a group, which has at most one task for each worker
             assert own <= self._workers_of(line) + 1, f"{served} got a worker, but {line} has fewer"
             if not self._workers_of(line):
                 assert served not in self._overtaken_by[line], f"{line} starves: {served} has had two turns"

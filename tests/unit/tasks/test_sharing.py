@@ -12,7 +12,8 @@ from tests.unit.tasks.dispatcher_bench import A, B, Bench
 from tests.unit.tasks.sharing_world import FUNCTIONS, PRIORITIES, World
 from zcluster.base.types import MS, SECOND
 from zcluster.config import BALANCERS
-from zcluster.tasks.protocol import AHEAD, RESUBMITTED, TaskId
+from zcluster.tasks.protocol import AHEAD, REPORT_DEATH, RESUBMITTED, TaskId
+from zcluster.tasks.router.lines import Lines
 
 TINY = MS // 100
 HOUR = 3600 * SECOND
@@ -38,11 +39,11 @@ def warm(world: World, workers: int, programs: list[int], latency_ns: int = MS /
 
 
 def two_programs() -> Bench:
-    """Return a dispatcher without workers, in which four tasks of A wait, and then four of B."""
+    """Return a dispatcher without workers, in which ten tasks of A wait, and then ten of B."""
     bench = Bench()
     for client in (A, B):
         bench.client(client)
-        bench.submit(1, 2, 3, 4, client=client)
+        bench.submit(*range(1, 11), client=client)
     return bench
 
 
@@ -155,8 +156,8 @@ def test_spare_worker_goes_to_the_oldest_task() -> None:
 
 def test_task_that_goes_ahead_keeps_the_place_of_its_program() -> None:
     bench = two_programs()
-    bench.submit(9, flags=AHEAD)
-    assert [bench.worker(key).workers[0].tasks[0].id for key in (1, 2)] == [TaskId(A, 9), TaskId(B, 1)]
+    bench.submit(19, flags=AHEAD)
+    assert [bench.worker(key).workers[0].tasks[0].id for key in (1, 2)] == [TaskId(A, 19), TaskId(B, 1)]
 
 
 def test_recall_after_a_router_restart_leaves_no_work_behind() -> None:
@@ -232,3 +233,33 @@ def test_policy_of_a_user_places_each_task_for_good() -> None:
     assert len(bench.done(1, 1, ns=TINY).workers[0].tasks) == 2
     bench.now += SECOND
     assert bench.take().workers == []
+
+
+class Barrier(list):
+    @property
+    def is_over(self):
+        return all(call.started_at is not None for call in self)
+
+
+@each_policy
+@pytest.mark.parametrize("order", ["turns", "arrival"])
+def test_groups_that_must_run_together_finish_in_either_order(balance: str, order: str) -> None:
+    for seed in seeds(30, balance):
+        rng = random.Random(seed)
+        world, workers = World(seed, balance, order), rng.randint(2, 5)
+        busy, *others = warm(world, workers, list(range(rng.randint(3, 5))))
+        count = rng.choice([workers, 30])
+        for _ in range(count):
+            world.submit(busy, rng.randint(20, 90) * MS, function=b"g")
+        world.run(MS)
+        for client in [busy, *others] if count == workers else others:
+            group = Barrier(world.submit(client, 20 * MS, function=b"g") for _ in range(rng.randint(2, workers)))
+            for call in group:
+                call.awaited = group
+        world.finish()
+
+
+@pytest.mark.parametrize(("takes_turns", "priority"), [(True, 5), (False, 0)])
+def test_order_of_arrival_ignores_the_priority_of_a_job(takes_turns: bool, priority: int) -> None:
+    job = SimpleNamespace(client=SimpleNamespace(process=1), priority=5, flags=REPORT_DEATH)
+    assert Lines(takes_turns).key_of(job)[0] == priority

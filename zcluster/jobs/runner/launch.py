@@ -248,7 +248,8 @@ class Launchers:
 
         @lru_cache
         def pool_for(priority: int) -> TaskPool:
-            return pool.options(priority=priority) if priority and self._cluster is not None else pool
+            """A job of a negative priority takes turns with tasks, or a steady load would starve it."""
+            return pool.options(priority=priority) if priority > 0 and self._cluster is not None else pool
 
         return lambda claims, priority: pool_for(priority).submit_calls(task, claims, flags)
 

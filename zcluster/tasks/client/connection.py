@@ -425,7 +425,9 @@ class Link:
         self.channel.close()
         self.files.close()
         if isinstance(sys.exception(), SystemExit | None):  # any other exception tells the user enough
-            _report_dropped(dropped, "the client was closed")
+            is_last = all(link.closed for link in list(_links))
+            effect = "" if is_last else ". Stopping a running task ends its process, with what other tasks keep there"
+            _report_dropped(dropped, f"the client was closed{effect}")
 
     def count_awaited(self) -> int:
         """Count the submitted tasks that are neither finished nor being cancelled, without the chunks of a `map`."""

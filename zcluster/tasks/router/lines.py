@@ -5,17 +5,21 @@ Among those, the line with the oldest task comes first, and then the one that ha
 
 The oldest waiting task is overtaken only while its line has a worker with earlier tasks. So tasks that wait for earlier
 ones never occupy all workers, provided that each worker holds its tasks in order; `Queue` ensures that.
+
+A line with no more tasks than there are workers is never overtaken, since they may have to run together, as at a
+barrier. Two such groups would otherwise hold some of the workers each, for ever.
 """
 
 from __future__ import annotations
 
 from bisect import insort
 from collections import Counter, deque
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterator
 from itertools import chain, zip_longest
 from operator import attrgetter
 
 from zcluster.base.types import NEVER
+from zcluster.tasks.protocol import REPORT_DEATH
 from zcluster.tasks.router.task import QUEUED, Task, Worker
 
 Line = deque[Task]
@@ -25,7 +29,7 @@ class Lines:
     """The lines of all programs. A task that ends while it is here stays in its line, and is skipped by its state.
 
     Args:
-        takes_turns: False puts all programs of a priority into one line.
+        takes_turns: False puts all programs of a priority into one line, and ignores the priorities of jobs.
     """
 
     def __init__(self, takes_turns: bool) -> None:
@@ -37,7 +41,10 @@ class Lines:
         """Return the priority and the program of a task's line. A task without a client belongs to no program."""
         if task.client is None:
             return 0, None
-        return task.priority, task.client.process if self._takes_turns else None
+        if self._takes_turns:
+            return task.priority, task.client.process
+        is_job = task.flags & REPORT_DEATH
+        return 0 if is_job else task.priority, None
 
     def line_of(self, task: Task) -> Line:
         priority, program = self.key_of(task)
@@ -62,7 +69,7 @@ class Lines:
             for program, line in lines.items():
                 lines[program] = deque(task for task in line if task.state is QUEUED)
 
-    def next_turn(self, workers: Iterable[Worker]) -> tuple[Line | None, int]:
+    def next_turn(self, workers: Collection[Worker]) -> tuple[Line | None, int]:
         """Return the line that has the turn, and the arrival of the oldest task in the other lines of its priority."""
         lines = self._most_urgent()
         if len(lines) <= 1:
@@ -73,7 +80,9 @@ class Lines:
         if self.key_of(oldest[0]) not in map(self.key_of, earlier):
             return oldest, second[0].arrival
         held = Counter(map(self.key_of, last_tasks))
-        chosen = min((oldest, *lines), key=lambda line: held[self.key_of(line[0])])
+        first_group = min((line[0].arrival for line in lines if len(line) <= len(workers)), default=NEVER)
+        candidates = [line for line in lines if line[0].arrival <= first_group]
+        chosen = min((oldest, *candidates), key=lambda line: held[self.key_of(line[0])])
         rival = second if chosen is oldest else oldest
         return chosen, rival[0].arrival
 
