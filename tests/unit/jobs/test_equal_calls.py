@@ -135,3 +135,7 @@ def test_a_retry_gives_an_equal_call_the_result_at_once():
         fail_first(1, "mail")
 
     assert (Flow(flow, retries=1).end(), effects) == (None, ["charge", "handled", "charge", "mail", "mail"])
+
+
+def test_large_arguments_are_not_read():
+    assert {*map(digest, [bytes(2**21), "x" * 2**21, [bytes(2**19)] * 4])} == {b""}

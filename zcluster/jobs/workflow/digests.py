@@ -5,7 +5,6 @@ Pickles would not do. They differ for equal values, and making one runs the prog
 
 from __future__ import annotations
 
-import itertools
 import sys
 from collections.abc import Iterable
 from datetime import date, time, timedelta
@@ -19,18 +18,21 @@ from typing import Any, Final
 
 import msgspec
 
-PARTS_MAX: Final = 10_000
+BYTES_MAX: Final = 1_000_000
+PART_BYTES: Final = 100  # what each value counts besides its length
 _NUMBERS: Final = (int, float, complex, Decimal)
 _SHOWN_IN_FULL: Final = (*_NUMBERS, NoneType, range, date, time, timedelta, PurePath, type, MethodDescriptorType)
 
 
 def of_call(call: partial[Any]) -> bytes:
     """Return the digest of a call. It is empty if the call is too large, or has a lambda or hidden state."""
-    count = itertools.count()
+    size_bytes = 0
 
     def digest(value: Any) -> bytes:
+        nonlocal size_bytes
         kind = type(value)
-        if next(count) > PARTS_MAX:
+        size_bytes += PART_BYTES + (len(value) if issubclass(kind, bytes | bytearray | str | list | tuple) else 0)
+        if size_bytes > BYTES_MAX:
             raise ValueError
         if issubclass(kind, bytes | bytearray):
             data = value
