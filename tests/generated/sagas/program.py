@@ -163,9 +163,9 @@ def open_order() -> None:
 def parts(period: int) -> Any:
     """Yield the kind and the key of each part, and do what lies between them."""
     run, saga = current_job(), outside.saga
-    open_order()
     for key in LASTING:
         run.undo(key, undo, key)
+    open_order()
     for key in LASTING:
         run.step(key, book, key)
     for index, kind in enumerate((*saga.parts, "book")):

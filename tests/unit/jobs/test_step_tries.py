@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import pytest
 
@@ -151,3 +152,90 @@ def test_a_compensation_waits_for_a_try_that_has_timed_out():
             timed_out.set()
 
     assert ("TaskTimeout" in Flow(flow).end(), effects) == (True, ["book", "release"])
+
+
+@pytest.mark.parametrize("form", ["fallback", "deeper", "retried"])
+def test_the_inner_failures_of_old_tries_do_not_pile_up(form):
+    def pay():
+        run = current_job()
+        with suppress(ConnectionError):
+            if form == "deeper":
+                run.step("bank", run.step, "visa", fail_first, 999, "visa")
+            else:
+                run.options(retries=7 * (form == "retried"), backoff=1).step("visa", fail_first, 999, "visa")
+        sizes.append(len(life.data))
+        return run.step("amex", fail_first, 12, "amex")
+
+    life, sizes = Flow(lambda: current_job().options(retries=99, backoff=1).step("pay", pay)), []
+    while effects.count("amex") < 13:
+        life.run()
+    assert (sizes[-1], effects.count("visa")) == (sizes[-4], 13 * (8 if form == "retried" else 1))
+
+
+def test_a_late_try_keeps_the_failure_of_a_declined_card():
+    def pay():
+        for card, failures in (("visa", 99), ("amex", 8)):
+            with suppress(ConnectionError):
+                current_job().step("charge", fail_first, failures, card)
+                break
+        fail_first(10, "mail")
+        return card
+
+    assert Flow(lambda: current_job().options(retries=99, backoff=1).step("pay", pay)).end() == "amex"
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_a_try_that_has_timed_out_begins_no_further_step(is_direct):
+    released, ended = threading.Event(), threading.Event()
+
+    def book():
+        released.wait()
+        try:
+            current_job().step("confirm", note, "too late")
+        finally:
+            ended.set()
+
+    def flow():
+        with suppress(zcluster.TaskTimeout):
+            current_job().options(timeout=0.01).step("book", book)
+        released.set()
+        ended.wait()
+        current_job().step("confirm", note, "fallback")
+
+    life = Flow(flow)
+    assert (flow() if is_direct else life.end(), effects) == (None, ["fallback"])
+
+
+def test_the_inner_step_of_a_try_that_has_timed_out_does_not_hold_up_the_back_off():
+    released = threading.Event()
+
+    def hang():
+        if not released.wait(20):
+            note("held up")
+
+    def flow():
+        run = current_job()
+        run.options(timeout=0.1, retries=1, backoff=DAY).step("book", run.step, "request", hang)
+
+    life = Flow(flow)
+    life.run()
+    assert (life.info().awaits_retry, effects) == (True, [])
+    released.set()
+
+
+def test_a_try_that_has_timed_out_can_still_register_its_compensation():
+    timed_out = threading.Event()
+
+    def book():
+        timed_out.wait()
+        current_job().undo("hotel", note, "release hotel")
+
+    def flow():
+        current_job().undo("car", note, "release car")
+        try:
+            current_job().options(timeout=0.01).step("hotel", book)
+        finally:
+            timed_out.set()
+
+    Flow(flow).end()
+    assert effects == ["release hotel", "release car"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import date
 from enum import Enum
@@ -14,7 +15,9 @@ import pytest
 from tests.generated.workflows import simulation
 from tests.unit.jobs.flows import DAY, Flow, echo, effects, fail_first, no_effects, note, work  # noqa: F401
 from zcluster import current_job
+from zcluster.coordination import steps
 from zcluster.jobs import Abort
+from zcluster.jobs.calls import bulk
 from zcluster.jobs.workflow import restarting
 
 
@@ -320,3 +323,86 @@ def test_restarts_keep_only_the_latest_compensations():
         life.run()
         sizes.append(len(life.data))
     assert (life.cancel(), life.end(), effects, sizes[-1]) == (True, "cancelled: ", [5], sizes[1])
+
+
+@pytest.mark.parametrize("has_compensation", [False, True])
+def test_a_purge_spares_kept_compensations(has_compensation):
+    def purge():
+        life.seconds += 1
+        with life._simulated_clock():
+            return steps.run(life.client.kv, bulk.purge("failed", "default", None, None, None))
+
+    life = waiting_trip() if has_compensation else Flow(lambda: (current_job().step("car", int), 1 / 0), retries=1)
+    life.run()
+    assert life.run_once(Flow(lambda: current_job().sleep("car", 1)).function).is_unfit
+    assert purge() == (not has_compensation)
+
+
+@pytest.mark.parametrize("failing", ["charge 2", "mail 2"])
+def test_a_cancellation_does_not_undo_a_period_once_the_next_has_begun(failing):
+    def flow(month):
+        run = current_job()
+        for effect in (f"charge {month}", f"mail {month}"):
+            run.step(effect, fail_first, effect == failing, effect)
+        run.undo("refund", note, f"refund {month}")
+        return run.restart(2) if month == 1 else "done"
+
+    life = Flow(flow, 1, retries=1)
+    life.run()
+    life.run()
+    assert (life.cancel(), life.info().state) == (True, "cancelled")
+    life.retry()
+    assert (life.end(), sorted(effects)) == ("done", sorted(["charge 1", "mail 1", "charge 2", "mail 2", failing]))
+
+
+@pytest.mark.parametrize("first", ["undo", "step", "sleep"])
+def test_a_lasting_clean_up_that_comes_after_a_step_warns(first, caplog):
+    def flow(month):
+        run = current_job()
+        if first == "step":
+            run.step("load", int)
+        elif first == "sleep":
+            run.sleep("month", DAY)
+        run.undo("access", note, "revoke")
+        run.step("charge", int)
+        run.undo("refund", note, month)
+        return month == 3 or run.restart(month + 1)
+
+    Flow(flow, 1).end()
+    assert ("'access'" in caplog.text, "'refund'" in caplog.text) == (first != "undo", False)
+
+
+def test_no_run_waits_for_the_background_thread_of_a_finished_step(caplog):
+    begun, released = threading.Event(), threading.Event()
+
+    def upload():
+        begun.set()
+        released.wait(5)  # only a run that waits gets that far
+        note("uploaded")
+
+    async def start():
+        asyncio.get_running_loop().run_in_executor(pool, upload)
+        begun.wait()
+
+    async def flow():
+        current_job().undo("upload", note, "deleted")
+        await current_job().step("upload", start)
+        await current_job().aio.sleep("day", DAY)
+
+    with ThreadPoolExecutor() as pool:
+        life = Flow(flow)
+        life.run()
+        released.set()
+    assert (life.seconds < 10, caplog.text) == (True, "")
+
+
+@pytest.mark.parametrize("restarts", [1, 2, 3])
+def test_a_cancellation_just_after_any_restart_cleans_up_once(restarts):
+    def flow():
+        book(current_job(), "access")
+        current_job().restart()
+
+    life = Flow(flow)
+    for _ in range(restarts):
+        life.run()
+    assert (life.cancel(), life.end(), effects) == (True, "cancelled: ", ["access"] * restarts + ["cancel access"])

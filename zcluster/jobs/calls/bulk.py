@@ -19,7 +19,7 @@ from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Busy, Error, InvalidInput, TooLarge, Unknown
 from zcluster.jobs import options
 from zcluster.jobs.calls import leftovers, search
-from zcluster.jobs.calls.overview import listing, read
+from zcluster.jobs.calls.overview import has_compensations, listing, read
 from zcluster.jobs.calls.room import transact
 from zcluster.jobs.calls.single_job import StoredJob, cancel_write, function_name, named_queues, retry_write
 from zcluster.jobs.model import records, retention, transitions
@@ -104,7 +104,10 @@ class _Purge:
 
     def decide(self, job: StoredJob) -> Steps[Write | None]:
         record = job.record
-        if not self._selection.matches(record) or record.runner:  # a cancelled job's process may not have ended yet
+        stays = not self._selection.matches(record) or bool(record.runner)  # a cancelled job's process may still run
+        if not stays and record.state == "failed" and record.is_unfit:
+            stays = yield from has_compensations(QueueKeys(job.queue), job.id, record)
+        if stays:
             if record.has_data:
                 self.unselected.add(records.reference(job.id, record.created))
             return None

@@ -120,8 +120,11 @@ def has_compensations(keys: QueueKeys, job_id: str, record: JobRecord) -> Steps[
     """Return whether a cancellation would leave a job compensations to run."""
     if (yield from read(undo_signal(keys, job_id, record))) is not None:
         return True
-    inherited = keys.data(job_id, record).inherited(record.generation)
-    return records.is_just_restarted(record) and bool((yield from listing(inherited, limit=1)))
+    data = keys.data(job_id, record)
+    if not records.is_just_restarted(record) or not (yield from listing(data.inherited(record.generation), limit=1)):
+        return False
+    is_history_old = (yield from read(data.history)) == records.OLD_HISTORY
+    return is_history_old or (yield from read(data.outcomes + records.RENEWED)) is None
 
 
 def waiting_for(

@@ -3,13 +3,13 @@
     outcome/undo N      the Nth Compensation, from 1
     outcome/undone N    it has run. The value is empty, or the error with which it has given up
     inherited/GEN/N     a copy of one from before a restart. N is negative, so that it runs after the newer ones
-    outcome/renewed     since the restart, a step has followed a compensation
+    outcome/renewed     a step or a wait has begun since the restart
 
 A compensation is stored with its function and arguments, so running it needs no replay of the workflow, whose path a
 retry or a deploy may have changed. Storing one sets the job's `undo_signal`, which `transitions` obeys.
 
-A restarted job has yet to register its compensations again. Until then, a cancellation also runs the inherited ones of
-other names. That ends with its first wait, or with a step after a new one, so that finished work is not undone.
+Until a restarted job begins a step or a wait, a cancellation counts as one just before the restart, and also runs the
+inherited compensations of other names. Any later, they would undo finished work.
 """
 
 from __future__ import annotations
@@ -32,15 +32,14 @@ from zcluster.errors import Error, InvalidInput, TooLarge, Unpicklable, WrongTyp
 from zcluster.jobs.calls.overview import listing
 from zcluster.jobs.model import records, transitions
 from zcluster.jobs.model.exceptions import describe
-from zcluster.jobs.model.records import UNDO_OUTCOMES, UNDONE_OUTCOMES, Compensation
+from zcluster.jobs.model.records import RENEWED, UNDO_OUTCOMES, UNDONE_OUTCOMES, Compensation
 from zcluster.jobs.model.transitions import Raised, Write
 from zcluster.jobs.options import NAME_LENGTH_MAX, checked_name
 from zcluster.jobs.retries import Abort, Retry
 from zcluster.jobs.workflow import event_loop
-from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, step_write
+from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, setting, step_write
 
 KIND: Final = "undo"
-RENEWED: Final = "renewed"
 KEPT: Final = (
     ". Its compensations are kept for a retry; to give up and run them, use cancel() or `zcluster jobs cancel`"
 )
@@ -117,6 +116,10 @@ class Registrations:
                 self._stored_at[compensation.name] = max(at, self._stored_at.get(compensation.name, 0))
         return registered
 
+    @cached_property
+    def _handed_on(self) -> set[tuple[str, bytes]]:
+        return {(one.name, one.call) for one in _inherited(self._journal).values()}
+
     def add(self, name: str, call: partial[Any], latest_step_at: int) -> None:
         """Store a compensation, unless an earlier run has. If it cannot be stored, fail the job past any handler.
 
@@ -140,14 +143,12 @@ class Registrations:
                     earlier.append(new)
             except (WrongType, TooLarge) as error:
                 journal.halt(error)
-        if step:
-            self.note_step()
 
     def note_step(self) -> None:
-        """Drop the inherited compensations, if this step follows a new one."""
+        """Drop the inherited compensations, because a step or a wait begins."""
         journal = self._journal
         with self._lock:
-            if self._count and records.is_just_restarted(journal.record) and RENEWED not in journal.outcomes:
+            if records.is_just_restarted(journal.record) and RENEWED not in journal.outcomes and self._handed_on:
                 journal.store_outcome(RENEWED, RENEWED, b"")
 
     def _store(self, compensation: Compensation) -> None:
@@ -158,6 +159,13 @@ class Registrations:
         signal = transitions.undo_signal(journal.keys, journal.id, journal.record)
         journal.commit(replace(write, others=((signal, b""),)))
         self._count += 1
+        is_late = journal.record.generation == 1 and RENEWED in journal.outcomes  # once for each job
+        if is_late and (compensation.name, compensation.call) in self._handed_on:
+            LOGGER.warning(
+                "a cancellation soon after a restart would miss the compensation %r. If it must always run, register "
+                "it before the first step or wait",
+                compensation.name,
+            )
 
 
 def _is_same(earlier: bytes, new: bytes, *, is_replayed: bool) -> bool:
@@ -219,13 +227,17 @@ def hand_on(journal: Journal) -> None:
         journal.commit(Write(copy, journal.get(copy), value))
 
 
+def _inherited(journal: Journal) -> dict[str, Compensation]:
+    """Return what `hand_on` has copied, by the name that each would have among the outcomes."""
+    copies = journal.listed(journal.data.inherited(journal.record.generation))
+    return {UNDO_OUTCOMES + number: records.decode_compensation(copy.value) for number, copy in copies.items()}
+
+
 def _inherit(journal: Journal) -> None:
-    prefix = journal.data.inherited(journal.record.generation)
     renewed = {compensation.name for number, compensation in _stored(journal).items() if number > 0}
-    for key, value in journal.read(partial(listing, prefix)).items():
-        name, compensation = UNDO_OUTCOMES + key.removeprefix(prefix), records.STEP.read(key, value).value
-        if name not in journal.outcomes and records.decode_compensation(compensation).name not in renewed:
-            journal.store_outcome(name, KIND, compensation)
+    for name, compensation in _inherited(journal).items():
+        if name not in journal.outcomes and compensation.name not in renewed:
+            journal.store_outcome(name, KIND, records.encode(compensation))
 
 
 # -- running them -----------------------------------------------------------------------------------------------------
@@ -277,10 +289,9 @@ def _remaining(journal: Journal) -> list[tuple[int, Compensation]]:
 def _calling(journal: Journal, number: int, compensation: Compensation) -> Iterator[None]:
     """Surround the call of a compensation, and store that it has run. For its inner steps, it counts as a step."""
     began, failure = time.time_ns(), ""
-    token = enclosing_step.set(f"{compensation.name}\tundo {number}")
-    number_token = _running.set(number)
     try:
-        yield
+        with setting(enclosing_step, f"{compensation.name}\tundo {number}"), setting(_running, number):
+            yield
     except Retry:
         raise
     except Abort as error:
@@ -288,8 +299,5 @@ def _calling(journal: Journal, number: int, compensation: Compensation) -> Itera
         LOGGER.exception("job %s has given up its compensation %r", journal.id, compensation.name)
     except Exception as error:
         raise CompensationFailed(f"{compensation.name!r} has raised {describe(error).error}") from error
-    finally:
-        _running.reset(number_token)
-        enclosing_step.reset(token)
     journal.check_going()  # the function may have swallowed a wait
     journal.store_outcome(f"{UNDONE_OUTCOMES}{number}", "undone", failure.encode(), began)

@@ -7,8 +7,7 @@ import itertools
 import os
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from contextvars import Token
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import FrameType
 from typing import Any, Final, NamedTuple, NoReturn
@@ -25,12 +24,12 @@ from zcluster.jobs.model.request import Options
 from zcluster.jobs.values import PLAIN, UNTYPED, decode_plain, signature_of
 from zcluster.jobs.workflow import children, compensations, digests
 from zcluster.jobs.workflow.call_site import Use
-from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step
+from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, setting
 from zcluster.jobs.workflow.run import Child, EndedSleep, Run, current
 from zcluster.jobs.workflow.step_names import repeated, sharing_warning
 from zcluster.jobs.workflow.step_retries import is_retried
 from zcluster.jobs.workflow.steps import encode_result
-from zcluster.jobs.workflow.time_limits import TimeLimit
+from zcluster.jobs.workflow.time_limits import TimeLimit, check_in_time
 
 _LOCAL: Final = "__zcluster_run__"
 
@@ -192,19 +191,13 @@ class DirectRun(Run):
     def _trying(self, name: str, spec: JobSpec, tries: int) -> Iterator[None]:
         """Surround a try. If another is to follow, suppress its exception, and free the names of its inner steps."""
         first_inner = len(self._order)
-        tokens: list[Token[Any]] = [enclosing_step.set(name)]
-        if spec.timeout:  # the stack of another thread does not lead to this run
-            tokens.append(current.set(self))
-        try:
-            yield
+        try:  # with a timeout, the try may be on another thread, whose stack does not lead to this run
+            with setting(enclosing_step, name), setting(current, self) if spec.timeout else nullcontext():
+                yield
         except Exception as error:
             if not is_retried(spec, tries, error):
                 raise
             self._used.difference_update(self._order[first_inner:])
-        finally:
-            for token in tokens:
-                with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                    token.var.reset(token)
 
     def _hand_out(self, name: str, begin: Callable[[], Coroutine[Any, Any, Any]], use: Use) -> Any:
         return begin()
@@ -287,6 +280,7 @@ class DirectRun(Run):
 
     def _begin(self, name: str, kind: str, is_shared: bool = False) -> None:
         """Reserve the name of a step. Unlike `Run._begin`, this never finds a stored value."""
+        check_in_time()
         if options.checked_name("the name of a step", name) in self._used:
             raise repeated(name)
         self._used.add(name)

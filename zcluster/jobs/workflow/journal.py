@@ -7,9 +7,11 @@ stores nothing: it gets `Replaced` instead. While the store is unavailable or fu
 from __future__ import annotations
 
 import logging
+import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
@@ -41,6 +43,8 @@ DRAIN_POLL_S: Final = 0.005
 
 enclosing_step: Final[ContextVar[str]] = ContextVar("zcluster.jobs.step", default="")
 """The name of the step whose function is being called."""
+enclosing_limits: Final[ContextVar[tuple[threading.Event, ...]]] = ContextVar("zcluster.jobs.limits", default=())
+"""For each enclosing try that `time_limits` has put on a thread, an event that is set when it times out."""
 
 
 class Suspend(BaseException):
@@ -87,6 +91,16 @@ Ending = Suspend | Replaced | Halt
 ENDINGS: Final = (Suspend, Replaced, Halt)
 
 
+@contextmanager
+def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # an abandoned coroutine is closed in another context
+            variable.reset(token)
+
+
 def patiently(call: Callable[[], T]) -> T:
     """Repeat a call of the store, which must be safe to repeat, until the store carries it out."""
     warned = False
@@ -121,6 +135,8 @@ class Journal:
         timeline: orders the branches of an `async def`.
         in_flight: the steps that have begun and are not stored yet, on any thread.
         threads: each call that a step has in progress on another thread -> that step.
+        returned: the steps whose first call has returned in this run.
+        leftovers: name -> the keys of that step's failures and back-offs that this run has come to.
         cancelled_after: name -> the seconds after which this run has last cancelled that step, and if by a timeout.
         backoffs: the back-offs of steps in which this run waits, by the name of their sleep.
         places: the waits that this run has come to; see `deadlines.place_of`.
@@ -151,6 +167,8 @@ class Journal:
         self.failed_children: dict[str, tuple[str, str]] = {}
         self.in_flight: set[object] = set()
         self.threads: dict[object, str] = {}
+        self.returned: set[str] = set()
+        self.leftovers: defaultdict[str, list[str]] = defaultdict(list)
         self.cancelled_after: dict[str, tuple[float, bool]] = {}
         self.backoffs: dict[str, records.StepBackoff] = {}
         self.places: set[str] = set()
@@ -199,12 +217,12 @@ class Journal:
     @cached_property
     def steps(self) -> dict[str, StepRecord]:
         """The steps of earlier runs, by name."""
-        return self._list(self.data.steps)
+        return self.listed(self.data.steps)
 
     @cached_property
     def outcomes(self) -> dict[str, StepRecord]:
         """The stored facts other than steps, by name: failures of steps, results of children, and the like."""
-        return self._list(self.data.outcomes)
+        return self.listed(self.data.outcomes)
 
     def load(self) -> None:
         """Fill the cached properties, before several threads can ask for them."""
@@ -243,7 +261,7 @@ class Journal:
                 return halt.value.decode()
         return own
 
-    def _list(self, prefix: str) -> dict[str, StepRecord]:
+    def listed(self, prefix: str) -> dict[str, StepRecord]:
         listing = patiently(lambda: self.connect().kv.list(prefix))
         found = {}
         for key, value in listing.items():
@@ -432,7 +450,8 @@ class Journal:
     @contextmanager
     def flying(self, step: object) -> Iterator[None]:
         """Count a step as in flight. It is added before the check, so that `drain` cannot miss it."""
-        self.in_flight.add(step)
+        if not enclosing_limits.get():  # otherwise the enclosing step stands for it, until that times out
+            self.in_flight.add(step)
         try:
             self.check_going()
             yield

@@ -57,6 +57,7 @@ from zcluster.jobs.workflow.receiving import ReceiveCall
 from zcluster.jobs.workflow.step_names import StepNames
 from zcluster.jobs.workflow.step_retries import RetriedStep, StepOptions
 from zcluster.jobs.workflow.steps import Call, StepCall
+from zcluster.jobs.workflow.time_limits import check_in_time
 from zcluster.jobs.workflow.unawaited import UnawaitedSteps
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
@@ -248,14 +249,14 @@ class Run:
         """
         call = compensations.checked_call(name, function, args, kwargs)
         self._refuse_in_compensation("undo")
-        self._enter()
+        self._enter(may_be_late=True)
         self._compensations.add(name, call, self._names.latest_at)
 
     def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """End this run, and begin the job again with these arguments, an empty history and all its retries.
 
         It keeps its id, options and unreceived messages. Its other branches end after their steps in flight, and its
-        children go on alone. Its compensations run only if it is cancelled before it waits or has registered new ones.
+        children go on alone. Its compensations run only if it is cancelled before its next step or wait.
 
         Raises:
             WrongType, TooLarge: as for `Jobs.enqueue`.
@@ -526,9 +527,11 @@ class Run:
         number = self._names.count_call(name)
         return Call(self._journal, name, number, self._names.used, first=number)
 
-    def _enter(self) -> None:
+    def _enter(self, *, may_be_late: bool = False) -> None:
         """Prepare for a step or a wait. The first one makes the job a workflow."""
         journal = self._journal
+        if not may_be_late:
+            check_in_time()
         journal.check_going()
         with self._preparing:
             if journal.before_wait is None:

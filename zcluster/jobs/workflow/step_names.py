@@ -115,13 +115,14 @@ class StepNames:
         self.calls[name] = number = self.calls.get(name, 0) + 1
         return number
 
-    def free_inside(self, outer: str) -> None:
-        """Let the next try of a step replay the steps that its function has made in this run."""
-        journal = self._journal
+    def free_inside(self, outer: str) -> list[str]:
+        """Let the next try of a step replay the steps that its function has made in this run, and return those."""
+        journal, freed = self._journal, []
         for name in [name for name, enclosing in list(journal.enclosures.items()) if enclosing == outer]:
-            self.free_inside(name)
+            freed += [name, *self.free_inside(name)]
             del journal.enclosures[name]
             self.used.discard(name)
             self.calls.pop(name, None)
             self.received.pop(name, None)
             journal.read_again(name)
+        return freed

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
@@ -27,7 +27,7 @@ from zcluster.jobs.model.records import StepBackoff, Wait
 from zcluster.jobs.options import Duration, checked_duration
 from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.workflow import deadlines, waits
-from zcluster.jobs.workflow.journal import LOGGER, step_write
+from zcluster.jobs.workflow.journal import LOGGER, setting, step_write
 from zcluster.jobs.workflow.steps import StepCall, enclosing_tries
 from zcluster.jobs.workflow.time_limits import TimeLimit
 
@@ -49,6 +49,7 @@ class StepOptions(TypedDict, total=False):
 DEFAULTS: Final[Mapping[str, Any]] = {"retries": 0, "backoff": 0, "retry_on": None, "backoff_max": None, "jitter": 0}
 NAMES: Final = (*DEFAULTS, "timeout")
 TRIES_KEPT: Final = 5
+DELETIONS_MAX: Final = 50  # they must fit into one transaction of any store
 
 
 def checked(chosen: Mapping[str, Any]) -> JobSpec:
@@ -108,23 +109,17 @@ class RetriedStep:
                     await self._run._sleep_async(name, pause, is_folded=bool(self._folded))
             self._advance()
 
-    @property
-    def _inner_tries(self) -> str:
-        return f"{self._call.tries}.{self._tries}" if self._tries > 1 else self._call.tries
-
     @contextmanager
     def _trying(self) -> Iterator[None]:
         """Surround a try, and suppress its exception if another one is to follow."""
-        token = enclosing_tries.set(self._inner_tries)
+        outer = self._call.tries
         try:
-            yield
+            with setting(enclosing_tries, f"{outer}.{self._tries}" if self._tries > 1 else outer):
+                yield
         except Exception as error:
             if not is_retried(self._spec, self._tries, error):
                 raise
             self._error = describe(error)
-        finally:
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                enclosing_tries.reset(token)
 
     @contextmanager
     def _backing_off(self) -> Iterator[tuple[str, int]]:
@@ -137,9 +132,12 @@ class RetriedStep:
             text = "job %r (%s) will try the step %r again in %g s, after try %d: %s"
             LOGGER.warning(text, journal.id, self._run.function, call.name, pause / SECOND, self._tries, error.error)
         self._run._enter()
+        sleep_keys = [journal.data.steps + name, journal.data.outcomes + deadlines.outcome_name(Wait(name))]
+        journal.leftovers[call.name] += sleep_keys
+        inner = {one: journal.leftovers.pop(one, []) for one in self._run._names.free_inside(call.name)}
         if self._folded:
-            self._fold(name)
-        self._run._names.free_inside(call.name)
+            self._fold(inner)
+            self._spent = [*sleep_keys, journal.data.outcomes + call.failure_name]
         until = deadlines.of(journal, Wait(name), pause)
         journal.backoffs[name] = StepBackoff(until, call.name, error.error, error.error_type)
         try:
@@ -147,18 +145,17 @@ class RetriedStep:
         finally:
             del journal.backoffs[name]
 
-    def _fold(self, sleep: str) -> None:
-        """Let replays go on at the try that has just failed, and delete the one before it."""
-        journal, call, data = self._journal, self._call, self._journal.data
-        inner = [name for name, outer in list(journal.enclosures.items()) if outer == call.name]
-        if self._spent:
-            spent = self._spent + [
-                f"{data.outcomes}failure {journal.epoch} 1{self._inner_tries} {one}" for one in inner[-1:]
-            ]
-            write = step_write(data.outcomes + self._folded, "folded", b"%d" % call.number)
-            journal.commit(replace(write, expected=journal.get(write.key), others=tuple((key, None) for key in spent)))
-        deadline = deadlines.outcome_name(Wait(sleep))
-        self._spent = [data.steps + sleep, data.outcomes + deadline, data.outcomes + call.failure_name]
+    def _fold(self, inner: Mapping[str, list[str]]) -> None:
+        """Let replays go on at the try that has just failed. Delete the one before it, and its inner steps' leftovers.
+
+        Those of a name that has succeeded stay; see `Call.later_success`.
+        """
+        journal = self._journal
+        spent = self._spent + [key for name, keys in inner.items() if name not in journal.steps for key in keys]
+        if spent:
+            write = step_write(journal.data.outcomes + self._folded, "folded", b"%d" % self._call.number)
+            deletions = tuple(dict.fromkeys(spent[:DELETIONS_MAX]).items())
+            journal.commit(replace(write, expected=journal.get(write.key), others=deletions))
 
     def _advance(self) -> None:
         """Prepare the next try, or in a replay the latest of the folded ones."""
@@ -185,4 +182,5 @@ class RetriedStep:
             journal.flush_history()
             journal.store_outcome(name, "folded", b"%d" % call.number)
         self._folded = name
+        journal.leftovers[call.name].append(journal.data.outcomes + name)
         call.number = int(journal.outcomes[name].value)

@@ -16,7 +16,7 @@ import operator
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
@@ -36,7 +36,7 @@ from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.transitions import Keys
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.values import Signature
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Unfit, enclosing_step, step_write
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Unfit, enclosing_step, setting, step_write
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 FAILURE_HEADER_BYTES: Final = records.STEP_HEADER_BYTES + len("failure")
@@ -207,19 +207,17 @@ class Call:
     def attempting(self) -> Iterator[None]:
         """Store the exception of the block, or raise the stored one. The function may then try that step again."""
         self.began = time.time_ns()
-        token = enclosing_step.set(self.name)
-        try:
-            self.repeat_failure()
-            yield
-        except Exception as error:
-            self.used_names.discard(self.name)
-            self.journal.fallbacks.failures.append(error)
-            if not isinstance(error, Retry) and self.failure_name not in self.journal.outcomes:
-                self.store_failure(error)
-            raise
-        finally:
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                enclosing_step.reset(token)
+        with setting(enclosing_step, self.name):
+            try:
+                self.repeat_failure()
+                yield
+            except Exception as error:
+                self.journal.leftovers[self.name].append(self.journal.data.outcomes + self.failure_name)
+                self.used_names.discard(self.name)
+                self.journal.fallbacks.failures.append(error)
+                if not isinstance(error, Retry) and self.failure_name not in self.journal.outcomes:
+                    self.store_failure(error)
+                raise
 
 
 @dataclass(eq=False)
@@ -303,6 +301,8 @@ class StepCall(Call):
         assert self._block is not None
         self.uncommitted.store(name, write, self._block)
         self._has_result = True
+        if self.number == 1:
+            journal.returned.add(name)
 
     def free_name(self) -> None:
         """Let the workflow try a cancelled step again. If it had just ended, the next call gets its result."""

@@ -2,6 +2,7 @@
 
 Such a thread could have its effect after the compensation that undoes it. So a run of a job with compensations does not
 end before its threads have. If they take too long, it ends its process, and the next run replays up to the same point.
+A thread that a successful step has left in the background does not hold up a wait.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, TypeVar, TypeVarTuple
 
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, enclosing_step
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Suspend, enclosing_step
 from zcluster.platform.clock import monotonic
 from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner
@@ -44,7 +45,8 @@ def pauses(journal: Journal, has_returned: bool) -> Iterator[float]:
     if has_returned and journal.ending is None and not journal.is_cancelled():
         return
     deadline = monotonic() + PATIENCE_S
-    while (journal.threads or journal.in_flight) and not interrupt.requested:
+    in_background = journal.returned if isinstance(journal.ending, Suspend) else set()
+    while (set(journal.threads.values()) - in_background or journal.in_flight) and not interrupt.requested:
         if monotonic() >= deadline:
             deadline += PATIENCE_S
             _give_up(journal)

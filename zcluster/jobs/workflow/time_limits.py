@@ -11,8 +11,14 @@ from typing import Any
 from zcluster.databases.connections import connection_care
 from zcluster.errors import TaskTimeout
 from zcluster.jobs.workflow import threads
-from zcluster.jobs.workflow.journal import Journal
+from zcluster.jobs.workflow.journal import Journal, Replaced, enclosing_limits
 from zcluster.tasks.worker import runner
+
+
+def check_in_time() -> None:
+    """End the thread of a try that has timed out, before it takes a name from the next try or suspends the run."""
+    if any(timed_out.is_set() for timed_out in enclosing_limits.get()):
+        raise Replaced
 
 
 @dataclass
@@ -45,8 +51,10 @@ class TimeLimit:
         from concurrent.futures import Future
 
         outcome: Future[Any] = Future()
+        timed_out = threading.Event()
 
         def call() -> None:
+            enclosing_limits.set((*enclosing_limits.get(), timed_out))
             try:
                 with connection_care(is_async=False):
                     outcome.set_result(function())
@@ -59,6 +67,7 @@ class TimeLimit:
         thread.join(self.seconds)
         if outcome.done():
             return outcome.result()
+        timed_out.set()
         if self.journal is not None:
             runner.exit_after_task()  # nothing else stops a thread
         raise self._error()
