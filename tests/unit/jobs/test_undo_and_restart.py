@@ -326,7 +326,7 @@ def test_restarts_keep_only_the_latest_compensations():
 
 
 @pytest.mark.parametrize("has_compensation", [False, True])
-def test_a_purge_spares_kept_compensations(has_compensation):
+def test_a_purge_spares_kept_compensations(has_compensation, caplog):
     def purge():
         life.seconds += 1
         with life._simulated_clock():
@@ -335,7 +335,7 @@ def test_a_purge_spares_kept_compensations(has_compensation):
     life = waiting_trip() if has_compensation else Flow(lambda: (current_job().step("car", int), 1 / 0), retries=1)
     life.run()
     assert life.run_once(Flow(lambda: current_job().sleep("car", 1)).function).is_unfit
-    assert purge() == (not has_compensation)
+    assert (purge(), "not purged" in caplog.text) == (not has_compensation, has_compensation)
 
 
 @pytest.mark.parametrize("failing", ["charge 2", "mail 2"])

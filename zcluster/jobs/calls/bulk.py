@@ -7,6 +7,7 @@ is interrupted can simply be repeated.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -30,6 +31,7 @@ from zcluster.jobs.model.transitions import Write
 from zcluster.platform.clock import monotonic
 
 PAGE: Final = 200
+LOGGER: Final = logging.getLogger("zcluster.jobs")
 BATCH: Final = 20
 """The jobs of one transaction, on any backend. Each takes up to six operations, and the lowest limit is etcd's 128."""
 PAUSE_SHARE: Final = 1.0
@@ -86,6 +88,8 @@ def purge(
         yield from sweep.revisit(level, purging.decide)
     for name in (yield from named_queues(queue)):
         yield from sweep.patiently(partial(leftovers.delete_all, QueueKeys(name), purging.unselected))
+    if purging.has_spared:
+        LOGGER.warning("failed jobs whose compensations have not run are not purged; retry or cancel them")
     return sweep.count
 
 
@@ -94,10 +98,12 @@ class _Purge:
 
     Attributes:
         unselected: the REFs of the jobs with data that the purge does not apply to.
+        has_spared: one of them stays only for its compensations.
     """
 
     def __init__(self, selection: Selection) -> None:
         self.unselected: set[str] = set()
+        self.has_spared = False
         self._selection = selection
         self._held: dict[tuple[str, str], StoredJob] = {}  # by queue and id
         self._needs: dict[Parent, bool] = {}
@@ -107,6 +113,7 @@ class _Purge:
         stays = not self._selection.matches(record) or bool(record.runner)  # a cancelled job's process may still run
         if not stays and record.state == "failed" and record.is_unfit:
             stays = yield from has_compensations(QueueKeys(job.queue), job.id, record)
+            self.has_spared |= stays
         if stays:
             if record.has_data:
                 self.unselected.add(records.reference(job.id, record.created))
