@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,7 +16,7 @@ from zcluster import current_job
 from zcluster.coordination import steps
 from zcluster.jobs.calls import bulk, search, single_job
 from zcluster.jobs.model.backlog import Backlog
-from zcluster.jobs.workflow import step_retries
+from zcluster.jobs.workflow import step_retries, time_limits
 
 FORMS = ("plain", "inner step", "async", "under a timeout", "beside a sleep")
 
@@ -239,3 +241,11 @@ def test_a_try_that_has_timed_out_can_still_register_its_compensation():
 
     Flow(flow).end()
     assert effects == ["release hotel", "release car"]
+
+
+def test_the_thread_of_a_try_closes_its_database_connections(monkeypatch):
+    connections = SimpleNamespace(close_all=lambda: note(threading.current_thread()))
+    monkeypatch.setitem(sys.modules, "django.db", SimpleNamespace(connections=connections))
+    monkeypatch.setattr(time_limits, "uses_django", lambda: True)
+    thread = time_limits.TimeLimit("query", DAY, is_async=False)(threading.current_thread)
+    assert effects == [thread]

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any
 
-from zcluster.databases.connections import connection_care
+from zcluster.databases.connections import uses_django
 from zcluster.errors import TaskTimeout
 from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.journal import Journal, Replaced, enclosing_limits
@@ -56,10 +57,11 @@ class TimeLimit:
         def call() -> None:
             enclosing_limits.set((*enclosing_limits.get(), timed_out))
             try:
-                with connection_care(is_async=False):
-                    outcome.set_result(function())
+                outcome.set_result(function())
             except BaseException as error:
                 outcome.set_exception(error)
+            if uses_django():  # this thread's connections would stay open until the garbage collector finds them
+                sys.modules["django.db"].connections.close_all()
 
         target = call if self.journal is None else threads.counted(self.journal, call)
         thread = threading.Thread(target=copy_context().run, args=(target,), name="zcluster-step", daemon=True)
