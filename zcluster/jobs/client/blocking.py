@@ -403,7 +403,7 @@ class Jobs(BaseJobs["Client"]):
     ) -> int:
         """Delete the jobs that are done, failed or cancelled, as `state` says, and return their number.
 
-        A job stays while its process is still ending, or while its parent may need its result.
+        A job stays while its process is still ending, its parent may need its result, or its compensations are kept.
 
         Args:
             older_than: only jobs that have ended at least this long ago.
