@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
@@ -190,6 +191,20 @@ def test_worker_is_not_lent_for_other_tasks(bench: Bench, what: str) -> None:
         status = RETURNED if what == "through the router" else RETURNED | ANSWERED
         assert not bench.done(key, number, ns=LONG if what == "long" else MS // 10, status=status).workers
     bench.now += DEFER_NS
+    bench.take()
+
+
+def test_next_offer_is_for_a_worker_that_the_client_lacks(bench: Bench) -> None:
+    """A loan for another function replaces the earlier ones."""
+    first, second = bench.d.workers.values()
+    for function in (b"f", b"g"):
+        task = SimpleNamespace(id=TaskId(A, 1), flags=LOANABLE, function=function, context=C)
+        for worker in [first] * Loans.IN_A_ROW:
+            bench.d.loans.answered(task, worker, 1)
+        assert (first.borrower, second.borrower) == (A, 0)
+        for worker in [first] * Loans.IN_A_ROW + [second]:
+            bench.d.loans.answered(task, worker, 1)
+        assert (first.borrower, second.borrower) == (A, A)
     bench.take()
 
 

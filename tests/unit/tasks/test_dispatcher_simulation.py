@@ -452,6 +452,7 @@ def left_over(dispatcher: Dispatcher) -> dict[str, Any]:
 @pytest.mark.parametrize("seed", range(deep(4)))
 def test_every_task_ends_once_and_nothing_is_left(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Loans, "IN_A_ROW", 1)
+    monkeypatch.setattr(Loans, "IN_A_ROW_AGAIN", 1)
     world = World(seed)
     for _ in range(3_000):
         world.step()

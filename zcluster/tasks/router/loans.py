@@ -51,6 +51,8 @@ class Loans:
 
     IN_A_ROW: Final = 8
     """Length of the streak that earns a loan."""
+    IN_A_ROW_AGAIN: Final = 13
+    """The same, for a worker that the client may have already. It is odd, because two workers answer in turns."""
     SHORT_CHUNK_NS: Final = 8 * MS
     DEATHS_MAX: Final = 100
 
@@ -60,6 +62,7 @@ class Loans:
         self._workers, self._placement, self._queue = workers, placement, queue
         self._out, self._accounts = out, accounts
         self._streaks: dict[int, _Streak] = {}  # by client
+        self._offered: dict[int, Loan] = {}  # the latest, by client
         self._ledgers: dict[int, _Ledger] = {}  # by worker
         self._deaths: OrderedDict[TaskId, str] = OrderedDict()  # unregistered task -> the worker that died under it
 
@@ -76,8 +79,13 @@ class Loans:
         if streak is None or streak.loan != loan:
             streak = self._streaks[client] = _Streak(loan)
         streak.length += 1
-        if streak.length >= self.IN_A_ROW and not worker.silent and self._placement.is_auto:
+        is_repeated = worker.borrower == client and self._offered.get(client) == loan
+        needed = self.IN_A_ROW_AGAIN if is_repeated else self.IN_A_ROW
+        if streak.length >= needed and not worker.silent and self._placement.is_auto:
             streak.length = 0
+            if self._offered.get(client) != loan:  # the client then ends its other loans
+                self._take_back(client)
+            self._offered[client] = loan
             worker.borrower = client
             worker.out.loan = loan
             self._out.mark_worker(worker)
@@ -86,6 +94,10 @@ class Loans:
         self._streaks.pop(client, None)
         for task_id in [task_id for task_id in self._deaths if task_id.client == client]:
             del self._deaths[task_id]
+        self._take_back(client)
+
+    def _take_back(self, client: int) -> None:
+        self._offered.pop(client, None)
         for worker in self._workers.values():
             if worker.borrower == client:
                 worker.borrower = 0
