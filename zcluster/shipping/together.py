@@ -11,16 +11,34 @@ import sys
 from itertools import chain, compress
 from typing import Any, Final
 
-from zcluster.shipping.payload import ATOMS, finds_names
+import msgspec
+
+from zcluster.shipping.payload import ATOMS, BY_NAME, Singles, finds_names
 from zcluster.shipping.pickling import reducers
 from zcluster.shipping.pickling.plain import BoundedFile, Evaluated
+from zcluster.tasks.protocol import INLINE_BYTES_MAX
 
 PARTS_MAX: Final = 32
 """For items with more parts, on average, the check costs more than a pickle for each."""
+CONTAINERS_MAX: Final = 8
 _CONTAINERS: Final = frozenset((tuple, list, dict, set, frozenset))
+_Rows = list[dict[str, int | float | str | bool | None]]
 _HOOKS: Final = frozenset(
     ("__new__", "__del__", "__slots__", "__getattr__", "__getattribute__", "__reduce__", "__reduce_ex__")
 ) | {"__getstate__", "__setstate__", "__getnewargs__", "__getnewargs_ex__"}
+
+
+class Nameless(Evaluated):
+    """Arguments that fit into a message and name nothing of the program, so that their pickle needs no search."""
+
+
+class _RowPickler(pickle.Pickler):
+    """Refuses the subclasses that `_look_like_rows` lets pass. Exactly built-in values never come to this hook."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is not Singles and type(value) is not Singles:
+            raise TypeError
+        return NotImplemented
 
 
 def join_arguments(calls: object, items: list[Any], bytes_max: int) -> object | None:
@@ -31,14 +49,17 @@ def join_arguments(calls: object, items: list[Any], bytes_max: int) -> object | 
             return calls if sum(item.nbytes for item in items) <= bytes_max else None
         if _is_record(kind):  # a runner that lacks the class fails each call alike
             items = list(map(vars, items))
-    if not _are_independent(items):
+    are_rows = kind is dict and _look_like_rows(items)
+    if not are_rows and not _are_independent(items):
         return None
     file = BoundedFile(bytes_max)
     try:
-        pickle.dump(calls, file, 5)
-    except Exception:  # they are too big, or their class has no name
+        (_RowPickler if are_rows else pickle.Pickler)(file, 5).dump(calls)
+    except Exception:  # they are too big, or their class is refused or has no name
         return None
     data = file.getvalue()
+    if are_rows and len(data) < INLINE_BYTES_MAX and data.find(BY_NAME) < 0:
+        return Nameless(pickle.loads, data)
     return Evaluated(pickle.loads, data) if kind in _CONTAINERS or finds_names(data, True) else None
 
 
@@ -46,9 +67,7 @@ def copy_result(value: Any) -> Any | None:
     """Return a copy that later calls cannot change, or None if only pickling can make one."""
     kind = type(value)
     if kind is dict or kind is list:
-        if len(value) > PARTS_MAX or not ATOMS.issuperset(map(type, value)):
-            return None
-        return value.copy() if kind is list or ATOMS.issuperset(map(type, value.values())) else None
+        return _copy_tree(value)
     if _is_plain_array(value) and value.flags.forc:
         return value.copy(order="A")
     if _is_record(kind) and (fields := copy_result(vars(value))) is not None:
@@ -56,6 +75,36 @@ def copy_result(value: Any) -> Any | None:
         vars(copy).update(fields)
         return copy
     return None
+
+
+def _copy_tree(container: Any, seen: set[int] | None = None) -> Any | None:
+    """Copy a small tree of dictionaries, lists and atoms. Return None for any other, or if a part occurs twice."""
+    if len(container) > PARTS_MAX:
+        return None
+    copy = container.copy()
+    for key, part in copy.items() if type(copy) is dict else enumerate(copy):
+        if type(key) is not str and type(key) not in ATOMS:
+            return None
+        if type(part) not in ATOMS:
+            seen = seen or {id(container)}
+            if type(part) not in (dict, list) or id(part) in seen or len(seen) >= CONTAINERS_MAX:
+                return None
+            seen.add(id(part))
+            copy[key] = _copy_tree(part, seen)
+            if copy[key] is None:
+                return None
+    return copy
+
+
+def _look_like_rows(items: list[Any]) -> bool:
+    """Return whether the items are separate, flat dictionaries. This takes half the time of `_are_independent`."""
+    if len(items[0]) > PARTS_MAX:
+        return False
+    try:
+        msgspec.convert(items, _Rows)
+    except Exception:
+        return False
+    return len(set(map(id, items))) == len(items)
 
 
 def _are_independent(values: list[Any]) -> bool:

@@ -43,7 +43,18 @@ class Key:
     part: object = field(hash=False)
 
 
-KINDS = [Record, Unloadable, Heir, Slotted]
+class Text(str):
+    def __repr__(self):
+        return f"Text({self.part!r})"
+
+
+def text_with(part):
+    text = Text("a")
+    text.part = part
+    return text
+
+
+KINDS = [Record, Unloadable, Heir, Slotted, text_with, lambda part: {"a": text_with(part)}]
 KINDS += [lambda part: {Key(part): 1}, lambda part: OrderedDict(a=part), lambda part: bytearray(1)]
 KINDS += [lambda part: [part], lambda part: {"a": part}, lambda part: (part, 1), lambda part: [part, part]] * 3
 
@@ -109,8 +120,10 @@ def test_a_copied_result_stays_as_it_was_returned():
         expected, copy = alone(repr, value), copy_result(value)
         if copy is not None:
             copied += 1
+            changed = alone(change, value)
             change(value)
             assert repr(copy) == expected, seed
+            assert change(copy) == changed, seed  # a part that occurred twice still does
     assert copied > 100
 
 

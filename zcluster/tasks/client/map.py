@@ -24,8 +24,9 @@ from zcluster.errors import Error, Unpicklable
 from zcluster.platform.clock import monotonic
 from zcluster.shipping import payload
 from zcluster.shipping.pickling.futures import Futures
+from zcluster.shipping.pickling.plain import plain_pickle
 from zcluster.shipping.program import Compared, Program
-from zcluster.shipping.together import join_arguments
+from zcluster.shipping.together import Nameless, join_arguments
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.chunks import CHUNK_NS, Chunker, duration_in
@@ -45,6 +46,8 @@ SINGLE_PER_WORKER: Final = 16
 CHUNKS_PER_WORKER_MAX: Final = 256
 AHEAD_NS: Final = 16 * MS
 """The work in flight per worker when chunks are small."""
+FLUSH_S: Final = 0.004
+"""Chunks share a message, but the workers do not wait longer than this for further ones to be pickled."""
 UNREAD: Final = 4
 """When the consumer reads the input: unconsumed chunks allowed per chunk in flight. This keeps the workers busy while
 one slow task delays the results behind it."""
@@ -91,6 +94,9 @@ class Chunk:
         self.inputs: Futures | None = {} if len(items) == 1 else None
         try:
             arguments = owner.arguments_for(items)
+            if arguments and type(arguments[0]) is Nameless:
+                self.payload = plain_pickle(arguments)
+                return
             self.prepared, self.payload, self.buffers = owner.program.add_arguments(
                 owner.prepared, arguments, {}, owner.files, self.inputs, owner.compared
             )
@@ -290,7 +296,11 @@ class Map:
             return
         # Only the consumer reads a lazy input. It holds no lock meanwhile: a generator may submit tasks or wait.
         with self._link.channel.lock if self._eager else nullcontext():
+            flush_at = monotonic() + FLUSH_S
             while not self._exhausted and self._in_flight < target:
+                if monotonic() >= flush_at:
+                    self._link.flush()
+                    flush_at = monotonic() + FLUSH_S
                 if self._in_flight and self._link.is_loaded():
                     break
                 size = self._share or self.chunker.next_size(self._link.sender.workers, self._buffersize)
