@@ -31,7 +31,7 @@ TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
 MAIN = "targets"
 LIMIT_S = 150
 """For one round of one system. The longest take about a minute."""
-LOAD_GENERATOR = ("loops.py", "processes.py", "recorder.py")
+LOAD_GENERATOR = ("loops.py", "processes.py", "recorder.py", "series.py")
 """The files of zcluster/bench that a baseline gets from this checkout, so that both are measured in the same way."""
 NOT_OPTIMIZED = (
     "NOTE: this Python is not known to be an optimized build, so zcluster and the Python peers may be slower than they "
