@@ -7,7 +7,6 @@ The pool's workers do not see a list of a module grow, so its tasks get that lis
 
 from __future__ import annotations
 
-import math
 import multiprocessing
 import statistics
 import time
@@ -33,7 +32,6 @@ ARRAY_BACK = "an array of 40 MB as argument and result, ms"
 WITHOUT_TABLE = "a task of a module, submitted and gathered, µs"
 WITH_TABLE = "the same, reading the module's constant table of 30,000 words, µs"
 GROWING = "round trip of a task that reads a module's list, which grows to 1,000 numbers, µs"
-SMALL_MAPS = "many small maps: 10 integrals with SciPy's `quad_vec(workers=pool.map)`, ms"
 
 table: dict[int, str] = {}
 """A global that tasks read: it travels once, and is checked for changes at every submit."""
@@ -168,25 +166,6 @@ def growing_data(system: str, scale: float) -> Figures:
     return {GROWING: statistics.median(trips) * 1e6}
 
 
-def pole(x: float) -> float:
-    """The integral from 0 to 1 is 2. The pole at 0 makes `quad_vec` halve one interval at a time."""
-    return 1 / math.sqrt(x)
-
-
-def small_maps(system: str, scale: float) -> Figures:
-    """The first integration makes the workers import SciPy, and does not count."""
-    from scipy.integrate import quad_vec
-
-    def integrate(pool: Executor) -> None:
-        for _ in range(int(10 * scale)):
-            integral, _ = quad_vec(pole, 0, 1, epsrel=1e-12, workers=pool.map)
-            assert math.isclose(integral, 2)
-
-    with warm_pool(system) as pool:
-        times = [seconds_of(lambda: integrate(pool)) for _ in range(6)]
-    return {SMALL_MAPS: statistics.median(times[1:]) * 1000}
-
-
 SYSTEMS = (OWN, POOL)
 EXPERIMENTS = {
     "submits": Experiment(
@@ -197,7 +176,6 @@ EXPERIMENTS = {
         constant_data, SYSTEMS, targets=[Target(WITH_TABLE, (WITH_TABLE, OWN), (WITHOUT_TABLE, OWN), 3)]
     ),
     "growing_data": Experiment(growing_data, SYSTEMS),
-    "small_maps": Experiment(small_maps, SYSTEMS),
     "arrays": Experiment(
         arrays, SYSTEMS, rounds=1, targets=[beside(ARRAY_THERE, POOL, 0.3), beside(ARRAY_BACK, POOL, 0.4)]
     ),
