@@ -29,13 +29,16 @@ class Reading:
     def begin(self) -> None:
         self._due = monotonic() + STANDSTILL_S
         self._spent_s: dict[str, float] = defaultdict(float)
-        self._package, self._since = "", 0.0
+        self._package = ""
+        self._since = 0.0
 
     def turn_to(self, module: str) -> None:
         """Count the time from here on for this module; for none if the name is empty."""
-        now, package = time.thread_time(), self._package
+        now = time.thread_time()
+        package = self._package
         self._spent_s[package] += now - self._since
-        self._package, self._since = module.partition(".")[0], now
+        self._package = module.partition(".")[0]
+        self._since = now
         if package and not self._has_told and self._spent_s[package] > PACKAGE_S and monotonic() > self._due:
             self._has_told = True
             notify(

@@ -49,7 +49,8 @@ def tell_of_backups(app: App, spec: ClusterSpec) -> None:
     from zcluster.errors import Error
     from zcluster.text.escaping import escape, shell_line
 
-    place, env_file = spec.settings.archive, spec.settings.archive_env_file
+    place = spec.settings.archive
+    env_file = spec.settings.archive_env_file
     with suppress(Error, OSError):  # it is empty, or the archiver reports the failure
         histories = read_histories(open_own(spec, patience_s=WRITER_PATIENCE_S))
         for history in [one for one in histories if one.cluster_id != spec.cluster_id and one.ranges()][-BACKUPS_MAX:]:

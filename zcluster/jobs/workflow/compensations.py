@@ -220,7 +220,8 @@ def kept(journal: Journal, raised: Raised) -> Raised:
 
 def hand_on(journal: Journal) -> None:
     """Copy the compensations of a job that restarts, whose history is about to be deleted."""
-    prefix, inherited = journal.data.outcomes + UNDO_OUTCOMES, journal.data.inherited(journal.record.generation + 1)
+    prefix = journal.data.outcomes + UNDO_OUTCOMES
+    inherited = journal.data.inherited(journal.record.generation + 1)
     stored = journal.read(partial(listing, prefix))
     for key, value in stored.items():
         copy = f"{inherited}{int(key.removeprefix(prefix)) - len(stored) - 1}"

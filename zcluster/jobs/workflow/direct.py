@@ -153,8 +153,10 @@ class DirectRun(Run):
     ) -> Callable[[], Any]:
         """Return a function that makes the step's tries without a pause, and checks that its result could be stored."""
         self._check_step(name, function)
-        bound, is_async = partial(function, *args, **kwargs), inspect.iscoroutinefunction(function)
-        outer, earlier = enclosing_step.get(), self._inner.get(options.checked_name("the name of a step", name))
+        bound = partial(function, *args, **kwargs)
+        is_async = inspect.iscoroutinefunction(function)
+        outer = enclosing_step.get()
+        earlier = self._inner.get(options.checked_name("the name of a step", name))
         digest = digests.of_call(bound) if outer or earlier else b""
         shared = (
             earlier if earlier and name in self._used and earlier.digest == digest and earlier.outer != outer else None

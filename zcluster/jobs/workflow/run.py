@@ -219,7 +219,8 @@ class Run:
         signature = signature_of(function.__func__ if inspect.ismethod(function) else function)  # which is cached
         number = names.count_call(name)
         call = StepCall(journal, name, number, names.used, bound, signature, self._uncommitted, first=number)
-        call.digest, call.is_shared = digest, is_shared
+        call.digest = digest
+        call.is_shared = is_shared
         return call
 
     def _hand_out(self, name: str, begin: Callable[[], Coroutine[Any, Any, Any]], use: Use) -> Any:

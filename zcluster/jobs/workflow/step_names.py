@@ -117,7 +117,8 @@ class StepNames:
 
     def free_inside(self, outer: str) -> list[str]:
         """Let the next try of a step replay the steps that its function has made in this run, and return those."""
-        journal, freed = self._journal, []
+        journal = self._journal
+        freed = []
         for name in [name for name, enclosing in list(journal.enclosures.items()) if enclosing == outer]:
             freed += [name, *self.free_inside(name)]
             del journal.enclosures[name]

@@ -124,7 +124,9 @@ class RetriedStep:
     @contextmanager
     def _backing_off(self) -> Iterator[tuple[str, int]]:
         """Surround the sleep after a failed try, and yield its name and its nanoseconds."""
-        journal, call, error = self._journal, self._call, self._error
+        journal = self._journal
+        call = self._call
+        error = self._error
         name = records.backoff_step(call.name, call.serial)
         pause = transitions.retry_pause(self._spec, self._tries, f"{journal.id} {call.name} {self._tries}".encode())
         failure = journal.outcomes.get(call.failure_name)
@@ -159,7 +161,8 @@ class RetriedStep:
 
     def _advance(self) -> None:
         """Prepare the next try, or in a replay the latest of the folded ones."""
-        names, name = self._run._names, self._call.name
+        names = self._run._names
+        name = self._call.name
         call = self._call = dataclasses.replace(self._call, number=self._call.number + 1)
         if not self._folded and self._tries > TRIES_KEPT:
             self._begin_folding()
@@ -173,7 +176,8 @@ class RetriedStep:
 
     def _begin_folding(self) -> None:
         """Fold the tries from this one on, unless release 0.7.0 has made it."""
-        journal, call = self._journal, self._call
+        journal = self._journal
+        call = self._call
         name = f"folded {call.serial} {call.name}"
         if name not in journal.outcomes:
             has_begun = journal.timeline is not None and call.event_name in journal.timeline.history.begun

@@ -26,7 +26,8 @@ POLL_S: Final = 0.05
 
 def counted(journal: Journal, function: Callable[[*Ts], T]) -> Callable[[*Ts], T]:
     """Wrap a function that the current step passes to a thread, so that `pauses` waits for it."""
-    step, token = enclosing_step.get(), object()
+    step = enclosing_step.get()
+    token = object()
 
     def call(*args: *Ts) -> T:
         journal.threads[token] = step

@@ -103,7 +103,8 @@ def _digest(value: Any, names: list[str], is_named: bool = False) -> bytes | Non
 
     A cached property counts if it is among `names`, the attributes that the object has in the program.
     """
-    file, kind = BoundedFile(STATE_BYTES_MAX), type(value)
+    file = BoundedFile(STATE_BYTES_MAX)
+    kind = type(value)
     try:
         if is_plain_instance(value):
             stored = {name for name in vars(value) if not hasattr(getattr(kind, name, None), "__get__")}

@@ -66,7 +66,8 @@ class Queue:
         context = None
         for task in tasks:
             if task.context is not context:
-                context, line = task.context, self._lines.line_of(task)
+                context = task.context
+                line = self._lines.line_of(task)
             task.move(QUEUED)
             line.append(task)
         self.queued += len(tasks)
@@ -140,7 +141,8 @@ class Queue:
 
     def _dispatch(self, now: Nanoseconds) -> None:
         """Assign tasks until the one that has the turn must wait. Short tasks go in batches."""
-        placement, cache = self._placement, self._cache
+        placement = self._placement
+        cache = self._cache
         while True:
             line, rival_arrival = self._lines.next_turn(self._workers.values())
             if line is None:
@@ -185,7 +187,8 @@ class Queue:
 
     def _assign_batch(self, worker: Worker, count: int, line: Line, arrival_max: int, expected_ns: Nanoseconds) -> None:
         """Assign up to `count` tasks from the front of a line, all with the function and context of the first."""
-        function, context = line[0].function, line[0].context
+        function = line[0].function
+        context = line[0].context
         assert context is not None
         self._lines.end_turn(line[0])
         self._placement.add_runner(context.program, worker.key)
@@ -225,7 +228,8 @@ class Queue:
             if placement.has_idle():
                 behind = behind[len(behind) // 2 :]
             self._out.recall(worker, [task.id for task in behind])
-            worker.recalling, worker.progressed_at = True, now
+            worker.recalling = True
+            worker.progressed_at = now
             running.expected_ns += placement.PREFETCH_NS  # so that no further task is put behind it
             worker.work_ns += placement.PREFETCH_NS
             placement.update(worker)

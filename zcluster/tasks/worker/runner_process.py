@@ -119,7 +119,8 @@ class RunnerLoan:
         self.shut()
         if self._socket is not None:
             self._socket.close()
-        self._socket, self._is_shut = None, False
+        self._socket = None
+        self._is_shut = False
         unrun, self.registered, self.borrower = self.registered, set(), 0
         return unrun
 
