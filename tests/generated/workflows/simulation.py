@@ -138,6 +138,8 @@ class Life(Store):
             stack.enter_context(self._simulated_clock())
             stack.enter_context(mock.patch.object(selectors, "DefaultSelector", Selector))
             stack.enter_context(mock.patch.object(execute, "_connect", lambda _: self.client))
+            if event_loop.get.cache_info().currsize and not event_loop.get().is_running():
+                event_loop.get().close()  # an earlier test has left it, and the collector would warn of it
             event_loop.get.cache_clear()
             loop = event_loop.get()
             loop.set_default_executor(threads)
