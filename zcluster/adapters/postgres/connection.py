@@ -7,13 +7,14 @@ import select
 import struct
 import weakref
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 import psycopg
 from psycopg import pq
 from psycopg.adapt import Transformer
 
+from zcluster.adapters.postgres import servers
 from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.client.shield import Doorbell
 from zcluster.errors import Error, InvalidInput, LimitReached, NoPermission, StorageError, TooLarge
@@ -25,11 +26,6 @@ LOCK_TIMEOUT: Final = "55P03"
 CANCELLED: Final = "57014"
 MISSING_SCHEMA: Final = ("3F000", "42P01", "42883")
 
-_DEFAULTS: Final = {
-    "connect_timeout": ("PGCONNECT_TIMEOUT", "3"),
-    "application_name": ("PGAPPNAME", "zcluster"),
-    "target_session_attrs": ("PGTARGETSESSIONATTRS", "read-write"),
-}
 _WRONG_LOGIN: Final = ("authentication failed", "no password supplied", "does not exist", "no such ", "pg_hba.conf")
 _WRONG_OPTION: Final = ("invalid ", "certificate", "does not support SSL", "definition of service", "service file")
 _PASSING: Final = ("40", "57", "25", "53300", LOCK_TIMEOUT, *MISSING_SCHEMA)
@@ -95,42 +91,68 @@ def _encode(parameter: Parameter) -> bytes | None:
     return _INT8(parameter) if isinstance(parameter, int) else parameter
 
 
-def connect(address: PostgresAddress) -> Any:
-    """Return a connection of psycopg to the address's primary. It commits each statement.
+class Connection:
+    """A connection to the primary of an address, for one thread at a time. It commits each statement.
+
+    Attributes:
+        silence_s: The longest wait for the server's next bytes.
+        is_direct: No pooler is in between. Behind one, LISTEN and prepared statements would reach other clients.
+        needs_begin: The server's default isolation would fail each statement that has waited for the turn.
 
     Raises:
         Unavailable: No server takes the connection now.
         InvalidInput: The login, the database or an option is wrong. libpq tells that only in its message.
-    """
-    defaults = {name: value for name, (variable, value) in _DEFAULTS.items() if variable not in os.environ}
-    try:
-        return psycopg.connect(**defaults | address.options, autocommit=True, prepare_threshold=None)
-    except psycopg.Error as error:
-        text = _one_line(str(error).removeprefix("connection failed: "))
-    if any(words in text for words in _WRONG_LOGIN + _WRONG_OPTION):
-        raise InvalidInput(f"cannot connect to PostgreSQL at {address.shown}: {text}. Check the address")
-    raise Unavailable(text)
-
-
-class Connection:
-    """A connection for one thread.
-
-    Attributes:
-        silence_s: The longest wait for the server's next bytes.
     """
 
     def __init__(self, address: PostgresAddress) -> None:
         self.silence_s = SILENCE_S
         self._address = address
         self._forks = liveness.forks
-        self._connection = connect(address)
+        self._prepared: dict[bytes, bytes] = {}
+        self._warnings: set[str | None] = set()  # the server's functions that have sent one
+        try:
+            candidates = servers.candidates(address)
+        except psycopg.Error as error:
+            raise Unavailable(str(error)) from None
+        problems = []
+        for options in candidates:
+            try:
+                self._connect(options)
+            except (psycopg.Error, Unavailable) as error:
+                problems.append(_one_line(str(error).removeprefix("connection failed: ")))
+                servers.note_failure(options)
+            else:
+                servers.note_success(options)
+                return
+        text = "; ".join(problems)
+        if any(words in text for words in _WRONG_LOGIN + _WRONG_OPTION):
+            raise InvalidInput(f"cannot connect to PostgreSQL at {address.shown}: {text}. Check the address")
+        raise Unavailable(text)
+
+    def _connect(self, options: servers.Options) -> None:
+        """Ask the server whether it takes writes. libpq would trust the greeting, which a pooler never renews."""
+        wanted = options.get("target_session_attrs")
+        needs_primary = wanted in ("read-write", "primary")
+        if needs_primary:
+            options = options | {"target_session_attrs": "any"}
+        self._connection = psycopg.connect(**options, autocommit=True, prepare_threshold=None)
         park_if_forked(self._forks)
         self._pq = self._connection.pgconn
         _open.add(self)
         self._rows = Transformer(self._connection)
-        self._prepared: dict[bytes, bytes] = {}
         self.socket: int = self._pq.socket
-        self.backend_pid: int = self._pq.backend_pid
+        warnings = self._warnings
+        self._connection.add_notice_handler(lambda notice: warnings.add(notice.source_function))
+        with ExitStack() as on_failure:
+            on_failure.callback(self.close)
+            ((pid, self.needs_begin, is_standby, is_read_only),) = self.execute(
+                "select pg_backend_pid(), current_setting('transaction_isolation') <> 'read committed', "
+                "pg_is_in_recovery(), current_setting('transaction_read_only')::bool"
+            )
+            if (is_standby and needs_primary) or (is_read_only and wanted == "read-write"):
+                raise Unavailable(f"the server at {self._pq.host.decode()}:{self._pq.port.decode()} is read-only")
+            on_failure.pop_all()
+        self.is_direct: bool = pid == self._pq.backend_pid
 
     @property
     def is_in_transaction(self) -> bool:
@@ -181,6 +203,7 @@ class Connection:
 
     def _exchange(self, send: Any, *arguments: object) -> list[tuple[Any, ...]]:
         results = []
+        self._warnings.clear()
         try:
             send(*arguments)
             while self._pq.flush():
@@ -194,6 +217,8 @@ class Connection:
                 results.append(result)
         except psycopg.Error as error:
             raise Unavailable(str(error)) from None
+        if "SyncRepWaitForLSN" in self._warnings:  # unlike the text, this name is the same in all languages
+            raise Unavailable("a commit's wait for the synchronous standby was cancelled")
         for result in results:
             if result.status == pq.ExecStatus.FATAL_ERROR:
                 raise self._error(result)

@@ -223,7 +223,7 @@ class Monitor:
     def _poll(self) -> None:
         session = self._session
         connection = session.open()
-        if session.is_direct and self._listening is not connection:
+        if connection.is_direct and self._listening is not connection:
             connection.execute(f'listen "{session.address.schema}"')
             self._listening = connection
         connection.take_notifications()
@@ -259,7 +259,7 @@ class Monitor:
         is_busy = had_news or state.commits != self._commits
         self._commits = state.commits
         self._pause_s = POLL_S_MIN * 2 if is_busy else min(POLL_S_MAX, self._pause_s * 1.5)
-        seconds = LISTENING_POLL_S if self._session.is_direct else self._pause_s
+        seconds = LISTENING_POLL_S if self._session.open().is_direct else self._pause_s
         if state.due_ms is not None:
             allowed_in_s = self._expire_at - monotonic()
             seconds = min(seconds, max(POLL_S_MIN, allowed_in_s, (state.due_ms - state.now_ms) / 1000))

@@ -95,8 +95,6 @@ class Session:
     """A connection for one thread, which is replaced after a failure.
 
     Attributes:
-        is_direct: No pooler is in between. Behind one, LISTEN and prepared statements would reach other clients.
-        needs_begin: The server's default isolation would fail each statement that has waited for the turn.
         has_written: There may be something to prune. Its lane resets this.
         problem: The reason of the latest failure, until a request succeeds.
     """
@@ -106,8 +104,6 @@ class Session:
         self.history = history
         self.forks = liveness.forks
         self.connection: Connection | None = None
-        self.is_direct = False
-        self.needs_begin = False
         self.has_written = False
         self.problem = ""
         self._silence_s = SILENCE_S
@@ -137,10 +133,6 @@ class Session:
             if self.history.seen is not None:
                 raise Unavailable(f"its schema {self.address.schema} is gone")
             schema.create(connection, self.address)
-        ((pid, self.needs_begin),) = connection.execute(
-            "select pg_backend_pid(), current_setting('transaction_isolation') <> 'read committed'"
-        )
-        self.is_direct = pid == connection.backend_pid
 
     def close(self) -> None:
         park_if_forked(self.forks)
@@ -171,7 +163,8 @@ class Session:
 
     def call(self, function: str, *parameters: Parameter, with_state: bool = False) -> list[Row]:
         statement = _statement(self.address.schema, function, len(parameters), with_state=with_state)
-        rows = self.open().query(statement, parameters, prepare=self.is_direct)
+        connection = self.open()
+        rows = connection.query(statement, parameters, prepare=connection.is_direct)
         self.problem = ""
         self._silence_s = SILENCE_S
         return rows
@@ -230,7 +223,7 @@ class Session:
             self.connection.execute("commit")
 
     def call_in_turn(self, function: str, *parameters: Parameter) -> Row:
-        if not self.open().is_in_transaction and self.needs_begin:
+        if not self.open().is_in_transaction and self.open().needs_begin:
             self.take_turn()
         (row,) = self.call(function, *parameters)
         self.end_turn()
