@@ -483,8 +483,8 @@ def test_clients_that_start_together_create_one_schema(postgres, schema):
 
 
 def test_schema_that_cannot_be_used_is_refused(postgres, schema, client):
-    postgres.execute(f"update {schema}.head set version = 2")
-    with pytest.raises(zcluster.FormatTooNew, match="version 2"):
+    postgres.execute(f"update {schema}.head set version = 3")
+    with pytest.raises(zcluster.FormatTooNew, match="version 3"):
         zcluster.connect(postgres.address(schema) + "&application_name=other")
     postgres.execute(f"create schema {schema}_app; create table {schema}_app.orders ()")
     with pytest.raises(zcluster.Conflict, match="one of its own"):

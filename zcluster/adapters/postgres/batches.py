@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zcluster.base import wire
-from zcluster.client.requests import Op
+from zcluster.client.requests import Op, only_reads
 from zcluster.client.session import is_error
 from zcluster.config import Settings
 from zcluster.machines.kv.expiry import ExpiryOperations
@@ -56,6 +56,14 @@ def bounds(prefix: str, after: str | None = None) -> tuple[bytes, bytes]:
     """
     low = prefix.encode()
     return max(low, b"" if after is None else after.encode() + b"\0"), low + b"\xff"
+
+
+def may_write(op: Op) -> bool:
+    """Return whether an operation changes anything in some state of the store."""
+    if op[0] != wire.OP_TRANSACT:
+        return not only_reads([op])
+    _, first, second = wire.decode(op[1])
+    return not only_reads(first + second)
 
 
 class Needs:

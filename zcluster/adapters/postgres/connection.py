@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import select
 import struct
@@ -98,6 +99,7 @@ class Connection:
         silence_s: The longest wait for the server's next bytes.
         is_direct: No pooler is in between. Behind one, LISTEN and prepared statements would reach other clients.
         needs_begin: The server's default isolation would fail each statement that has waited for the turn.
+        version: That of the schema, which a `Session` has read at `version_read_at`.
 
     Raises:
         Unavailable: No server takes the connection now.
@@ -106,6 +108,8 @@ class Connection:
 
     def __init__(self, address: PostgresAddress) -> None:
         self.silence_s = SILENCE_S
+        self.version = 0
+        self.version_read_at = -math.inf
         self._address = address
         self._forks = liveness.forks
         self._prepared: dict[bytes, bytes] = {}

@@ -1,5 +1,6 @@
--- Version 1 of the schema: the functions. A client calls nothing else, so each of its requests is one statement, and
--- the server keeps the plans even behind a pooler. A `stable` function reads one snapshot.
+-- The functions of the schema. Each request of a client is one call, so the server keeps the plans even behind a
+-- pooler. A `stable` function reads one snapshot. An upgrade replaces them all while older clients run, so a function
+-- keeps its parameters and its result. Only clients of version 1 call state, list_keys, count_keys and expire.
 
 create function now_ms() returns int8 language sql
 as $$ select (date_part('epoch', clock_timestamp()) * 1000)::int8 $$;
@@ -15,6 +16,14 @@ as $$ select length(key) + coalesce(length(value), 0) + coalesce(length(previous
 create function keys_between(low bytea, high bytea)
 returns table (place tid, start bytea, rest bytea, value bytea, created int8, revision int8) language sql stable as $$
     select k.ctid, k.start, k.rest, k.value, k.created, k.revision from keys k
+    where k.start between start_of(low) and start_of(high) and k.start || k.rest >= low and k.start || k.rest < high
+$$;
+
+create function expiring_keys_between(low bytea, high bytea)
+returns table (start bytea, rest bytea, value bytea, created int8, revision int8, due_ms int8) language sql stable as $$
+    select k.start, k.rest, k.value, k.created, k.revision,
+        case when k.lease is null then k.expires_ms else (select l.expires_ms from leases l where l.id = k.lease) end
+    from keys k
     where k.start between start_of(low) and start_of(high) and k.start || k.rest >= low and k.start || k.rest < high
 $$;
 
@@ -35,7 +44,7 @@ begin
     end if;
     select * into h from head order by commits desc limit 1;
     if h.server is distinct from this_server() then
-        if 12 > (
+        if 14 > (
             select count(*) from pg_constraint
             where connamespace = (select relnamespace from pg_class where oid = 'head'::regclass) and contype = 'p'
         ) then
@@ -49,7 +58,28 @@ begin
     return h;
 end $$;
 
--- The first columns of every read. `due_ms` is the next time at which expire() has work.
+-- The first columns of every read. `due_ms` is the first expiry between `from_ms` and two seconds from now. The bounds
+-- avoid the old versions of rows, which vacuum may not have removed. Without `from_ms`, there is no `pruned` either.
+create function read_state(from_ms int8)
+returns table (era int8, commits int8, revision int8, pruned int8, now_ms int8, due_ms int8)
+language plpgsql stable rows 1 as $$
+declare
+    h head := read_head();
+begin
+    era := h.era;
+    commits := h.commits;
+    revision := h.revision;
+    now_ms := now_ms();
+    if from_ms is not null then
+        select u.pruned, least(
+            (select min(expires_ms) from keys where expires_ms between from_ms and now_ms + 2000),
+            (select min(expires_ms) from leases where expires_ms between from_ms and now_ms + 2000),
+            (select min(expires_ms) from streams where expires_ms between from_ms and now_ms + 2000)
+        ) into pruned, due_ms from upkeep u where u.id = 1;
+    end if;
+    return next;
+end $$;
+
 create function state() returns table (era int8, commits int8, revision int8, pruned int8, now_ms int8, due_ms int8)
 language plpgsql stable rows 1 as $$
 declare
@@ -107,6 +137,26 @@ end $$;
 create function count_keys(low bytea, high bytea) returns int8 language plpgsql stable as $$
 begin
     return (select count(*) from keys_between(low, high));
+end $$;
+
+-- These three give a read its last column: the time at which its row expires.
+create function list_keys_due(low bytea, high bytea, most int8)
+returns table (key bytea, value bytea, created int8, revision int8, due_ms int8) language plpgsql stable as $$
+begin
+    return query
+    select k.start || k.rest, k.value, k.created, k.revision, k.due_ms from expiring_keys_between(low, high) k
+    order by k.start, k.rest limit most;
+end $$;
+
+create function count_keys_due(low bytea, high bytea) returns table (count int8, due_ms int8)
+language plpgsql stable rows 1 as $$
+begin
+    return query select count(*), min(k.due_ms) from expiring_keys_between(low, high) k;
+end $$;
+
+create function stream_due(stream_name bytea) returns int8 language plpgsql stable as $$
+begin
+    return (select expires_ms from streams where name = stream_name);
 end $$;
 
 -- The changes of keys with these prefixes among `most` revisions. The row whose total reaches `bytes_max` is the last.
@@ -177,8 +227,6 @@ begin
 end $$;
 
 -- Writing -------------------------------------------------------------------------------------------------------------
-
-create type reply as (era int8, commits int8, revision int8, outcome int8[]);
 
 create function commit_durably() returns void language plpgsql as $$
 begin
@@ -523,10 +571,10 @@ end $$;
 
 -- Upkeep --------------------------------------------------------------------------------------------------------------
 
--- expire() and tidy() work in slices of a few megabytes, where each row counts as 1,024 bytes more.
+-- expire_between() and tidy() work in slices of a few megabytes, where each row counts as 1,024 bytes more.
 
--- Remove a slice of the leases, keys and records whose time was over at `due_ms`. Return whether more may be left.
-create function expire(due_ms int8) returns bool language plpgsql as $$
+-- Remove a slice of the leases, keys and records that expired in this period. Return whether more may be left.
+create function expire_between(from_ms int8, due_ms int8) returns bool language plpgsql as $$
 declare
     h head := take_turn();
     r record;
@@ -539,7 +587,7 @@ begin
             select array_agg(ctid) as places, coalesce(sum(1024 + length(value)), 0) as size_bytes
             from keys where lease = l.id
         ) k
-        where l.expires_ms <= due_ms order by l.expires_ms
+        where l.expires_ms between from_ms and due_ms order by l.expires_ms
     loop
         delete from leases where id = r.id and expires_ms <= due_ms;  -- a renewal may have been under way
         continue when not found;
@@ -547,16 +595,21 @@ begin
         room := room - 1024 - r.size_bytes;
         exit when room <= 0;
     end loop;
-    for r in select ctid, length(value) from keys where expires_ms <= due_ms order by expires_ms loop
+    for r in select ctid, length(value) from keys where expires_ms between from_ms and due_ms order by expires_ms loop
         exit when room <= 0;
         places := places || r.ctid;
         room := room - 1024 - r.length;
     end loop;
-    perform retain(name, 0) from streams where expires_ms <= due_ms;
+    perform retain(name, 0) from streams where expires_ms between from_ms and due_ms;
     if found or room < whole then
         perform end_turn(delete_keys(h, places), null);
     end if;
     return room <= 0;
+end $$;
+
+create function expire(due_ms int8) returns bool language plpgsql as $$
+begin
+    return expire_between(0, due_ms);
 end $$;
 
 -- Delete a stream's oldest blocks up to an offset while there is room, and return the room that is left.
@@ -609,6 +662,7 @@ begin
         room := delete_blocks(c.stream, c.upto, room);
         delete from garbage g where g.stream = c.stream and g.upto = c.upto and room > 0;
     end loop;
+    delete from inbox where posted_ms < (select now_ms() - 60000);
     delete from sessions where day < (select now_ms() / 86400000 - 1);
     update upkeep set pruned = cut, tidied = latest, due_ms = case when room > 0 then now_ms() + pause_ms else 0 end
     where id = 1;
@@ -640,7 +694,8 @@ begin
         where p.pronamespace = (select oid from pg_namespace where nspname = schema_name) and l.lanname = 'plpgsql'
             and p.proname not in (
                 'read_head', 'commit_durably', 'earlier_outcome', 'remember', 'end_turn', 'delete_keys', 'open_stream',
-                'discard_blocks', 'delete_blocks', 'is_unchanged', 'write_keys', 'write_streams', 'configure_functions'
+                'discard_blocks', 'delete_blocks', 'is_unchanged', 'write_keys', 'write_streams', 'configure_functions',
+                'apply_batch'
             )
     loop
         execute format(
@@ -651,5 +706,3 @@ begin
         );
     end loop;
 end $$;
-
-select configure_functions(current_schema());

@@ -1,11 +1,8 @@
-"""A thread with a connection that serves a process's requests in order. Those that wait together share a transaction.
-
-Each write carries the lane's id and a serial number, which the server stores with its outcome. After a lost connection
-the lane sends the same write again, and gets that outcome if the first one has committed.
-"""
+"""A thread with a connection that serves a process's requests in order, in batches."""
 
 from __future__ import annotations
 
+import math
 import queue
 import threading
 from collections import deque
@@ -24,49 +21,51 @@ from zcluster.adapters.postgres.batches import (
     Loaded,
     Needs,
     StreamWrites,
+    may_write,
 )
-from zcluster.adapters.postgres.connection import CANCELLED, Parameter, Unavailable, blobs, numbers
+from zcluster.adapters.postgres.connection import CANCELLED, Parameter, Unavailable, blobs, numbers, park_if_forked
 from zcluster.adapters.postgres.requests import Command, Request
-from zcluster.adapters.postgres.session import Session, State
+from zcluster.adapters.postgres.session import Expired, Session, State
+from zcluster.adapters.postgres.writer import Writer
 from zcluster.base.raising import copy_error
 from zcluster.client.log import LOGGER
-from zcluster.client.lookup import random_number
 from zcluster.client.requests import Ops
 from zcluster.client.shield import Doorbell
-from zcluster.errors import Error, LimitReached, Unknown
+from zcluster.errors import Error, LimitReached
 from zcluster.platform.clock import monotonic
 from zcluster.platform.queues import timed_queue
 
 BATCH_OPS: Final = 2_000
 BATCH_BYTES: Final = 4 << 20
-IDLE_S: Final = 20.0
-"""A connection that is unused this long is closed."""
 CONTENDED_S: Final = 0.5
 """After a conflict, batches take the turn before they load for this long."""
 PAUSE_S_MIN: Final = 0.02
 PAUSE_S_MAX: Final = 0.5
-REPEAT_S_MAX: Final = 3_600.0
-"""A write is repeated at most this long. The server keeps its outcome for at least a day."""
 TIDY_S: Final = 5.0
 HISTORY_BYTES: Final = 256 << 20
 _NOTHING_LOADED: Final = State(0, 0, 0, 0, 0, None)
 
 
 class Lane:
-    """`on_write` is called after each write, in the lane's thread."""
+    """Any thread may call the public methods.
 
-    def __init__(self, session: Session, name: str, on_write: Callable[[], object]) -> None:
+    Args:
+        on_write: Is called after each write, in this thread.
+        writes: For the thread of the reads, that of the writes. It removes what has expired, so that other reads go on.
+    """
+
+    def __init__(self, session: Session, on_write: Callable[[], object], writes: Lane | None = None) -> None:
         self.session = session
-        self._on_write = on_write
+        self._writes = writes or self
+        self._writer = Writer(session, self._recover, on_write)
         self._arrivals: queue.SimpleQueue[Request | None] = timed_queue()
         self._waiting: deque[Request] = deque()
         self._is_stopped = False
         self._stopping = Doorbell()
-        self._id = random_number()
-        self._serial = 0
         self._pause_s = 0.0
         self._contended_until = 0.0
         self._tidy_at: float | None = None
+        name = "zcluster-postgres-reads" if writes else "zcluster-postgres-writes"
         threading.Thread(target=self._run, name=name, daemon=True).start()
 
     def submit(self, request: Request) -> None:
@@ -86,22 +85,23 @@ class Lane:
                 self._waiting.extendleft(reversed(requests))
             del requests
             if self.session.has_written and self._tidy_at is None:
-                self._tidy_at = monotonic() + TIDY_S * (self._serial != 1)  # a short program does its share at once
+                is_first = self._writer.serial == 1  # a short program does its share at once
+                self._tidy_at = monotonic() + (0 if is_first else TIDY_S)
             if self._tidy_at is not None and monotonic() >= self._tidy_at:
                 self._tidy()
-        self.session.close()
+            self.session.release()
+        park_if_forked(self.session.forks)
+        self.session.pool.close_unused(math.inf)
 
     def _receive(self) -> None:
         """Move the new requests to the waiting ones. If there are none, wait for one, or for the time to tidy."""
         if not self._waiting and self._arrivals.empty():
-            seconds = IDLE_S if self.session.connection is not None else None
+            park_if_forked(self.session.forks)
+            seconds = self.session.pool.close_unused(monotonic())
             if self._tidy_at is not None:
                 seconds = max(0, self._tidy_at - monotonic())
-            try:
+            with suppress(queue.Empty):
                 self._add(self._arrivals.get(timeout=seconds))
-            except queue.Empty:
-                if self._tidy_at is None:
-                    self.session.close()
         while not self._arrivals.empty():
             self._add(self._arrivals.get())
 
@@ -130,14 +130,16 @@ class Lane:
         results: list[Any] | None
         work = requests[0].work
         try:
-            self.session.close_if_ended()
             if isinstance(work, list):
                 results = self._run_batch(requests)
             elif isinstance(work, Command):
-                outcome = self._write(requests, work.function, work.parameters)
+                outcome = self._writer.write(requests, work.function, work.parameters)
                 results = [work.result_of(outcome)] if outcome else None
             else:
+                self.session.cutoff_ms = requests[0].cutoff_ms
                 results = [work(self.session)]
+        except Expired as error:
+            results = [error]
         except Unavailable as error:
             self._recover(error)
             if error.sqlstate != CANCELLED or not requests[0].was_cancelled:
@@ -152,21 +154,34 @@ class Lane:
         if results is None:
             return False
         self._pause_s = 0
+        self.session.release()  # before the caller makes its next call
+        postponed = {}
         for request, result in zip(requests, results, strict=True):
-            request.deliver(result)
+            if isinstance(result, Expired):
+                postponed[request] = result
+            else:
+                request.deliver(result)
+        if postponed:
+            self._repeat_after_expiry(postponed)
         return True
 
-    def _recover(self, error: Unavailable) -> None:
+    def _recover(self, error: Unavailable) -> bool:
+        """Prepare for another attempt, and return whether this thread goes on."""
         self.session.fail(error)
         self._stopping.wait(self._pause_s)
         self._pause_s = min(PAUSE_S_MAX, max(PAUSE_S_MIN, 2 * self._pause_s))
+        return not self._is_stopped
 
     def _tidy(self) -> None:
         self._tidy_at = None
         self.session.has_written = False
         began = monotonic()
         try:
-            if self.session.call("tidy", SETTINGS.history_changes, HISTORY_BYTES, int(TIDY_S * 1000))[0][0]:
+            ((has_more,),) = self.session.call("tidy", SETTINGS.history_changes, HISTORY_BYTES, int(TIDY_S * 1000))
+            state, _ = self.session.read("state", due_from_ms=0)
+            if state.due_ms is not None and state.due_ms < state.now_ms - TIDY_S * 1000:  # nobody reads or watches it
+                has_more |= self.session.expire_some(state.due_ms, state.now_ms)
+            if has_more:
                 self._tidy_at = monotonic() + 2 * (monotonic() - began)  # callers get most of the time
         except (Unavailable, Error) as error:  # the next write leads to another attempt
             LOGGER.info("cannot prune the history in PostgreSQL: %s", error)
@@ -183,16 +198,24 @@ class Lane:
         outcome = [state.revision]
         if any(keys) or streams.blocks or streams.holds:
             parameters = [*_read_parameters(state, needs, batch), *_key_parameters(keys), *_stream_parameters(streams)]
-            outcome = self._write(requests, "write_batch", parameters)
+            outcome = self._writer.write(requests, "write_batch", parameters)
+        elif state.has_standby and any(map(may_write, chain.from_iterable(works))):
+            self.session.end_turn()
+            self.session.confirm(state)  # the caller may be repeating a write whose outcome was unknown
         self.session.end_turn()
         if not outcome:
             self._contended_until = monotonic() + CONTENDED_S
             return None
         offsets = dict(zip(streams.added_records, outcome[1:], strict=True))
-        return [
+        finals: list[Any] = [
             [batch.final(op, result, outcome[0], offsets) for op, result in zip(ops, own, strict=True)]
             for ops, own in zip(works, results, strict=True)
         ]
+        if self._writes is not self and (expired := _expired(rows, state.now_ms)):
+            for index, request in enumerate(requests):
+                if (first_ms := _first_expiry(request, expired)) is not None:
+                    finals[index] = Expired(first_ms, state.now_ms)
+        return finals
 
     def _load(self, needs: Needs) -> tuple[State, list[Loaded]]:
         parameters = [
@@ -204,64 +227,51 @@ class Lane:
             blobs([name.encode() for name in needs.streams]),
         ]
 
-        def load() -> tuple[State, list[Loaded]]:
+        cutoff_ms = math.inf
+        while True:
             if monotonic() < self._contended_until:
                 self.session.take_turn()
-            state, rows = self.session.read("load", *parameters)
-            return state, list(map(Loaded._make, rows))
+            state, columns = self.session.read("load", *parameters)
+            rows = list(map(Loaded._make, columns))
+            cutoff_ms = min(cutoff_ms, state.now_ms)
+            expired = _expired(rows, cutoff_ms)
+            if not expired or self._writes is not self:
+                return state, rows
+            self.session.expire(min(expired.values()), state.now_ms)
 
-        state, rows = load()
-        if state.is_overdue and any(row.expires_ms is not None and row.expires_ms <= state.now_ms for row in rows):
-            self.session.expire(state.now_ms)
-            return load()
-        return state, rows
+    # -- reads of what has expired ------------------------------------------------------------------------------------
+    def _repeat_after_expiry(self, reads: dict[Request, Expired]) -> None:
+        def repeat(failure: Exception | None) -> None:
+            for request, expired in reads.items():
+                request.cutoff_ms = min(request.cutoff_ms, expired.due_ms)
+                if failure is None:
+                    self.submit(request)
+                else:
+                    request.deliver(copy_error(failure))
 
-    # -- writes -------------------------------------------------------------------------------------------------------
-    def _write(self, requests: list[Request], function: str, parameters: list[Parameter]) -> list[int]:
-        """Apply a write once, and return its outcome, which is empty if it was not applied.
-
-        Raises:
-            Unavailable: It was not applied.
-            Unknown: All callers have given up, or the server cannot be asked any more.
-        """
-        session = self.session
-        session.open()
-        self._serial += 1
-        _mark(requests, is_sent=True)
-        outcome: list[int] = []
-        try:
-            if not any(request.is_abandoned for request in requests):
-                outcome = session.write(function, self._id, self._serial, False, *parameters)
-        except Unavailable as error:
-            if error.sqlstate:
-                _mark(requests, is_sent=False)
-                raise
-            outcome = self._repeat(error, requests, function, parameters)
-        if not outcome:
-            _mark(requests, is_sent=False)
-        self._on_write()
-        return outcome
-
-    def _repeat(
-        self, failure: Unavailable, requests: list[Request], function: str, parameters: list[Parameter]
-    ) -> list[int]:
-        session = self.session
-        give_up = monotonic() + REPEAT_S_MAX
-        with suppress(Error):
-            while monotonic() < give_up and not self._is_stopped:
-                self._recover(failure)
-                if all(request.is_abandoned for request in requests):
-                    break
-                try:
-                    return session.write(function, self._id, self._serial, True, *parameters)
-                except Unavailable as error:
-                    failure = error
-        raise Unknown(f"PostgreSQL at {session.address.shown} may or may not have applied the write: {failure}")
+        from_ms = min(expired.from_ms for expired in reads.values())
+        due_ms = max(expired.due_ms for expired in reads.values())
+        removal = Request(lambda session: session.expire(from_ms, due_ms))
+        removal.deliver = repeat
+        self._writes.submit(removal)
 
 
-def _mark(requests: list[Request], *, is_sent: bool) -> None:
-    for request in requests:
-        request.is_sent = is_sent
+def _expired(rows: list[Loaded], due_ms: float) -> dict[bytes | int | None, int]:
+    """Return the keys and the leases that have expired, each with its time."""
+    expired = {}
+    for row in rows:
+        if row.expires_ms is not None and row.expires_ms <= due_ms:
+            expired[row.lease if row.key is None else row.key] = row.expires_ms
+    return expired
+
+
+def _first_expiry(request: Request, expired: dict[bytes | int | None, int]) -> int | None:
+    """Return the time of the first of these expiries that a read must not miss."""
+    needs = Needs(cast(Ops, request.work))
+    keys = [key.encode() for key in needs.keys]
+    for low, high in needs.ranges:
+        keys += [key for key in expired if isinstance(key, bytes) and low <= key < high]
+    return min((expired[key] for key in keys if key in expired and expired[key] <= request.cutoff_ms), default=None)
 
 
 def _range_parameters(needs: Needs) -> list[Parameter]:

@@ -9,6 +9,7 @@ from typing import Final
 from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.adapters.postgres.lanes import Lane
 from zcluster.adapters.postgres.monitor import Monitor
+from zcluster.adapters.postgres.pool import Pool
 from zcluster.adapters.postgres.session import History, Session
 from zcluster.client.shield import shielded
 from zcluster.transport import liveness
@@ -32,8 +33,9 @@ class Link:
         self._key = key
         self._users = 0
         self._monitor: Monitor | None = None
-        self.reads = Lane(Session(address, self.history), "zcluster-postgres-reads", self._on_write)
-        self.writes = Lane(Session(address, self.history), "zcluster-postgres-writes", self._on_write)
+        pool = Pool()
+        self.writes = Lane(Session(address, self.history, pool), self._on_write)
+        self.reads = Lane(Session(address, self.history, pool), self._on_write, self.writes)
 
     @staticmethod
     @shielded

@@ -16,9 +16,10 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from zcluster.adapters.postgres.connection import Unavailable, blobs, numbers, park_if_forked
-from zcluster.adapters.postgres.lanes import IDLE_S, PAUSE_S_MAX, PAUSE_S_MIN
+from zcluster.adapters.postgres.lanes import PAUSE_S_MAX, PAUSE_S_MIN
+from zcluster.adapters.postgres.pool import IDLE_S
 from zcluster.adapters.postgres.requests import Request
-from zcluster.adapters.postgres.session import Row, Session, State
+from zcluster.adapters.postgres.session import EXPIRY_SLACK_MS, Row, Session, State
 from zcluster.base.types import SECOND
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.watch import Reader
@@ -41,6 +42,10 @@ REPORT_S: Final = 2.0
 EXPIRY_S: Final = 0.1
 """While keys expire all the time, a process has them removed this often."""
 EXPIRY_RETRY_S: Final = 5.0
+FULL_SEARCH_S: Final = 10.0
+"""Polls search only for recent expiries. This often, one searches for all, as after a step of the server's clock."""
+RENEWAL_GAP_S: Final = 20.0
+"""The connection stays open for a renewal that is due within this time."""
 PREFIXES_MAX: Final = 16
 PAGE_REVISIONS: Final = 10_000
 PAGE_BYTES: Final = 4 << 20
@@ -71,6 +76,8 @@ class Monitor:
         self._empty_polls = 0
         self._renew_at = math.inf
         self._commits = 0
+        self._due_from_ms = 0
+        self._full_search_at = 0.0
         self._expire_at = 0.0  # no request to remove what has expired is made before this time
         self._listening: object = None  # the connection that has run LISTEN
         self._leases_changed = Doorbell()
@@ -165,7 +172,7 @@ class Monitor:
                 connection.execute("unlisten *")
                 connection.take_notifications()
                 self._listening = None
-        elif not self._sleep(min(seconds, IDLE_S)) and seconds > IDLE_S:
+        elif not self._sleep(min(seconds, IDLE_S)) and seconds > RENEWAL_GAP_S:
             self._session.close()
 
     def _sleep(self, seconds: float, *sockets: int) -> bool:
@@ -239,6 +246,9 @@ class Monitor:
             if reader.revision >= since + PAGE_REVISIONS:
                 since = reader.revision
             groups.setdefault(since, {})[reader] = asked
+        if monotonic() >= self._full_search_at:
+            self._due_from_ms = 0
+            self._full_search_at = monotonic() + FULL_SEARCH_S
         states = []
         for since, group in groups.items():
             states.append(self._poll_watches(since, group))
@@ -251,9 +261,11 @@ class Monitor:
 
     def _plan(self, state: State, *, had_news: bool) -> None:
         """Set the time of the next poll, and have what is overdue removed."""
+        first_ms = state.now_ms if state.due_ms is None else min(state.due_ms, state.now_ms)
+        self._due_from_ms = first_ms - EXPIRY_SLACK_MS
         if state.is_overdue and monotonic() >= self._expire_at:
             self._expire_at = math.inf
-            request = Request(lambda session: session.expire_some(state.now_ms))
+            request = Request(lambda session: session.expire_some(first_ms, state.now_ms))
             request.deliver = self._end_expiry
             self._submit(request)
         is_busy = had_news or state.commits != self._commits
@@ -277,7 +289,9 @@ class Monitor:
         prefixes = blobs(_covering({reader.prefix.encode() for reader in group}))
         with_previous = any(reader.previous for reader in group)
         start = min(since, NUMBER_MAX)
-        state, rows = self._session.read("list_changes", start, PAGE_REVISIONS, prefixes, with_previous, PAGE_BYTES)
+        state, rows = self._session.read(
+            "list_changes", start, PAGE_REVISIONS, prefixes, with_previous, PAGE_BYTES, due_from_ms=self._due_from_ms
+        )
         reached = min(state.revision, since + PAGE_REVISIONS)
         if rows and rows[-1][-1] >= PAGE_BYTES:
             reached = rows[-1][0]
@@ -300,7 +314,8 @@ class Monitor:
         return state
 
     def _poll_tails(self, tails: list[Tail]) -> State:
-        state, rows = self._session.read("list_streams", blobs(list({tail.name.encode() for tail in tails})))
+        names = blobs(list({tail.name.encode() for tail in tails}))
+        state, rows = self._session.read("list_streams", names, due_from_ms=self._due_from_ms)
         positions = {name.decode(): (stream_id, end) for name, stream_id, _, end, *_ in rows}
         for tail in tails:
             stream_id, end = positions.get(tail.name, (NO_STREAM, 0))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -37,16 +38,18 @@ class Request:
 
     Attributes:
         deliver: Gets the result or the error. It is called from any thread, and only the first call counts.
+        cutoff_ms: See `Session`.
         was_cancelled: The server has cancelled an attempt, as after its `statement_timeout`.
     """
 
-    __slots__ = ("deliver", "is_abandoned", "is_sent", "size_bytes", "was_cancelled", "work")
+    __slots__ = ("cutoff_ms", "deliver", "is_abandoned", "is_sent", "size_bytes", "was_cancelled", "work")
 
     deliver: Callable[[Any], object]
 
     def __init__(self, work: Ops | Command | Callable[[Session], Any], size_bytes: int = 0) -> None:
         self.work = work
         self.size_bytes = size_bytes
+        self.cutoff_ms = math.inf
         self.is_sent = False
         self.is_abandoned = False
         self.was_cancelled = False

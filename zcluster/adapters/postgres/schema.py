@@ -1,4 +1,7 @@
-"""Create the schema, and check its version."""
+"""Create and upgrade the schema, and check its version.
+
+Version 2 only adds to version 1, whose clients work on it. They refuse a higher `head.version`, so that stays 1.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,18 @@ from importlib.resources import files
 from typing import Final
 
 from zcluster.adapters.postgres.address import PostgresAddress
-from zcluster.adapters.postgres.connection import Connection
-from zcluster.errors import Conflict, FormatTooNew, NotSupported
+from zcluster.adapters.postgres.connection import Connection, Unavailable
+from zcluster.client.log import LOGGER
+from zcluster.errors import Conflict, Error, FormatTooNew, NotSupported
 
-VERSION: Final = 1
+VERSION: Final = 2
 SERVER_MIN: Final = 13
 LOCK_CLASS: Final = 2053336181
-"""The first half of zcluster's advisory locks, here and in functions.sql."""
+"""The first half of zcluster's advisory locks, here and in the functions."""
+_BEGIN: Final = (
+    "begin isolation level read committed; set local idle_in_transaction_session_timeout = 5000; "
+    f"select pg_advisory_xact_lock({LOCK_CLASS}, 0)"
+)
 
 
 def exists(connection: Connection, address: PostgresAddress) -> bool:
@@ -62,16 +70,54 @@ def create(connection: Connection, address: PostgresAddress, *, end: str = "comm
     ((release,),) = connection.execute("select current_setting('server_version_num')::int4 / 10000")
     if release < SERVER_MIN:
         raise NotSupported(f"{address.shown} runs PostgreSQL {release}, and zcluster needs {SERVER_MIN} or newer")
-    connection.execute(
-        "begin isolation level read committed; set local idle_in_transaction_session_timeout = 5000; "
-        f"select pg_advisory_xact_lock({LOCK_CLASS}, 0)"
-    )
+    connection.execute(_BEGIN)
     script = end
     if not exists(connection, address):
-        sources = [files(__package__).joinpath(name).read_text() for name in ("schema.sql", "functions.sql")]
-        script = "\n".join([f'set local search_path = "{address.schema}";', *sources, f"select take_turn(); {end}"])
+        script = _script(address, "schema", "functions", "sharing", "outbox") + f"select take_turn(); {end}"
         if not connection.execute(f"select from pg_catalog.pg_namespace where nspname = '{address.schema}'"):
             script = f'create schema "{address.schema}"; {script}'
         else:  # search_path would skip a schema that is closed to this user, without naming the reason
             script = f'create table "{address.schema}".trial (); drop table "{address.schema}".trial; {script}'
     connection.execute(script)
+
+
+def _script(address: PostgresAddress, *names: str) -> str:
+    sources = "\n".join(files(__package__).joinpath(f"{name}.sql").read_text() for name in names)
+    sources = sources.replace("create function", "create or replace function")
+    return f'set local search_path = "{address.schema}"; {sources} select configure_functions(current_schema());'
+
+
+def read_version(connection: Connection, address: PostgresAddress) -> int:
+    """Return the version of a schema that exists."""
+    has_inbox = connection.execute(
+        f"select from pg_catalog.pg_class where relnamespace = '\"{address.schema}\"'::regnamespace "
+        "and relname = 'inbox'"
+    )
+    return 2 if has_inbox else 1
+
+
+def upgrade(connection: Connection, address: PostgresAddress) -> bool:
+    """Upgrade the schema in one transaction, as the owner of its tables. Return False if this user cannot.
+
+    The upgrade locks no table. It does not wait for a standby either, because the first write that relies on it does.
+    """
+    ((owner, is_member),) = connection.execute(
+        "select relowner::regrole::text, pg_has_role(relowner, 'member') from pg_catalog.pg_class "
+        f"where oid = '\"{address.schema}\".head'::regclass"
+    )
+    if not is_member:
+        return False
+    try:
+        connection.execute(_BEGIN)
+        script = ""
+        if read_version(connection, address) < VERSION:
+            script = f'set local role {owner}; set local lock_timeout = 3000; select "{address.schema}".state(); '
+            script += _script(address, "functions", "sharing", "outbox", "grants")
+        connection.execute(f"{script} set local synchronous_commit = off; commit")
+    except (Unavailable, Error) as error:
+        if isinstance(error, Unavailable) and not error.sqlstate:
+            raise
+        connection.execute("rollback")
+        LOGGER.info("the schema %s stays at version 1, because its upgrade has failed: %s", address.schema, error)
+        return isinstance(error, Unavailable)
+    return True

@@ -1,4 +1,4 @@
--- Version 1 of the schema: the tables. functions.sql has the functions that use them.
+-- The tables of version 1. functions.sql has the functions that use them; sharing.sql and outbox.sql add version 2.
 -- Names and keys are UTF-8 in bytea, which takes any character and sorts as Python does. Times are milliseconds since
 -- 1970 by the server's clock. Every table has a primary key, as logical replication demands.
 
@@ -6,7 +6,7 @@
 -- key, so the index finds the row at once, however many old versions another transaction's snapshot keeps.
 create table head (
     commits int8 primary key default 0,
-    version int4 not null default 1,
+    version int4 not null default 1,  -- a client must know at least this version
     revision int8 not null default 0,
     last_stream int8 not null default 0,  -- the highest id that a stream has had
     era int8 not null default 0,
@@ -98,3 +98,6 @@ create table upkeep (
     due_ms int8 not null default 0
 );
 insert into upkeep default values;
+
+-- The result of a write.
+create type reply as (era int8, commits int8, revision int8, outcome int8[]);

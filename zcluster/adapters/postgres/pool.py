@@ -1,0 +1,43 @@
+"""The idle connections of a process to one schema. A program that makes one call at a time needs only one."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from typing import Final
+
+from zcluster.adapters.postgres.connection import Connection, Unavailable
+from zcluster.platform.clock import monotonic
+
+IDLE_S: Final = 5.0
+"""A connection that is unused this long is closed."""
+
+
+class Pool:
+    def __init__(self) -> None:
+        self._idle: deque[tuple[float, Connection]] = deque()
+        self._lock = threading.Lock()
+
+    def put(self, connection: Connection) -> None:
+        with self._lock:
+            self._idle.append((monotonic() + IDLE_S, connection))
+
+    def take(self) -> Connection | None:
+        """Return the latest connection. Drop those that the server has ended, on which a write would stay in doubt."""
+        with self._lock:
+            if not self._idle:
+                return None
+            _, connection = self._idle.pop()
+        try:
+            connection.take_notifications()
+        except Unavailable:
+            connection.close()
+            return self.take()
+        return connection
+
+    def close_unused(self, now: float) -> float | None:
+        """Close the connections whose time is over, and return the seconds until the next one's is."""
+        with self._lock:
+            while self._idle and self._idle[0][0] <= now:
+                self._idle.popleft()[1].close()
+            return self._idle[0][0] - now if self._idle else None
