@@ -56,7 +56,7 @@ def session_of(address: str):
 
 # -- a write applies once ---------------------------------------------------------------------------------------------
 def test_write_whose_answer_is_lost_applies_once(postgres, schema, client, monkeypatch):
-    monkeypatch.setattr("zcluster.adapters.postgres.lanes.TIDY_S", 3_600)  # its answer would be the one that is lost
+    monkeypatch.setattr("zcluster.adapters.postgres.threads.TIDY_S", 3_600)  # its answer would be the one that is lost
     with Relay(postgres.port) as relay, zcluster.connect(through(relay, postgres, schema)) as far:
         assert far.stream("log").append(b"first") == 0
         for expected, write in enumerate([far.stream("log").append, lambda _: far.stream("log").trim(2)], 1):
@@ -401,10 +401,10 @@ def test_watch_behind_a_pooler_polls_and_leaves_nothing_in_its_sessions(postgres
 
 # -- a polite guest ---------------------------------------------------------------------------------------------------
 def test_history_and_removed_records_are_pruned(postgres, schema, monkeypatch):
-    from zcluster.adapters.postgres import lanes
+    from zcluster.adapters.postgres import threads
 
-    monkeypatch.setattr(lanes, "TIDY_S", 0.05)
-    monkeypatch.setattr(lanes, "HISTORY_BYTES", 10_000)
+    monkeypatch.setattr(threads, "TIDY_S", 0.05)
+    monkeypatch.setattr(threads, "HISTORY_BYTES", 10_000)
     with zcluster.connect(postgres.address(schema)) as client:
         for name in ("trimmed", "deleted"):
             for _ in range(3):

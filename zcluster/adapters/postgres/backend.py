@@ -15,11 +15,11 @@ from zcluster.adapters.postgres import requests
 from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.adapters.postgres.batches import SETTINGS
 from zcluster.adapters.postgres.connection import Unavailable
-from zcluster.adapters.postgres.lanes import Lane
 from zcluster.adapters.postgres.link import Link
 from zcluster.adapters.postgres.monitor import Asked
 from zcluster.adapters.postgres.requests import Health, Request, StoredValue
 from zcluster.adapters.postgres.session import Session
+from zcluster.adapters.postgres.threads import ConnectionThread
 from zcluster.base import wire
 from zcluster.base.types import SECOND
 from zcluster.client.kv.backend import AsyncBackend, Backend, BaseBackend
@@ -34,7 +34,7 @@ from zcluster.streams.tails import Tail
 from zcluster.transport import liveness
 
 Finish = Callable[[Any], Any]
-"""Converts a lane's result to the caller's."""
+"""Converts a thread's result to the caller's."""
 
 
 def _result(value: Any) -> Any:
@@ -127,7 +127,7 @@ class BasePostgresBackend(BaseBackend):
 
     # -- requests -----------------------------------------------------------------------------------------------------
     @abstractmethod
-    def wait(self, lane: Lane, request: Request, timeout: float, finish: Finish = _result) -> Any:
+    def wait(self, thread: ConnectionThread, request: Request, timeout: float, finish: Finish = _result) -> Any:
         """Submit a request. Return its result, or an awaitable of it."""
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
@@ -143,29 +143,29 @@ class BasePostgresBackend(BaseBackend):
         return self.wait(self.link().reads, Request([op]), timeout, _only_result)
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Any:
-        lane = self.link().reads if only_reads(ops) else self.link().writes
-        return self.wait(lane, Request(list(ops), size_bytes), timeout, _all_results)
+        thread = self.link().reads if only_reads(ops) else self.link().writes
+        return self.wait(thread, Request(list(ops), size_bytes), timeout, _all_results)
 
     def call(self, read: Callable[[Session], Any], timeout: float) -> Any:
         """Run a function that only reads."""
         return self.wait(self.link().reads, Request(read), timeout)
 
-    def _submit(self, lane: Lane, request: Request) -> None:
+    def _submit(self, thread: ConnectionThread, request: Request) -> None:
         self._pending.add(request)
         if self._is_closed:
             request.deliver(Closed(CLOSED))
         else:
-            lane.submit(request)
+            thread.submit(request)
 
-    def _give_up(self, lane: Lane, request: Request) -> Error:
+    def _give_up(self, thread: ConnectionThread, request: Request) -> Error:
         """Abandon a request whose time is over, and return its error."""
         request.is_abandoned = True
         text = f"PostgreSQL at {self.address.shown} has not answered in time"
-        if lane.session.problem:
-            text += f" ({lane.session.problem})"
+        if thread.session.problem:
+            text += f" ({thread.session.problem})"
         if request.is_sent:
             return Unknown(f"{text}; the write may or may not have been applied")
-        if self._link is not None and lane is self._link.writes:
+        if self._link is not None and thread is self._link.writes:
             return NoQuorum(f"{text}; the write was not applied")
         return Timeout(text)
 
@@ -173,15 +173,15 @@ class BasePostgresBackend(BaseBackend):
 class PostgresBackend(BasePostgresBackend, Backend):
     """The blocking backend."""
 
-    def wait(self, lane: Lane, request: Request, timeout: float, finish: Finish = _result) -> Any:
+    def wait(self, thread: ConnectionThread, request: Request, timeout: float, finish: Finish = _result) -> Any:
         seconds = timeout_ns(timeout) / SECOND
         answers: queue.SimpleQueue[Any] = timed_queue()
         request.deliver = answers.put
         try:
-            self._submit(lane, request)
+            self._submit(thread, request)
             answer = answers.get(timeout=seconds)
         except queue.Empty:
-            answer = self._give_up(lane, request)
+            answer = self._give_up(thread, request)
         finally:
             request.is_abandoned = True
             self._pending.discard(request)
@@ -217,7 +217,9 @@ class PostgresBackend(BasePostgresBackend, Backend):
 class AsyncPostgresBackend(BasePostgresBackend, AsyncBackend):
     """The async backend, usable from any event loop. Cancelling a caller does not withdraw its request."""
 
-    def wait(self, lane: Lane, request: Request, timeout: float, finish: Finish = _result) -> asyncio.Future[Any]:
+    def wait(
+        self, thread: ConnectionThread, request: Request, timeout: float, finish: Finish = _result
+    ) -> asyncio.Future[Any]:
         loop = asyncio.get_running_loop()
         future = loop.create_future()
 
@@ -234,9 +236,9 @@ class AsyncPostgresBackend(BasePostgresBackend, AsyncBackend):
             except Error as error:
                 future.set_exception(error)
 
-        timer = loop.call_later(timeout_ns(timeout) / SECOND, lambda: settle(self._give_up(lane, request)))
+        timer = loop.call_later(timeout_ns(timeout) / SECOND, lambda: settle(self._give_up(thread, request)))
         request.deliver = partial(_call_in, loop, settle)
-        self._submit(lane, request)
+        self._submit(thread, request)
         return future
 
     def keep_alive(self, lease: HeldLease) -> None:

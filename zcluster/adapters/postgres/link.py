@@ -7,10 +7,10 @@ import threading
 from typing import Final
 
 from zcluster.adapters.postgres.address import PostgresAddress
-from zcluster.adapters.postgres.lanes import Lane
 from zcluster.adapters.postgres.monitor import Monitor
 from zcluster.adapters.postgres.pool import Pool
 from zcluster.adapters.postgres.session import History, Session
+from zcluster.adapters.postgres.threads import ConnectionThread
 from zcluster.client.shield import shielded
 from zcluster.transport import liveness
 
@@ -24,7 +24,7 @@ def _lock() -> threading.RLock:
 
 
 class Link:
-    """Get one with `acquire`. Reads have their own lane, so that they need not wait for the turn."""
+    """Get one with `acquire`. Reads have their own thread, so that they need not wait for the turn."""
 
     def __init__(self, address: PostgresAddress, key: object) -> None:
         self.forks = liveness.forks
@@ -34,8 +34,8 @@ class Link:
         self._users = 0
         self._monitor: Monitor | None = None
         pool = Pool()
-        self.writes = Lane(Session(address, self.history, pool), self._on_write)
-        self.reads = Lane(Session(address, self.history, pool), self._on_write, self.writes)
+        self.writes = ConnectionThread(Session(address, self.history, pool), self._on_write)
+        self.reads = ConnectionThread(Session(address, self.history, pool), self._on_write, self.writes)
 
     @staticmethod
     @shielded

@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from zcluster.adapters.postgres.connection import Unavailable, blobs, numbers, park_if_forked
-from zcluster.adapters.postgres.lanes import PAUSE_S_MAX, PAUSE_S_MIN
 from zcluster.adapters.postgres.pool import IDLE_S
 from zcluster.adapters.postgres.requests import Request
 from zcluster.adapters.postgres.session import EXPIRY_SLACK_MS, Row, Session, State
+from zcluster.adapters.postgres.threads import PAUSE_S_MAX, PAUSE_S_MIN
 from zcluster.base.types import SECOND
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.watch import Reader
@@ -59,7 +59,7 @@ class Asked(NamedTuple):
 
 
 class Monitor:
-    """Any thread may call the public methods. `submit` passes a request to the lane of the writes."""
+    """Any thread may call the public methods. `submit` passes a request to the thread of the writes."""
 
     def __init__(self, session: Session, submit: Callable[[Request], None]) -> None:
         self._session = session

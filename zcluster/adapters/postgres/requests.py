@@ -33,7 +33,7 @@ class Command(NamedTuple):
 class Request:
     """Operations that may share a batch, a command, or a function that only reads.
 
-    The caller sets `is_abandoned` and then looks at `is_sent`; the lane does the reverse. So a write is never sent
+    The caller sets `is_abandoned` and then looks at `is_sent`; the thread does the reverse. So a write is never sent
     after its caller was told that it had not been.
 
     Attributes:

@@ -126,7 +126,7 @@ class Session:
     """A connection for one thread, which is replaced after a failure.
 
     Attributes:
-        has_written: There may be something to prune. Its lane resets this.
+        has_written: There may be something to prune. Its thread resets this.
         cutoff_ms: The present read began before this time of the server, so it may return what has expired since.
         problem: The reason of the latest failure, until a request succeeds.
     """

@@ -46,7 +46,7 @@ HISTORY_BYTES: Final = 256 << 20
 _NOTHING_LOADED: Final = State(0, 0, 0, 0, 0, None)
 
 
-class Lane:
+class ConnectionThread:
     """Any thread may call the public methods.
 
     Args:
@@ -54,7 +54,9 @@ class Lane:
         writes: For the thread of the reads, that of the writes. It removes what has expired, so that other reads go on.
     """
 
-    def __init__(self, session: Session, on_write: Callable[[], object], writes: Lane | None = None) -> None:
+    def __init__(
+        self, session: Session, on_write: Callable[[], object], writes: ConnectionThread | None = None
+    ) -> None:
         self.session = session
         self._writes = writes or self
         self._writer = Writer(session, self._recover, on_write)
