@@ -1,6 +1,6 @@
 """The PostgreSQL adapter: the store and the streams in one schema. See docs/postgresql.md.
 
-    callers --> thread --> load the rows --> run the cluster's own handlers on them --> write the result in one statement
+    callers --> thread --> load the rows --> run the cluster's own handlers on them --> write all in one statement
 
 The write takes the schema's one turn, and is refused if a row that was loaded has changed. The thread then repeats the
 batch, and takes the turn before it loads. So a client normally holds no lock while the server waits for it.

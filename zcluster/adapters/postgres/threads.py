@@ -101,7 +101,7 @@ class ConnectionThread:
             park_if_forked(self.session.forks)
             seconds = self.session.pool.close_unused(monotonic())
             if self._tidy_at is not None:
-                seconds = max(0, self._tidy_at - monotonic())
+                seconds = min(seconds or math.inf, max(0, self._tidy_at - monotonic()))
             with suppress(queue.Empty):
                 self._add(self._arrivals.get(timeout=seconds))
         while not self._arrivals.empty():
