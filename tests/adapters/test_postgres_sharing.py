@@ -55,8 +55,10 @@ class Place:
         """Let the calls post their batches while the turn is taken, and return their futures."""
         self.sql("alter function $.take_turn set lock_timeout = 0")
         with self.turn() as holder:
-            futures = [self.threads.submit(call) for call in calls]
-            until(lambda: len(self.waiting()) == len(calls))
+            futures = []
+            for call in calls:
+                futures.append(self.threads.submit(call))
+                until(lambda: len(self.waiting()) == len(futures))
             holder.execute("update inbox set posted_ms = posted_ms + 600000")  # they stay recent on a slow machine
         return futures
 
