@@ -2,6 +2,9 @@
 
 All are on this machine. Each host is a cluster of one node with two workers. Celery has two workers and a Redis, and
 procrastinate two workers and the same kind of PostgreSQL server. Redis, PostgreSQL and etcd sync every write.
+
+The experiments `slow_commits` and `slow_jobs` imitate a distant standby with PostgreSQL's `commit_delay`. In them and
+in `fast_commits`, each calling process has one blocking client of the server's address.
 """
 
 from __future__ import annotations
@@ -14,22 +17,28 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from benchmarks import host_application, jobs, streams
+from benchmarks import host_application, jobs, loads, postgres_callers, streams
 from benchmarks.job_probe import PATIENCE_S, Starts
 from benchmarks.job_queue import OwnQueue
 from benchmarks.jobs import CELERY, PROCRASTINATE
 from benchmarks.peers import etcd, nats, postgresql
+from benchmarks.postgres_callers import DBOS_CLIENT, DBOS_SQL, ENQUEUES, GETS, INCREMENTS, INSERT, LISTINGS, PUTS
 from benchmarks.scorecard import OWN, Experiment, Figures, Target, beside, measure_one
+from zcluster.bench.processes import Caller
 
 ONE_ON_POSTGRES, TWO_ON_POSTGRES = "zcluster-postgres-host", "zcluster-postgres-hosts"
 ONE_ON_ETCD, TWO_ON_ETCD = "zcluster-host", "zcluster-hosts"
 EMPTY_JOBS, NAPS_PER_HOST, RECORDS = 10_000, 120, 20
 NAP_S = 0.1
+SLOW_COMMIT_MS, WRITERS = 80, 16
+SLOW_BACKLOG = 20_000
 
 BACKLOG = "empty jobs per second from a backlog"
 NAPS = f"jobs per second that each sleep {NAP_S * 1000:.0f} ms"
 JOBS_RESUME = "the jobs of a killed host run again, s"
 CONSUMER_RESUMES = "the partitions of a killed host are consumed again, s"
+JOBS_ALONE = "empty jobs per second, alone"
+JOBS_BESIDE = f"empty jobs per second, beside {WRITERS} processes that put"
 
 
 class Setup(NamedTuple):
@@ -118,7 +127,72 @@ def throughput(system: str, scale: float) -> Figures:
         return asyncio.run(streams.small_records(OWN, server.url, 2 * scale))
 
 
+def rate_title(operation: str, processes: int) -> str:
+    return f"{operation} per second, {processes} {'process' if processes == 1 else 'processes'}"
+
+
+def completed_per_s(caller: Caller, processes: int, seconds: float) -> float:
+    """Count the answers that follow the first ones. In a long queue, many of their calls have begun in the warm-up."""
+    first, *later = (each for each in loads.many_processes(caller, processes, seconds).slices if each.count)
+    return sum(each.count for each in later) * 1e9 / (later[-1].end_ns - first.end_ns)
+
+
+def rates(callers: dict[str, Caller], counts: tuple[int, ...], seconds: float) -> Figures:
+    return {
+        rate_title(operation, count): completed_per_s(caller, count, seconds)
+        for operation, caller in callers.items()
+        for count in counts
+    }
+
+
+def slow_commits(system: str, scale: float) -> Figures:
+    with postgresql.server() as server:
+        callers = postgres_callers.prepare_writers(system, server.url)
+        postgresql.delay_commits(server, SLOW_COMMIT_MS)
+        return rates(callers, (1, 4, WRITERS, 32), max(2 * scale, 1))
+
+
+def fast_commits(system: str, scale: float) -> Figures:
+    """The reads come first, so that they find the same table however fast the writes are."""
+    with postgresql.server() as server:
+        callers = postgres_callers.prepare_own(server.url, GETS, LISTINGS, PUTS, INCREMENTS, ENQUEUES)
+        return rates(callers, (1, WRITERS), max(scale, 0.5))
+
+
+def slow_jobs(system: str, scale: float) -> Figures:
+    """Let one host work on a backlog: first alone, and then beside the writers."""
+    seconds = max(5 * scale, 2)
+    with TemporaryDirectory() as scratch, postgresql.server() as server:
+        starts = Starts(Path(scratch))
+        writer = postgres_callers.prepare_own(server.url, PUTS)[PUTS]
+        with closing(OwnQueue(Path(scratch), 1, deployed=True, flags=("--kv", server.url))) as host:
+            host.fill(starts.path, SLOW_BACKLOG)
+            postgresql.delay_commits(server, SLOW_COMMIT_MS)
+            host.start_workers()
+            starts.require(500)  # a warm-up
+            alone_ns = time.monotonic_ns()
+            time.sleep(seconds)
+            beside_ns = loads.many_processes(writer, WRITERS, seconds).slices[0].begin_ns
+        if starts.count() >= SLOW_BACKLOG:
+            raise RuntimeError("the jobs ran out during the measurement; raise SLOW_BACKLOG")
+        return {JOBS_ALONE: starts.per_s(alone_ns, seconds), JOBS_BESIDE: starts.per_s(beside_ns, seconds)}
+
+
+def own_ratio(title: str, reference: str, bound: float) -> Target:
+    return Target(f"{title}, over {reference}", (title, ONE_ON_POSTGRES), (reference, ONE_ON_POSTGRES), bound)
+
+
 EXPERIMENTS = {
+    "slow_commits": Experiment(
+        slow_commits,
+        (ONE_ON_POSTGRES, DBOS_CLIENT, DBOS_SQL, INSERT),
+        targets=[
+            *(own_ratio(rate_title(write, WRITERS), rate_title(write, 1), 5) for write in (PUTS, ENQUEUES)),
+            *(beside(rate_title(ENQUEUES, WRITERS), peer, 1, ONE_ON_POSTGRES) for peer in (DBOS_CLIENT, DBOS_SQL)),
+        ],
+    ),
+    "slow_jobs": Experiment(slow_jobs, (ONE_ON_POSTGRES,), targets=[own_ratio(JOBS_BESIDE, JOBS_ALONE, 0.5)]),
+    "fast_commits": Experiment(fast_commits, (ONE_ON_POSTGRES,)),
     "backlog": Experiment(
         backlog,
         (*SETUPS, CELERY, PROCRASTINATE),

@@ -48,6 +48,10 @@ class Starts:
     def read(self) -> list[Start]:
         return [Start(*fields) for fields in _NOTE.iter_unpack(self._file.read_bytes())]
 
+    def per_s(self, begin_ns: int, seconds: float) -> float:
+        """Return the rate of the starts in a stretch of time."""
+        return sum(0 <= start.at_ns - begin_ns < seconds * 1e9 for start in self.read()) / seconds
+
     def reach(self, count: int, seconds: float) -> bool:
         """Wait until `count` jobs have started, and return whether they did so within `seconds`."""
         give_up = time.monotonic() + seconds

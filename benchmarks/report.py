@@ -25,6 +25,7 @@ from benchmarks import (
     hosts,
     jobs,
     map_reduce,
+    postgres_callers,
     store,
     streams,
     tasks,
@@ -85,8 +86,8 @@ NODES = {OWN: "3 nodes", ONE_NODE: "1 node"}
 OURS = {OWN: "zcluster"}
 MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
 MODES = {system: f"`{mode}`" for system, mode in durability.MODES.items()}
-STANDALONE = ("durability.disk", "durability.slow_disk")
-"""These are compared with no peer and no other experiment. So they may be from another run, which their table names."""
+STANDALONE = ("durability.disk", "durability.slow_disk", "hosts.slow_commits", "hosts.slow_jobs", "hosts.fast_commits")
+"""These are compared with no other experiment. So they may be from another run, which their table names."""
 TABLES = {
     "processes": Table(
         ["store.processes"],
@@ -134,7 +135,7 @@ TABLES = {
     "streams": Table(["streams"], NODES | {REDIS: "Redis", streams.JETSTREAM: "JetStream"}),
     "adapters": Table(["adapters.calls"], dict.fromkeys(adapters.SYSTEMS, ""), pivot="calls"),
     "hosts": Table(
-        ["hosts"],
+        ["hosts.backlog", "hosts.sharing", "hosts.records", "hosts.loss"],
         {
             hosts.ONE_ON_POSTGRES: "PostgreSQL, one host",
             hosts.TWO_ON_POSTGRES: "two hosts",
@@ -144,6 +145,16 @@ TABLES = {
             jobs.PROCRASTINATE: "procrastinate",
         },
     ),
+    "slow_commits": Table(
+        ["hosts.slow_commits", "hosts.slow_jobs"],
+        {
+            hosts.ONE_ON_POSTGRES: "zcluster",
+            postgres_callers.DBOS_CLIENT: "DBOS's Python client",
+            postgres_callers.DBOS_SQL: "DBOS's SQL function",
+            postgres_callers.INSERT: "a plain `INSERT`",
+        },
+    ),
+    "fast_commits": Table(["hosts.fast_commits"], {hosts.ONE_ON_POSTGRES: "zcluster"}),
     "operations": Table(["failover", "recovery", "startup"], NODES | {ETCD: "etcd"}),
     "backup": Table(["backup.load"], OURS, pivot="background work"),
     "archive": Table(["backup.archive"], {OWN: "without an archive", backup.ARCHIVED: "with an archive"}),
@@ -215,8 +226,10 @@ def remarks(names: Sequence[str], systems: Iterable[str], results: Results) -> l
             continue
         if results[name].run != run_of(results):
             found.append(f"Measured separately: {describe(results[name].run)}.")
+            versions = results[name].run.peers.split(", ")
+            found += [f"{each}." for each in versions if each.partition(" ")[0] in systems]
         found += [f"Experiment {name} failed for {system}." for system in results[name].failures if system in systems]
-    return found
+    return list(dict.fromkeys(found))
 
 
 # -- blocks -----------------------------------------------------------------------------------------------------------

@@ -16,11 +16,12 @@ _PYTHON_PEERS = (
     "celery",
     "arq",
     "procrastinate",
+    "dbos",
     "dask",
     "ray",
     "joblib",
 )
-_TITLES = {"redis": "redis-py", "celery": "Celery", "dask": "Dask", "ray": "Ray"}
+_TITLES = {"redis": "redis-py", "celery": "Celery", "dbos": "DBOS", "dask": "Dask", "ray": "Ray"}
 
 
 def missing(systems: Collection[str]) -> list[str]:
@@ -33,7 +34,8 @@ def missing(systems: Collection[str]) -> list[str]:
         packages.append("nats-server")
     if ("etcd-json" in systems or has_hosts) and not shutil.which("etcd") and "etcd-server" not in packages:
         packages.append("etcd-server")
-    if any("postgres" in system or system == "procrastinate" for system in systems) and not postgresql.is_installed():
+    has_postgres = any("postgres" in system or system.startswith(("procrastinate", "DBOS")) for system in systems)
+    if has_postgres and not postgresql.is_installed():
         packages.append("postgresql")
     if {"etcd-json", "Ray-proxy"}.intersection(systems) and not shutil.which("wrk"):
         packages.append("wrk")
