@@ -695,7 +695,7 @@ begin
             and p.proname not in (
                 'read_head', 'commit_durably', 'earlier_outcome', 'remember', 'end_turn', 'delete_keys', 'open_stream',
                 'discard_blocks', 'delete_blocks', 'is_unchanged', 'write_keys', 'write_streams', 'configure_functions',
-                'apply_batch'
+                'apply_batch', 'apply_posted'
             )
     loop
         execute format(

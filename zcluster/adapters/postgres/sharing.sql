@@ -32,17 +32,31 @@ begin
     );
 end $$;
 
--- Wait for the turn, and write a batch. If that needs a commit, apply the recent copies too.
-create function write_group(own batch) returns reply language plpgsql as $$
+-- Apply the recent copies, and return whether there were any. The owner of an older one may have given up.
+create function apply_posted() returns bool language plpgsql as $$
 declare
-    r reply := apply_batch(own);
-    recent_ms int8 := now_ms() - 3000;  -- an older copy is left to its owner, which may have given up
+    recent_ms int8 := now_ms() - 3000;
     posted record;
 begin
-    if pg_current_xact_id_if_assigned() is not null and exists(select from inbox where posted_ms > recent_ms) then
+    for posted in delete from inbox where posted_ms > recent_ms returning batch loop
+        perform apply_batch(posted.batch);
+    end loop;
+    return found;
+end $$;
+
+-- Wait for the turn, and write a batch. If that needs a commit, add the posted ones. While more keep coming, pause up
+-- to five times, because the writers of the previous commit would otherwise just miss this one.
+create function write_group(pause_ms int8, own batch) returns reply language plpgsql as $$
+declare
+    r reply := apply_batch(own);
+begin
+    if pg_current_xact_id_if_assigned() is not null then
         begin
-            for posted in delete from inbox where posted_ms > recent_ms returning batch loop
-                perform apply_batch(posted.batch);
+            perform apply_posted();
+            for i in 1 .. 5 loop
+                exit when pause_ms = 0;
+                perform pg_sleep(pause_ms / 1000.0);
+                exit when not apply_posted();
             end loop;
         exception when others then  -- the copies stay, and each owner meets its own error
         end;
@@ -51,10 +65,10 @@ begin
 end $$;
 
 -- Write a batch if the turn is free. Otherwise post it, and return null.
-create function offer_batch(own batch) returns reply language plpgsql as $$
+create function offer_batch(pause_ms int8, own batch) returns reply language plpgsql as $$
 begin
     if pg_try_advisory_xact_lock(2053336181, 'head'::regclass::int4) then
-        return write_group(own);
+        return write_group(pause_ms, own);
     end if;
     own.is_repeat := true;
     insert into inbox values (own.session, own.write_serial, now_ms(), own);

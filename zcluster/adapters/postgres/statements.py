@@ -17,7 +17,7 @@ _STREAM_NAMES: Final = {"list_streams": "f.name", "read_blocks": "$1"}
 def _call(schema: str, function: str, count: int) -> str:
     arguments = ", ".join(f"${number + 1}" for number in range(count))
     if function in _TAKE_A_BATCH:
-        arguments = f'row({arguments})::"{schema}".batch'
+        arguments = f'$1, row({arguments.removeprefix("$1, ")})::"{schema}".batch'
     return f'"{schema}".{function}({arguments}) f'
 
 

@@ -7,6 +7,7 @@ explains how a batch gets into another writer's commit.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -22,6 +23,10 @@ REPEAT_S_MAX: Final = 3_600.0
 """A write is repeated at most this long. The server keeps its outcome for at least a day."""
 POSTED_BYTES_MAX: Final = 256 << 10
 """A larger batch is not posted, because it would be sent twice and lengthen another writer's turn."""
+PAUSE_SHARE: Final = 0.05
+"""A writer that has recently met others pauses for them, for this share of the time of its quickest recent write."""
+PAUSE_MS_MAX: Final = 10
+RECENT_WRITES: Final = 5
 
 
 class Writer:
@@ -32,6 +37,8 @@ class Writer:
     ) -> None:
         self.serial = 0
         self._id = random_number()
+        self._alone_from = 0  # the serial from which no recent write has met another writer
+        self._write_times: deque[float] = deque(maxlen=RECENT_WRITES)
         self._session = session
         self._recover = recover
         self._on_write = on_write
@@ -43,18 +50,17 @@ class Writer:
             Unavailable: It was not applied.
             Unknown: All callers have given up, or the server cannot be asked any more.
         """
-        first_function = function
-        if self._session.shares_commits() and function == "write_batch":
-            size_bytes = sum(len(parameter) for parameter in parameters if isinstance(parameter, bytes))
-            first_function = "offer_batch" if size_bytes <= POSTED_BYTES_MAX else "write_group"
+        may_share = self._session.shares_commits() and function == "write_batch"
         self.serial += 1
         _mark(requests, is_sent=True)
-        outcome: list[int] | None = []
+        outcome: list[int] | None
         try:
-            if not any(request.is_abandoned for request in requests):
-                outcome = self._session.write(first_function, self._id, self.serial, False, *parameters)
-            if outcome is None:
-                outcome = self._await_posted(parameters)
+            if any(request.is_abandoned for request in requests):
+                outcome = []
+            elif may_share:
+                outcome = self._share(parameters)
+            else:
+                outcome = self._session.write(function, self._id, self.serial, False, *parameters)
         except Unavailable as error:
             if error.sqlstate:
                 _mark(requests, is_sent=False)
@@ -65,10 +71,25 @@ class Writer:
         self._on_write()
         return outcome or []
 
-    def _await_posted(self, parameters: list[Parameter]) -> list[int] | None:
+    def _share(self, parameters: list[Parameter]) -> list[int] | None:
+        pause_ms = 0
+        if self.serial < self._alone_from and not self._session.open().is_in_transaction:
+            pause_ms = min(PAUSE_MS_MAX, int(min(self._write_times, default=0) * 1000 * PAUSE_SHARE))
+        size_bytes = sum(len(parameter) for parameter in parameters if isinstance(parameter, bytes))
+        function = "offer_batch" if size_bytes <= POSTED_BYTES_MAX else "write_group"
+        began = monotonic()
+        outcome = self._session.write(function, pause_ms, self._id, self.serial, False, *parameters)
+        if outcome is None:
+            self._alone_from = self.serial + RECENT_WRITES
+            outcome = self._await_posted(pause_ms, parameters)
+        if outcome:
+            self._write_times.append(monotonic() - began)
+        return outcome
+
+    def _await_posted(self, pause_ms: int, parameters: list[Parameter]) -> list[int] | None:
         """Wait for the turn. A refusal counts only once the copy is withdrawn, which another writer could apply."""
         try:
-            return self._session.write("write_group", self._id, self.serial, True, *parameters)
+            return self._session.write("write_group", pause_ms, self._id, self.serial, True, *parameters)
         except (Unavailable, Error) as error:
             is_in_doubt = isinstance(error, Unavailable) and not error.sqlstate
             if is_in_doubt or self._withdraw():
