@@ -32,9 +32,13 @@ class Place(NamedTuple):
 
 
 SECTIONS: Final[dict[str, dict[str, Place]]] = {
-    "Lifecycle": {
+    "Start here": {
         "up": Place("up", "up", "Start a cluster, unless it is already running"),
+        "bench": Place("bench", "bench", "Measure throughput and latency: bench kv, tasks, streams, sweep"),
+        "status": Place("status", "status", "Show the state of a cluster and its nodes"),
         "demo": Place("demo", "demo", "Watch a temporary cluster survive a leader crash"),
+    },
+    "Lifecycle": {
         "down": Place("down", "down", "Stop a cluster; --purge also removes its data"),
         "stop": Place("stop", "stop", "Stop nodes cleanly"),
         "start": Place("start", "start", "Start nodes that are down"),
@@ -78,7 +82,6 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "recover": Place("recover", "recover", "Rebuild a cluster from one node after losing the majority"),
     },
     "Observe": {
-        "status": Place("status", "status", "Show the state of a cluster and its nodes"),
         "top": Place("top", "top", "Show live activity: writes, tasks, functions, CPU, events"),
         "inspect": Place("inspect", "inspect", "Show the details of one node, running or not"),
         "dashboard": Place("dashboard", "dashboard", "Open a web dashboard: jobs, streams, actors, nodes"),
@@ -98,8 +101,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "heal": Place("heal", "heal", "End all network faults"),
         "chaos": Place("chaos", "chaos", "Inject random faults and check the client history"),
     },
-    "Measure and check": {
-        "bench": Place("bench", "bench", "Measure throughput and latency: bench kv, tasks, streams, sweep"),
+    "Simulate and check": {
         "sim": Place("sim", "sim", "Run the deterministic simulator with seeded faults"),
         "check": Place("check", "check", "Check that a recorded history is linearizable"),
     },
@@ -286,10 +288,12 @@ class Root(_Suggesting):
         assert isinstance(command, click.Command)
         return command
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands before the options."""
         for section, verbs in SECTIONS.items():
             with formatter.section(section):
                 formatter.write_dl([(name.ljust(10), place.summary) for name, place in verbs.items()])
+        click.Command.format_options(self, ctx, formatter)
 
     def main(
         self,
@@ -466,8 +470,8 @@ root = Root(
     "zcluster",
     params=global_options(hidden=False),
     invoke_without_command=True,
-    help="Run a whole distributed system on one machine, with real processes, sockets, disks and crashes.",
-    epilog="Start with: zcluster demo, or zcluster up",
+    help="Run a whole distributed system on one machine. Its nodes are real processes that agree on every write with "
+    "Raft or Multi-Paxos. They keep keys and streams, and run your Python tasks, jobs and services.",
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 

@@ -71,6 +71,13 @@ def test_help_lists_verbs(run: Run) -> None:
             assert f"  {name:<10}  {place.summary}" in shown.stdout
 
 
+def test_help_opens_with_the_engines_and_the_first_commands(run: Run) -> None:
+    _, description, first, *_, last = run("--help").stdout.split("\n\n")
+    assert "Raft" in description and "Paxos" in description
+    assert [line.split()[0] for line in first.splitlines()[1:4]] == ["up", "bench", "status"]
+    assert "--cluster" in last
+
+
 def test_help_without_verb(run: Run) -> None:
     assert run().stdout == run("--help").stdout
 
@@ -248,7 +255,7 @@ def test_completion(run: Run, cluster: FakeCluster, home: object) -> None:
         environment = {"_ZCLUSTER_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": word}
         return [line.split(",", 1)[1] for line in run(env=environment).stdout.splitlines()]
 
-    assert complete("zcluster sta", "1") == ["start", "status"]
+    assert complete("zcluster sta", "1") == ["status", "start"]
     assert complete("zcluster kill l", "2") == ["leader"]
     assert complete("zcluster wait --for h", "3") == ["healthy"]
     assert complete("zcluster up --engine ", "3") == ["raft", "paxos"]
