@@ -78,7 +78,8 @@ class Release(NamedTuple):
 def listed_releases() -> list[Release]:
     """Return the rows of the manual's table of releases, the newest first."""
     releases = []
-    for line in (PACKAGE.parent / "docs" / "upgrading.md").read_text().splitlines():
+    page = (PACKAGE.parent / "docs" / "upgrading.md").read_text()
+    for line in page.split("\n## Releases\n")[1].splitlines():
         if re.match(r"\| \d+\.\d+\.\d+ \|", line):
             cells = [cell.strip(" `") for cell in line.split("|")]
             releases.append(Release(*cells[1:4]))
