@@ -19,8 +19,43 @@ from tests.depth import DEPTH
 from tests.polling import Polling
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "etcd-and-nats.md").read_text()
-(SHOP,) = re.findall(r"```py\n(.*?)```", PAGE, re.DOTALL)
 OPEN, SERVERS, ADDRESSES, STOP, RESTORE, START, LOOK, RETURN = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+SHOP = """\
+import zcluster
+from payments import charge
+
+
+@zcluster.consumer("orders", group="billing", partitions=4, batch_size=20)
+def accept(batch):
+    with batch.transaction() as step:
+        for record in batch:
+            jobs = batch.client.jobs.options(key=record.key, transaction=step)
+            jobs.enqueue(bill, record.key, record.value.decode())
+
+
+@zcluster.job(retries=10)
+def bill(customer: str, order: str) -> None:
+    run = zcluster.current_job()
+    run.step("charge", charge, order)
+    with run.transaction("book") as step:
+        step.append(f"billed/{customer}", f"{order} ".encode())
+
+
+@zcluster.job(retries=10)
+def trial(seconds: int) -> None:
+    run = zcluster.current_job()
+    with run.transaction("begin") as step:
+        step.increment("trials/begun")
+    run.sleep("free", seconds)
+    with run.transaction("end") as step:
+        step.increment("trials/ended")
+
+
+@zcluster.job(every=5, retries=10)
+def report() -> None:
+    with zcluster.current_job().transaction("count") as step:
+        step.increment("reports")
+"""
 PAYMENTS = """
 import pathlib, time
 

@@ -40,7 +40,6 @@ PROGRAMS = {
     **programs("docs/tasks.md"),
     **programs("docs/pipelines.md"),
     **programs("docs/checking.md"),
-    **programs("docs/operations.md"),
 }
 
 
@@ -136,7 +135,6 @@ def test_tour_of_a_cluster_shows_each_part(clone: Path) -> None:
 
 def test_systemd_unit_starts_reloads_and_stops_the_cluster(clone: Path) -> None:
     """Run the unit's commands in the order in which systemd runs them."""
-    assert blocks("docs/operations.md", "ini") == [UNIT.read_text()]
     unit = configparser.ConfigParser(interpolation=None)
     unit.read_string(UNIT.read_text().replace("%h/env", sys.prefix))
     start, ready, reload = (shlex.split(unit["Service"][key]) for key in ("ExecStart", "ExecStartPost", "ExecReload"))

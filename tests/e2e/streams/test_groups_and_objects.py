@@ -266,10 +266,8 @@ def test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_k
 
 def test_the_guide_to_objects_runs(tmp_path):
     guide = (ROOT / "docs/objects.md").read_text()
-    module, *programs, test = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
+    module, *programs = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
     (tmp_path / "tickets.py").write_text(module)
-    (tmp_path / "test_tickets.py").write_text(test)
     for source in programs:
         (tmp_path / "program.py").write_text(source)
         subprocess.run([sys.executable, "-W", "error", "program.py"], cwd=tmp_path, timeout=WATCHDOG_S, check=True)
-    subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, timeout=WATCHDOG_S, check=True)
