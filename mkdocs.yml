@@ -42,7 +42,6 @@ nav: # in the order of docs/README.md
       - docs/postgresql.md
       - docs/tracing.md
       - docs/sharing.md
-      - docs/shared-data.md
       - docs/adapters.md
   - Testing and measuring:
       - docs/testing.md

@@ -90,8 +90,10 @@ CHOSEN = {
     "metrics.md": ["e2e/monitoring/test_metrics.py::test_counts_are_those_of_what_clients_did"],
     "tracing.md": ["e2e/tracing/test_traces.py::test_one_request_is_one_trace_without_secrets"],
     "postgresql.md": ["adapters/test_postgres_hosts.py::test_every_client_of_a_host_uses_the_database"],
-    "etcd-and-nats.md": ["adapters/test_restore.py::test_jobs_messages_objects_and_coordination_go_on"],
-    "shared-data.md": ["adapters/test_shared_data.py::test_every_client_of_a_host_uses_the_shared_data"],
+    "etcd-and-nats.md": [
+        "adapters/test_restore.py::test_jobs_messages_objects_and_coordination_go_on",
+        "adapters/test_shared_data.py::test_every_client_of_a_host_uses_the_shared_data",
+    ],
     "adapters.md": ["adapters/test_promises.py::test_backend_keeps_promise[dask-submit]"],
 }
 """For each guide of the manual, the end-to-end tests that show its feature at work. An id covers all its cases."""

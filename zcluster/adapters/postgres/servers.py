@@ -24,7 +24,11 @@ _failed_at: Final[dict[tuple[object, ...], float]] = {}
 
 
 def candidates(address: PostgresAddress) -> list[Options]:
-    """Return the options of each server. Those that have failed come last. Raises: psycopg.Error."""
+    """Return the options of each server. Those that have failed come last.
+
+    Raises:
+        psycopg.Error: No name can be resolved, or the hosts and the ports do not match.
+    """
     options = _DEFAULTS | _configured(address) | address.options
     return sorted(conninfo_attempts(options), key=lambda server: _failed_at.get(_place(server), 0))
 
