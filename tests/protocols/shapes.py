@@ -70,7 +70,8 @@ def _definitions(module: str, tree: ast.Module, passed: set[str]) -> Iterator[Sh
     for node in tree.body:
         if isinstance(node, ast.ClassDef):
             kinds[node.name] = _kind_of_class(node, kinds)
-            yield Shape(f"{module}.{node.name}", kinds[node.name], _describe_class(node, kinds[node.name]))
+            home = _take_module(node) or module
+            yield Shape(f"{home}.{node.name}", kinds[node.name], _describe_class(node, kinds[node.name]))
         elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and f"{module}.{node.name}" in passed:
             if not NEVER_SENT.match(node.name):
                 yield Shape(f"{module}.{node.name}", "function", _parameters(node))
@@ -78,6 +79,15 @@ def _definitions(module: str, tree: ast.Module, passed: set[str]) -> Iterator[Sh
             name = ast.unparse(node.target)
             if name.isupper() and not name.startswith("_") and not BOUNDS.search(name):
                 yield Shape(f"{module}.{name}", "constant", f"= {ast.unparse(node.value)}")
+
+
+def _take_module(node: ast.ClassDef) -> str:
+    """Remove and return a class's own `__module__`, which is the name in its pickles and no field. Empty if unset."""
+    for member in node.body:
+        if isinstance(member, ast.Assign) and ast.unparse(member.targets[0]) == "__module__":
+            node.body.remove(member)
+            return ast.literal_eval(member.value)
+    return ""
 
 
 def _kind_of_class(node: ast.ClassDef, earlier_kinds: dict[str, str]) -> str:

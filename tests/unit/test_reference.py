@@ -50,13 +50,13 @@ def test_settings_with_their_defaults_and_bounds() -> None:
         assert plain(default) == str(SETTINGS[name]), name
         expected = f"--{name.replace('_', '-')}"
         assert code(flag) == ([expected] if expected in flags else []), name
-        if name in config._RANGES:
+        if name in config.settings._RANGES:
             low, high = allowed.replace(",", "").split(" – ")
             power = str.maketrans("⁰¹²³⁴⁵⁶⁷⁸⁹", "0123456789")
             top = 2 ** int(high[1:].translate(power)) if re.fullmatch("2[⁰-⁹¹²³]+", high) else int(high)
-            assert (int(low), top) == config._RANGES[name], name
-        elif name in config._CHOICES:
-            assert tuple(code(allowed)) == config._CHOICES[name], name
+            assert (int(low), top) == config.settings._RANGES[name], name
+        elif name in config.settings._CHOICES:
+            assert tuple(code(allowed)) == config.settings._CHOICES[name], name
 
 
 def test_commands_with_their_options() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.protocols import recording
 from tests.protocols.inventory import PROTOCOLS
+from zcluster import config
 from zcluster.shipping import inputs, program
 
 PATHS = {
@@ -44,6 +45,11 @@ def test_actors_of_an_earlier_release_know_the_modules_that_pickles_name():
         data = pickle.dumps(value)
         assert b"zcluster.tasks.shipping." in data, value
         assert pickle.loads(data) is value
+
+
+@pytest.mark.parametrize("name", ["ClusterSpec", "DueRestart", "NodeSpec", "Settings"])
+def test_a_clusters_description_is_pickled_under_its_released_name(name):
+    assert pickle.dumps(getattr(config, name), protocol=0).startswith(f"czcluster.config\n{name}\n".encode())
 
 
 def test_the_search_for_code_in_a_pickle_uses_the_pickled_name():

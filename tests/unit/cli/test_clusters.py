@@ -421,7 +421,7 @@ def test_unreadable_cluster(run: Run, home: Path, monkeypatch: pytest.MonkeyPatc
         raise PermissionError(13, "Permission denied", str(path))
 
     make_existing(home)
-    monkeypatch.setattr("zcluster.config.read_bytes", refuse)
+    monkeypatch.setattr("zcluster.config.files.read_bytes", refuse)
     done = run("status")
     assert done.exit_code == 2, done.stderr
     assert done.stderr.startswith(f"error: cannot read {home}/default/cluster.json: Permission denied; it belongs to")
