@@ -9,6 +9,9 @@
     question            a standing request with one answer (pure)
     requests            queues, batches and attempts in flight (pure)
     channel             sockets shared by the threads of a client
+    waiters             the threads that wait while another one drives the channel
+    socket_set          sockets by key, polled together
+    context             the process's ZeroMQ context
     shield              deferring signal handlers while a thread is inside the client
     lookup              the nodes' addresses, from the cluster's description
     log                 the client's logger

@@ -24,26 +24,21 @@ Invariants:
   * An exception that no shield can defer may leave the state half changed. The owner is then told to `on_damage`.
   * Under gevent the threads are greenlets. Names in `threading` are looked up at each use, because a
     program may be patched after this module was imported.
-
-This file has the process's ZeroMQ context, `SocketSet` (which `loop_connection` uses alone), `Waiters` and `Channel`.
 """
 
 from __future__ import annotations
 
 import atexit
-import errno
-import os
 import select
 import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
-
-import zmq
+from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster import platform
 from zcluster.base.types import NEVER, Nanoseconds
+from zcluster.client.context import end_context, living
 from zcluster.client.shield import (
     SignalArrived,
     lock_checks,
@@ -53,35 +48,16 @@ from zcluster.client.shield import (
     sleep_until_signal,
     suppress_own_errors,
 )
-from zcluster.errors import Closed, Error, LimitReached
-from zcluster.guest.leaving import after_last_client
+from zcluster.client.socket_set import SocketSet
+from zcluster.client.waiters import Waiter, Waiters
+from zcluster.errors import Closed, Error
 from zcluster.guest.threads import keep_running
 from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
-from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver, LargeReceiver
-from zcluster.transport.limits import CONNECTION_DESCRIPTORS, check_descriptors, no_threads
-from zcluster.transport.sockets import (
-    MESSAGE_BYTES_MAX,
-    SHARED_BYTES,
-    Part,
-    Security,
-    is_readable,
-    is_writable,
-    make_socket,
-    open_context,
-    receive_multipart,
-    send_multipart,
-)
+from zcluster.transport.limits import no_threads
+from zcluster.transport.sockets import MESSAGE_BYTES_MAX, Part, Security
 from zcluster.transport.waiting import AdaptiveSpin
 
-SOCKETS_MAX: Final = 16_384
-"""The size of ZeroMQ's socket table. A client needs one socket for each node, and one for tasks."""
-DATAGRAMS_AFTER: Final = 8
-"""Offer a server datagrams after this many messages, so that a client that sends few needs no extra descriptor."""
-DESCRIPTORS_MAX: Final = 512
-"""A program with this many open files, half of the usual limit, spends none on datagrams."""
-MESSAGES_PER_TURN: Final = 512
-"""The most messages read from one socket before the others get a turn."""
 EVENTS_MAX: Final = 32
 """Events in one poll. Room for them is allocated on each call."""
 DRIVER_CHECK_NS: Final = 50 * 10**6
@@ -91,392 +67,6 @@ _SLEEP_NS_MAX: Final = 3600 * 10**9
 
 T = TypeVar("T")
 
-
-# -- the process's ZeroMQ context -------------------------------------------------------------------------------------
-_contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
-"""One context for each process id. A forked child keeps its parent's context but never uses it."""
-_dealers: Final[weakref.WeakValueDictionary[int, zmq.Socket[bytes]]] = weakref.WeakValueDictionary()
-_connecting: Final[list[int]] = []
-"""The threads that are creating a socket, which `_dealers` does not have yet."""
-_closers: list[Callable[[], None]] = []
-
-
-def process_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Return this process's ZeroMQ context.
-
-    Raises:
-        LimitReached: There are too few free descriptors or threads to create it.
-    """
-    pid = os.getpid()
-    context = _contexts.get(pid)
-    if context is not None:
-        return context
-    # If two threads get here at once, one context is kept. A lock would not do: it could be held across a fork.
-    created = open_context(SOCKETS_MAX)
-    kept = _contexts.setdefault(pid, created)
-    if kept is not created:
-        created.term()
-    return kept
-
-
-def connect_dealer(
-    endpoint: str, security: Security | None, *, probe: bool, message_bytes_max: int = MESSAGE_BYTES_MAX
-) -> zmq.Socket[bytes]:
-    """Return a connected DEALER socket of this process's context.
-
-    Raises:
-        LimitReached: The process has run out of descriptors, threads or ZeroMQ sockets.
-    """
-    _connecting.append(threading.get_ident())
-    try:
-        socket = make_socket(
-            process_context(),
-            zmq.DEALER,
-            connect=endpoint,
-            security=security,
-            probe=probe,
-            message_bytes_max=message_bytes_max,
-        )
-        _dealers[id(socket)] = socket
-        return socket
-    except zmq.ZMQError as error:
-        if error.errno not in (errno.EMFILE, errno.ENFILE):
-            raise
-        check_descriptors(CONNECTION_DESCRIPTORS)
-        raise LimitReached(
-            f"this program has as many connections to clusters as it can, {SOCKETS_MAX:,}: let threads share one client"
-        ) from None
-    finally:
-        _connecting.remove(threading.get_ident())
-
-
-@after_last_client
-def _end_unused_context() -> None:
-    """End ZeroMQ's threads, unless a socket is open."""
-    context = _contexts.pop(os.getpid(), None)  # first, so that no further thread can get it
-    if context is None:
-        return
-    if _connecting or any(socket.context is context and not socket.closed for socket in _living(_dealers)):
-        _contexts.setdefault(os.getpid(), context)
-    else:
-        context.term()
-
-
-def _living(objects: weakref.WeakValueDictionary[int, T]) -> list[T]:
-    """Return the values, even while another thread adds some."""
-    return [value for reference in objects.valuerefs() if (value := reference()) is not None]
-
-
-def close_at_exit(close: Callable[[], None]) -> Callable[[], None]:
-    """Register a function that closes sockets of this process at exit. Usable as a decorator."""
-    _closers.append(close)
-    return close
-
-
-# -- sockets ----------------------------------------------------------------------------------------------------------
-class Poller(Protocol):
-    """A `platform.Poller`, or an event loop that stands in for one."""
-
-    def register(self, fd: int, eventmask: int, /) -> None: ...
-
-    def unregister(self, fd: int, /) -> None: ...
-
-
-class SocketSet:
-    """DEALER sockets and datagram receivers by key, polled together. For one thread at a time, in one process.
-
-        connect, listen --+
-        send -------------+--> unread --a receive finds nothing more--> quiet: its descriptor will signal
-        the poller -------+
-
-    A ZeroMQ descriptor is edge-triggered (see `transport.sockets`), and a send may consume the edge. So a socket counts
-    as `unread` from the moment a message may have arrived until a receive finds nothing, and the caller must read the
-    unread sockets before it sleeps. Likewise, a key whose send failed is reported once when it is writable again.
-
-    A server that is used often and accepts datagrams gets small messages that way, and answers the same way
-    (`transport.datagrams`). The ZeroMQ connection stays, for all other messages and as the fallback.
-
-    Attributes:
-        unread: The keys to read before sleeping, regardless of their descriptors.
-        blocked: The keys whose last send failed.
-    """
-
-    def __init__(
-        self, poller: Poller, security: Security | None, *, probe: bool, message_bytes_max: int = MESSAGE_BYTES_MAX
-    ) -> None:
-        self._poller = poller
-        self.unread: set[int] = set()
-        self.blocked: set[int] = set()
-        self._options: dict[str, Any] = {"security": security, "probe": probe, "message_bytes_max": message_bytes_max}
-        self._sockets: dict[int, zmq.Socket[bytes]] = {}
-        self._receivers: dict[int, DatagramReceiver] = {}
-        self._keys: dict[int, int] = {}  # descriptor -> key
-        self._endpoints: dict[int, str] = {}
-        self._sent: dict[int, int] = {}  # ZeroMQ messages since the last datagram link
-        self._links: dict[int, DatagramLink] = {}
-        self._sockets_ready: set[int] = set()  # unread keys whose ZeroMQ socket may have messages
-        self._datagrams_ready: set[int] = set()  # unread keys whose datagram link has messages
-
-    def connect(self, key: int, endpoint: str) -> None:
-        """Connect a key, closing its previous connection.
-
-        Raises:
-            LimitReached: The process has run out of descriptors, threads or ZeroMQ sockets.
-            zmq.ZMQError: ZeroMQ cannot create the socket, or refuses the endpoint.
-        """
-        self.remove(key)
-        socket = self._sockets[key] = connect_dealer(endpoint, **self._options)
-        self._endpoints[key], self._sent[key] = endpoint, 0
-        self._register(key, cast(int, socket.get(zmq.FD)))
-
-    def use(self, security: Security | None) -> None:
-        """Set the security keys for future connections."""
-        self._options["security"] = security
-
-    def listen(self, key: int, endpoint: str) -> None:
-        """Receive datagrams at `endpoint` under this key.
-
-        Raises:
-            OSError: No descriptor is free, or the address is in use.
-        """
-        receiver = self._receivers[key] = LargeReceiver(endpoint)
-        self._register(key, receiver.fileno())
-
-    def _register(self, key: int, descriptor: int) -> None:
-        self._poller.register(descriptor, select.POLLIN)
-        self._keys[descriptor] = key
-        self._mark_unread(key)  # messages may have arrived before the registration
-
-    def _mark_unread(self, key: int) -> None:
-        self.unread.add(key)
-        self._sockets_ready.add(key)
-
-    def mark_all_unread(self) -> None:
-        for key in (*self._sockets, *self._receivers):
-            self._mark_unread(key)
-
-    def remove(self, key: int) -> None:
-        """Close a key's socket, if it has one."""
-        self._end_link(key)
-        socket, receiver = self._sockets.pop(key, None), self._receivers.pop(key, None)
-        self.blocked.discard(key)
-        self.unread.discard(key)
-        self._sockets_ready.discard(key)
-        if socket is not None:
-            self._unregister(cast(int, socket.get(zmq.FD)))
-            socket.close(0)
-        if receiver is not None:
-            self._unregister(receiver.fileno())
-            receiver.close()
-
-    def _unregister(self, descriptor: int) -> None:
-        if self._keys.pop(descriptor, None) is not None:
-            self._poller.unregister(descriptor)
-
-    def endpoint(self, key: int) -> str:
-        """Return the address that a key was last connected to, or "" if there is none."""
-        return self._endpoints.get(key, "")
-
-    def get(self, key: int) -> zmq.Socket[bytes] | DatagramReceiver | None:
-        """Return a key's socket, so that a caller can detect its replacement."""
-        return self._sockets.get(key) or self._receivers.get(key)
-
-    def send(self, key: int, parts: Sequence[Part]) -> bool:
-        """Send one message without blocking. Return False if the key is not connected or its queue is full."""
-        link = self._links.get(key)
-        if link is not None and link.accepted:
-            as_datagram = link.send(parts)
-            if as_datagram:
-                return True
-            if as_datagram is None:
-                self._end_link(key)
-        socket = self._sockets.get(key)
-        if socket is None:
-            return False
-        sent = True
-        try:
-            send_multipart(socket, parts, SHARED_BYTES)
-            if self.blocked:
-                self.blocked.discard(key)
-        except zmq.Again:
-            self.blocked.add(key)
-            sent = False
-        if sent:
-            self._count_sent(key)
-        if is_readable(socket) or (not sent and is_writable(socket)):
-            self._mark_unread(key)  # the attempt may have consumed the edge that announced it
-        return sent
-
-    def _count_sent(self, key: int) -> None:
-        """Count a ZeroMQ message, and offer datagrams at the threshold. A failed offer doubles the threshold."""
-        self._sent[key] = count = self._sent[key] + 1
-        link = self._links.get(key)
-        if count >= DATAGRAMS_AFTER and count & (count - 1) == 0 and (link is None or not link.accepted):
-            self._end_link(key)
-            self._offer_datagrams(key)
-
-    def _offer_datagrams(self, key: int) -> None:
-        """Open a datagram link for a key and offer it to the server. Do nothing if that is not possible."""
-        try:
-            link = DatagramLink(self._endpoints[key])
-        except OSError:  # older nodes, and nodes reached by tcp, take no datagrams
-            return
-        if link.fd >= DESCRIPTORS_MAX:
-            link.close()
-            return
-        self._links[key] = link
-        self._poller.register(link.fd, select.POLLIN)
-        self._keys[link.fd] = key  # last, so that an interrupt cannot leave a key without its registration
-        try:
-            send_multipart(self._sockets[key], link.offer())
-        except zmq.Again:
-            self._end_link(key)
-
-    def _end_link(self, key: int) -> None:
-        """Close a key's datagram link, if it has one."""
-        link = self._links.pop(key, None)
-        if link is not None:
-            if link.accepted:
-                self._sent[key] = 0
-            self._datagrams_ready.discard(key)
-            self._unregister(link.fd)
-            link.close()
-
-    def announced(self, descriptor: int) -> None:
-        """Note that the poller has signalled a descriptor. Descriptors of other owners are ignored."""
-        key = self._keys.get(descriptor)
-        if key is None:
-            return
-        link = self._links.get(key)
-        if link is not None and link.fd == descriptor:
-            self.unread.add(key)
-            self._datagrams_ready.add(key)
-        else:
-            self._mark_unread(key)
-
-    def take_unread(self) -> set[int]:
-        """Return the keys to `receive` from, and mark them as quiet."""
-        unread, self.unread = self.unread, set()
-        return unread
-
-    def receive(self, key: int) -> list[list[bytes]]:
-        """Return a key's pending messages. After MESSAGES_PER_TURN of them, the key stays unread."""
-        messages: list[list[bytes]] = []
-        if key in self._datagrams_ready:
-            self._datagrams_ready.remove(key)  # the descriptor signals again if messages are left
-            link = self._links[key]
-            messages = link.receive_answers(MESSAGES_PER_TURN)
-            if not link.accepted:
-                link.accepted = [ACCEPTED] in [message[:1] for message in messages]
-            elif messages and not messages[-1][0]:
-                self._end_link(key)  # the server has forgotten this client
-            if key not in self._sockets_ready:
-                return messages
-        self._sockets_ready.discard(key)
-        socket = self._sockets.get(key)
-        while (parts := self._receive_datagram(key) if socket is None else receive_multipart(socket)) is not None:
-            messages.append(parts)
-            if len(messages) >= MESSAGES_PER_TURN:
-                self._mark_unread(key)
-                break
-        return messages
-
-    def _receive_datagram(self, key: int) -> list[bytes] | None:
-        receiver = self._receivers.get(key)
-        datagram = receiver.receive() if receiver is not None else None
-        return None if datagram is None else [datagram]
-
-    def is_freed(self, key: int) -> bool:
-        """Return True, once, when a key whose send failed is writable again."""
-        if key not in self.blocked or not is_writable(self._sockets[key]):
-            return False
-        self.blocked.discard(key)
-        return True
-
-    def close(self) -> None:
-        for key in (*self._sockets, *self._receivers):
-            self.remove(key)
-
-
-# -- waiting threads --------------------------------------------------------------------------------------------------
-class Waiter:
-    """One waiting thread. `promoted` means that it was woken to drive."""
-
-    __slots__ = ("_token", "done", "promoted", "thread")
-
-    def __init__(self, thread: int, done: Callable[[], bool]) -> None:
-        self.thread = thread
-        self.done = done
-        self.promoted = False
-        self._token = threading.Lock()
-        self._token.acquire()
-
-    def wake(self) -> None:
-        """End the sleep. Harmless when repeated. Needs the channel's lock."""
-        if self._token.locked():
-            self._token.release()
-
-    def sleep(self, give_up: Nanoseconds) -> None:
-        """Sleep until `wake` is called, or until the monotonic time `give_up`."""
-        timeout_s = -1.0 if give_up >= NEVER else max(0.0, (give_up - monotonic_ns()) / 1e9)
-        self._token.acquire(timeout=timeout_s)
-
-
-class Waiters:
-    """The threads that wait while another one drives the channel, in order of arrival.
-
-        join -> [ queue ] -> release_done: their `done()` is true
-                          -> promote_next: the driver has left, and the next waiter takes over
-                          -> release_all: the channel is closed
-
-    Everything except `Waiter.sleep` needs the channel's lock. Any thread may call a waiter's `done`.
-    """
-
-    __slots__ = ("queue",)
-
-    def __init__(self) -> None:
-        self.queue: deque[Waiter] = deque()
-
-    def join(self, thread: int, done: Callable[[], bool]) -> Waiter:
-        waiter = Waiter(thread, done)
-        self.queue.append(waiter)
-        return waiter
-
-    def leave(self, waiter: Waiter) -> None:
-        """Remove a waiter, unless it was released already."""
-        if waiter in self.queue:
-            self.queue.remove(waiter)
-
-    def leave_thread(self, thread: int) -> None:
-        self.queue = deque(waiter for waiter in self.queue if waiter.thread != thread)
-
-    def release_done(self) -> None:
-        waiting: deque[Waiter] = deque()
-        for waiter in self.queue:
-            if waiter.done():
-                waiter.wake()
-            else:
-                waiting.append(waiter)
-        self.queue = waiting
-
-    def promote_next(self) -> Waiter | None:
-        """Wake the first unfinished waiter to drive, and release the finished ones ahead of it."""
-        while self.queue:
-            waiter = self.queue[0]  # a promoted one stays until it leaves, so an interrupted call can be repeated
-            waiter.promoted = not waiter.done()
-            waiter.wake()
-            if waiter.promoted:
-                return waiter
-            self.queue.popleft()
-        return None
-
-    def release_all(self) -> None:
-        for waiter in self.queue:
-            waiter.wake()
-        self.queue.clear()
-
-
-# -- the channel ------------------------------------------------------------------------------------------------------
 futures_lock: Final = threading.RLock()
 """Guards the state of futures; see `TaskFuture`. It is taken after a channel's lock, so its holder must take none."""
 liveness.after_fork(futures_lock._at_fork_reinit)  # type: ignore[attr-defined]
@@ -1022,18 +612,25 @@ def _run_errand(errand: _Errand) -> None:
 
 
 _channels: Final[weakref.WeakValueDictionary[int, Channel]] = weakref.WeakValueDictionary()
+_closers: list[Callable[[], None]] = []
 
 
 def _is_in_any_channel() -> bool:
-    return any(channel.is_entered() for channel in _living(_channels))
+    return any(channel.is_entered() for channel in living(_channels))
 
 
 lock_checks.append(_is_in_any_channel)
 
 
+def close_at_exit(close: Callable[[], None]) -> Callable[[], None]:
+    """Register a function that closes sockets of this process at exit. Usable as a decorator."""
+    _closers.append(close)
+    return close
+
+
 @close_at_exit
 def _close_all() -> None:
-    for channel in _living(_channels):
+    for channel in living(_channels):
         channel.close()
 
 
@@ -1042,6 +639,4 @@ def _end() -> None:
     """Close everything before the interpreter shuts down, so that no thread or socket can block its exit."""
     for close in _closers:
         close()
-    context = _contexts.pop(os.getpid(), None)
-    if context is not None:
-        context.term()
+    end_context()

@@ -22,10 +22,11 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NO_REPLICA, Nanoseconds, ReplicaId
-from zcluster.client.channel import DESCRIPTORS_MAX, Channel
+from zcluster.client.channel import Channel
 from zcluster.client.requests import SILENCE_NS, Ops, ReadGroup, timeout_ns
 from zcluster.client.session import ClientSession, FirstAttempt, is_error
 from zcluster.client.shield import SignalArrived, sleep_until_signal
+from zcluster.client.socket_set import DESCRIPTORS_MAX
 from zcluster.platform.clock import monotonic_ns
 from zcluster.transport.lanes import MESSAGE_BYTES_MAX, Lane, lane_path
 

@@ -20,11 +20,12 @@ from typing import Any, Final
 
 from zcluster.base.raising import copy_error
 from zcluster.base.types import NEVER, Nanoseconds, ReplicaId
-from zcluster.client.channel import SocketSet, close_at_exit
+from zcluster.client.channel import close_at_exit
 from zcluster.client.connection import Connection
 from zcluster.client.question import Question
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
 from zcluster.client.session import ClientSession, LogMessage
+from zcluster.client.socket_set import SocketSet
 from zcluster.config import ClusterSpec
 from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness

@@ -74,7 +74,7 @@ def test_killed_full_server_refuses_nobody(tmp_path: Path) -> None:
 PROGRAM_AT_ITS_LIMIT = """
     import os, sys
     from zcluster import platform
-    from zcluster.client.channel import SocketSet
+    from zcluster.client.socket_set import SocketSet
     from zcluster.client.kv.blocking import KV
     from zcluster.config import ClusterSpec, NodeSpec, make_settings
     from zcluster.errors import LimitReached, NoQuorum
@@ -119,7 +119,7 @@ def test_program_without_descriptors_gets_error() -> None:
 
 def test_context_allows_more_sockets_than_default() -> None:
     code = """
-        from zcluster.client.channel import connect_dealer
+        from zcluster.client.context import connect_dealer
         sockets = [connect_dealer("ipc:///nowhere/n1", None, probe=False) for _ in range(1100)]
         print(len(sockets))
         for socket in sockets:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster.base import wire
-from zcluster.client import channel, loop_connection
+from zcluster.client import loop_connection, socket_set
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.blocking import bounded
 from zcluster.config import save_spec
@@ -118,7 +118,7 @@ def test_lone_call_is_sent_before_the_turn_ends_and_later_ones_share_a_frame(clu
 
 def test_burst_of_answers_is_read_to_its_end(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The descriptor of a ZeroMQ socket is edge-triggered, and a turn of the loop takes only so much."""
-    monkeypatch.setattr(channel, "MESSAGES_PER_TURN", 4)
+    monkeypatch.setattr(socket_set, "MESSAGES_PER_TURN", 4)
     kv = AsyncKV(cluster.spec, frames_in_flight=300)
 
     async def main() -> None:

@@ -15,8 +15,9 @@ import pytest
 
 from tests.unit.client.echo_server import TIMEOUT_S, Echo
 from zcluster.base.types import MS, NEVER
-from zcluster.client.channel import Channel, Waiters
+from zcluster.client.channel import Channel
 from zcluster.client.shield import shielded
+from zcluster.client.waiters import Waiters
 from zcluster.errors import Closed
 
 

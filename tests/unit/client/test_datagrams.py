@@ -13,7 +13,7 @@ import zmq
 
 from zcluster import platform
 from zcluster.base import wire
-from zcluster.client.channel import DATAGRAMS_AFTER, SocketSet
+from zcluster.client.socket_set import DATAGRAMS_AFTER, SocketSet
 from zcluster.transport.datagrams import DATAGRAM_BYTES_MAX
 from zcluster.transport.links import ClientRequest, ClientSocket
 

@@ -1,0 +1,100 @@
+"""The one ZeroMQ context of a client process. It begins with the first socket, and ends after the last client."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+import weakref
+from typing import Final, TypeVar
+
+import zmq
+
+from zcluster.errors import LimitReached
+from zcluster.guest.leaving import after_last_client
+from zcluster.transport.limits import CONNECTION_DESCRIPTORS, check_descriptors
+from zcluster.transport.sockets import MESSAGE_BYTES_MAX, Security, make_socket, open_context
+
+SOCKETS_MAX: Final = 16_384
+"""The size of ZeroMQ's socket table. A client needs one socket for each node, and one for tasks."""
+
+T = TypeVar("T")
+
+_contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
+"""One context for each process id. A forked child keeps its parent's context but never uses it."""
+_dealers: Final[weakref.WeakValueDictionary[int, zmq.Socket[bytes]]] = weakref.WeakValueDictionary()
+_connecting: Final[list[int]] = []
+"""The threads that are creating a socket, which `_dealers` does not have yet."""
+
+
+def process_context() -> zmq.Context[zmq.Socket[bytes]]:
+    """Return this process's ZeroMQ context.
+
+    Raises:
+        LimitReached: There are too few free descriptors or threads to create it.
+    """
+    pid = os.getpid()
+    context = _contexts.get(pid)
+    if context is not None:
+        return context
+    # If two threads get here at once, one context is kept. A lock would not do: it could be held across a fork.
+    created = open_context(SOCKETS_MAX)
+    kept = _contexts.setdefault(pid, created)
+    if kept is not created:
+        created.term()
+    return kept
+
+
+def connect_dealer(
+    endpoint: str, security: Security | None, *, probe: bool, message_bytes_max: int = MESSAGE_BYTES_MAX
+) -> zmq.Socket[bytes]:
+    """Return a connected DEALER socket of this process's context.
+
+    Raises:
+        LimitReached: The process has run out of descriptors, threads or ZeroMQ sockets.
+    """
+    _connecting.append(threading.get_ident())
+    try:
+        socket = make_socket(
+            process_context(),
+            zmq.DEALER,
+            connect=endpoint,
+            security=security,
+            probe=probe,
+            message_bytes_max=message_bytes_max,
+        )
+        _dealers[id(socket)] = socket
+        return socket
+    except zmq.ZMQError as error:
+        if error.errno not in (errno.EMFILE, errno.ENFILE):
+            raise
+        check_descriptors(CONNECTION_DESCRIPTORS)
+        raise LimitReached(
+            f"this program has as many connections to clusters as it can, {SOCKETS_MAX:,}: let threads share one client"
+        ) from None
+    finally:
+        _connecting.remove(threading.get_ident())
+
+
+@after_last_client
+def _end_unused_context() -> None:
+    """End ZeroMQ's threads, unless a socket is open."""
+    context = _contexts.pop(os.getpid(), None)  # first, so that no further thread can get it
+    if context is None:
+        return
+    if _connecting or any(socket.context is context and not socket.closed for socket in living(_dealers)):
+        _contexts.setdefault(os.getpid(), context)
+    else:
+        context.term()
+
+
+def end_context() -> None:
+    """End ZeroMQ's threads at exit, once all sockets are closed."""
+    context = _contexts.pop(os.getpid(), None)
+    if context is not None:
+        context.term()
+
+
+def living(objects: weakref.WeakValueDictionary[int, T]) -> list[T]:
+    """Return the values, even while another thread adds some."""
+    return [value for reference in objects.valuerefs() if (value := reference()) is not None]

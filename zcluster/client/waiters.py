@@ -1,0 +1,87 @@
+"""The line of threads that wait while another one drives their `channel`."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+
+from zcluster.base.types import NEVER, Nanoseconds
+from zcluster.platform.clock import monotonic_ns
+
+
+class Waiter:
+    """One waiting thread. `promoted` means that it was woken to drive."""
+
+    __slots__ = ("_token", "done", "promoted", "thread")
+
+    def __init__(self, thread: int, done: Callable[[], bool]) -> None:
+        self.thread = thread
+        self.done = done
+        self.promoted = False
+        self._token = threading.Lock()
+        self._token.acquire()
+
+    def wake(self) -> None:
+        """End the sleep. Harmless when repeated. Needs the channel's lock."""
+        if self._token.locked():
+            self._token.release()
+
+    def sleep(self, give_up: Nanoseconds) -> None:
+        """Sleep until `wake` is called, or until the monotonic time `give_up`."""
+        timeout_s = -1.0 if give_up >= NEVER else max(0.0, (give_up - monotonic_ns()) / 1e9)
+        self._token.acquire(timeout=timeout_s)
+
+
+class Waiters:
+    """The threads that wait while another one drives the channel, in order of arrival.
+
+        join -> [ queue ] -> release_done: their `done()` is true
+                          -> promote_next: the driver has left, and the next waiter takes over
+                          -> release_all: the channel is closed
+
+    Everything except `Waiter.sleep` needs the channel's lock. Any thread may call a waiter's `done`.
+    """
+
+    __slots__ = ("queue",)
+
+    def __init__(self) -> None:
+        self.queue: deque[Waiter] = deque()
+
+    def join(self, thread: int, done: Callable[[], bool]) -> Waiter:
+        waiter = Waiter(thread, done)
+        self.queue.append(waiter)
+        return waiter
+
+    def leave(self, waiter: Waiter) -> None:
+        """Remove a waiter, unless it was released already."""
+        if waiter in self.queue:
+            self.queue.remove(waiter)
+
+    def leave_thread(self, thread: int) -> None:
+        self.queue = deque(waiter for waiter in self.queue if waiter.thread != thread)
+
+    def release_done(self) -> None:
+        waiting: deque[Waiter] = deque()
+        for waiter in self.queue:
+            if waiter.done():
+                waiter.wake()
+            else:
+                waiting.append(waiter)
+        self.queue = waiting
+
+    def promote_next(self) -> Waiter | None:
+        """Wake the first unfinished waiter to drive, and release the finished ones ahead of it."""
+        while self.queue:
+            waiter = self.queue[0]  # a promoted one stays until it leaves, so an interrupted call can be repeated
+            waiter.promoted = not waiter.done()
+            waiter.wake()
+            if waiter.promoted:
+                return waiter
+            self.queue.popleft()
+        return None
+
+    def release_all(self) -> None:
+        for waiter in self.queue:
+            waiter.wake()
+        self.queue.clear()
