@@ -1,7 +1,7 @@
 """The status that a supervisor, a replica or the router sends, as the tools read it.
 
 Only the fields that a tool reads are declared; see `Reply` for the others, and for the replies of other releases. The
-senders are `supervisor.main.RequestHandlers.status`, `node.observe.describe_node` and `tasks.router.queries`.
+senders are `supervisor.handlers.RequestHandlers.status`, `node.observe.describe_node` and `tasks.router.queries`.
 """
 
 from __future__ import annotations

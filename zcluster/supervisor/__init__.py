@@ -12,7 +12,9 @@ The supervisor finds its children again when it was killed, and leaves nothing b
 gone. Not here: what the processes do (`node`, `tasks`, `jobs`). A new supervisor forks the first of them
 (`system.forking`), and starts all later ones by `python -m`.
 
-    main         one loop over pidfds, the control socket and timers; what each request does; the logs
+    main         one loop over pidfds, the control socket and timers
+    handlers     what each request does
+    logs         the event log, and the rotation of all logs
     requests     the supervisor's end of the control socket
     reconcile    brings the nodes and workers to the desired counts, step by step, and reports to the waiting clients
     deploy       replaces a job runner once its successor has imported the new code
@@ -30,7 +32,7 @@ To see it at work, follow `zcluster scale 5`:
     2. admin/cluster           `Cluster.scale`
     3. admin/access            `Control.call`: one request to the supervisor, its news and its answer
     4. supervisor/requests     `Requests.take`
-    5. supervisor/main         `Supervisor.turn` -> `RequestHandlers.scale`
+    5. supervisor/handlers     `RequestHandlers.scale`, called from `Supervisor.turn`
     6. supervisor/reconcile    `Reconciler.scale`; then, turn by turn, `_follow_plan`
     7. supervisor/plan         `plan`: create n4 and n5, add them, promote them
     8. supervisor/children     `Fleet.add_node`, `Fleet.start_due`: their processes start

@@ -98,7 +98,9 @@ def test_renamed_cluster_has_its_new_name(cluster: Cluster, home: Path) -> None:
 @pytest.fixture
 def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the supervisors that the test starts check their files five times a second, not twice a minute."""
-    program = "import sys, zcluster.supervisor.main as main; main.LOOK_S = 0.2; sys.exit(main.main(sys.argv[1:]))"
+    program = (
+        "import sys; from zcluster.supervisor import logs, main; logs.LOOK_S = 0.2; sys.exit(main.main(sys.argv[1:]))"
+    )
     spawn = system.spawn
 
     def spawn_impatient(name, role, arguments, **options):

@@ -14,7 +14,7 @@ from zcluster.admin import directory
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput
 from zcluster.supervisor.children import Fleet
-from zcluster.supervisor.main import RequestHandlers
+from zcluster.supervisor.handlers import RequestHandlers
 from zcluster.tasks.running import RunningTask, RunningTaskReader, record_path
 
 
