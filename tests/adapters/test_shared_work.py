@@ -222,7 +222,7 @@ def test_member_rejoins_with_a_longer_ttl_only_after_a_slow_batch(servers: Serve
     with zcluster.connect("a") as client, client.stream(cause).group("readers", ttl=2) as group:
         client.stream(cause).append(b"record")
         batch = group.next(PATIENCE_S)
-        lease = group._member._lease
+        lease = group._member._membership.lease
         servers.etcd.kill(0)
         try:
             until(lambda: not lease.alive)
@@ -237,7 +237,7 @@ def test_member_rejoins_with_a_longer_ttl_only_after_a_slow_batch(servers: Serve
         with pytest.raises(zcluster.LeaseExpired):
             batch.commit()
         assert group.next(PATIENCE_S)[0].value == b"record"
-        assert (group._member._lease.ttl > 2) == (cause == "slow")
+        assert (group._member._membership.lease.ttl > 2) == (cause == "slow")
 
 
 def test_host_leaves_a_job_to_the_host_whose_code_fits(servers: Servers) -> None:

@@ -26,7 +26,7 @@ from zcluster.errors import (
     Unknown,
     WrongType,
 )
-from zcluster.streams.groups import balance, member, partition
+from zcluster.streams.groups import balance, member, membership, partition
 from zcluster.streams.groups.admin import all_groups
 from zcluster.streams.groups.info import Blocked
 
@@ -243,7 +243,7 @@ def test_a_slow_batch_of_an_async_member_holds_up_no_other_partition(store, orde
 
 def test_a_partition_is_not_taken_once_the_slow_batch_has_ended(store, orders, monkeypatch):
     monkeypatch.setattr(member, "SLOW_S", 0.02)
-    take, batches = member.Member._take, []
+    take, batches = membership.GroupMembership.take, []
 
     def take_too_late(self, state, numbers, behind=None):
         if behind is not None and len(batches) == 1:
@@ -251,7 +251,7 @@ def test_a_partition_is_not_taken_once_the_slow_batch_has_ended(store, orders, m
             batches.append(slow.next(WATCHDOG_S))
         return take(self, state, numbers, behind)
 
-    monkeypatch.setattr(member.Member, "_take", take_too_late)
+    monkeypatch.setattr(membership.GroupMembership, "take", take_too_late)
     monkeypatch.setattr(balance, "shares", lambda partitions, held: held if len(held) > 1 else dict.fromkeys(held, 2))
     slow = orders.group("billing", partitions=2, batch_size=1)
     with slow, memory.Client(store).stream("orders").group("billing") as other:

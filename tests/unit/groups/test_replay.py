@@ -138,9 +138,9 @@ def test_a_replayed_key_goes_to_the_member_that_holds_its_partition(client):
                 with suppress(Timeout):
                     batch = group.next(0.02)
                     batch.commit()
-                    seen[batch[0].value] = batch.partition in group._member._held, group
+                    seen[batch[0].value] = batch.partition in group._member._held.partitions, group
 
-        until(lambda: poll() or len(first._member._held) == len(second._member._held) == 4)
+        until(lambda: poll() or len(first._member._held.partitions) == len(second._member._held.partitions) == 4)
         first.replay_dead()
         until(lambda: poll() or not first.lag())
         assert sorted(seen) == VALUES

@@ -12,7 +12,7 @@ import pytest
 from tests.polling import until
 from tests.unit.groups import memory
 from zcluster.errors import Closed, Compacted, Timeout
-from zcluster.streams.groups import letters, member
+from zcluster.streams.groups import dead_letters, letters, member
 from zcluster.streams.records import NewRecords
 
 WATCHDOG_S = 30
@@ -21,7 +21,7 @@ WATCHDOG_S = 30
 @pytest.fixture(autouse=True)
 def short_rounds(monkeypatch):
     monkeypatch.setattr(member, "REFRESH_S", 0.01)
-    monkeypatch.setattr(member, "LETTERS_S", 0.01)
+    monkeypatch.setattr(dead_letters, "LETTERS_S", 0.01)
     monkeypatch.setattr(member, "SLOW_S", 0.01)
 
 
@@ -85,7 +85,7 @@ def test_a_call_without_a_wait_does_not_depend_on_the_notice(client, store, grou
 
 def test_a_new_member_gets_its_share_from_a_sleeping_one(store, waiting):
     with memory.Client(store).stream("orders").group("billing") as other:
-        while not other._member._held:
+        while not other._member._held.partitions:
             time_out(other)
 
 

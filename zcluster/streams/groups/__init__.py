@@ -17,7 +17,11 @@ own. See docs/consumer-groups.md.
     replay       giving a group its dead letters again                                   steps
     restores     noticing that the stream has lost records that the group has read     steps
     rest         the notices that wake an idle member
-    member       joining, fetching, handing out batches and committing them              steps
+    held         the partitions that a member holds, and their fenced writes             steps
+    membership   a member's lease; taking and releasing partitions                       steps
+    unconfirmed  confirming, taking back and doubting a deployed consumer's commits      steps
+    dead_letters giving up a record that has no attempt left                             steps
+    member       fetching, handing out batches and committing them                       steps
     replaying    a member that also hands out replayed letters                           steps
     attempt      the commits and transactions of one call of a deployed consumer         steps
     handle       options, and the parts of the handles that never wait

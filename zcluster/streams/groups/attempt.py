@@ -82,7 +82,7 @@ class Attempt:
         with self._lock:
             if self._is_closed and self._failure is None and not self._has_late_transaction:
                 self._has_late_transaction = True
-                self._member.report_late_transaction(self._delivery)
+                self._member.unconfirmed.report_late_transaction(self._delivery)
             self.check_running()
             if self._open_transactions or self.is_committed:
                 self.divide()
@@ -171,7 +171,7 @@ class Attempt:
         if not delivery.committed and delivery.error is None:
             yield from self._member.finish(delivery, self._member.begin(delivery), timeout)
         if delivery.committed:
-            yield from self._member.confirm(delivery, self._doubt())
+            yield from self._member.unconfirmed.confirm(delivery, self._doubt())
 
     def _obstacle(self) -> BaseException | None:
         """Return an error that forbids the commit even though the function has caught it."""

@@ -279,6 +279,6 @@ def settle_attempt(batch: BaseBatch[Any]) -> Any:
 def join_deploy(group: BaseGroup, deploy_id: str, on_warnings: Callable[[list[str]], None]) -> str:
     """Make a group's member part of a deploy (see `Member`), and return its name in the group's keys."""
     member = group._own_member()
-    member.deploy_id = deploy_id
+    member.unconfirmed.deploy_id = deploy_id
     member.on_warnings = on_warnings
     return member.consumer

@@ -36,10 +36,10 @@ class _SecondMember(Member):
     """The member of the replay stream."""
 
     def __init__(self, first: Member) -> None:
-        options = first._options._replace(partitions=first._settings.partitions)
+        options = first._options._replace(partitions=first._held.settings.partitions)
         super().__init__(first._client, first._keys.replays, options, first._clock, first._host)
-        self.deploy_id = first.deploy_id
-        self._allowed = first._held
+        self.unconfirmed.deploy_id = first.unconfirmed.deploy_id
+        self._allowed = first._held.partitions
         self._balancer = _Follower(self._allowed.keys)
 
     def _candidates(self) -> list[Partition]:
@@ -59,8 +59,8 @@ class ReplayingMember(Member):
 
     def _next_delivery(self, deadline: float) -> Steps[Delivery | None]:
         """Return the next batch. While a replay is pending, replayed and ordinary batches take turns."""
-        assert self._state is not None
-        if not self._state.replay.is_pending:
+        assert self._held.state is not None
+        if not self._held.state.replay.is_pending:
             yield from self._dismiss_second(None)
             return (yield from super()._next_delivery(deadline))
         delivery = None
@@ -72,7 +72,7 @@ class ReplayingMember(Member):
             self._replayed_last = delivery is not None
         if delivery is None:
             delivery = yield from super()._next_delivery(deadline)
-        self._is_quiet = False  # no notice tells of the second member's retries
+        self._timer.is_quiet = False  # no notice tells of the second member's retries
         return delivery
 
     def _next_replayed(self) -> Steps[Delivery | None]:
@@ -98,11 +98,11 @@ class ReplayingMember(Member):
         stream = yield from self._backend.info(self._keys.replays.stream, CALL_S)
         if not state.replay.is_pending or not state.replays.belongs_to(stream.id) or state.replays.done < stream.end:
             return
-        transaction = self._fenced(())
+        transaction = self._held.fenced(())
         transaction.compare(self._keys.replay, state.values[self._keys.replay])
         transaction.put(self._keys.replay, encode(Replay(stream.end)))
         yield lambda kv, seconds: transaction.commit(seconds)
-        self._forget(())  # read the keys again
+        self._held.forget(())  # read the keys again
 
     def _dismiss_second(self, error: BaseException | None) -> Steps[None]:
         second = self._second
