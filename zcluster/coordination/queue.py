@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.base.raising import copy_error
 from zcluster.client.requests import text
-from zcluster.coordination.steps import Change, Steps, current_revision
+from zcluster.coordination.steps import Change, EitherKV, Steps, current_revision
 from zcluster.errors import InvalidInput, LeaseExpired, TooLarge
 
 PAGE_KEYS: Final = 4
@@ -88,7 +88,7 @@ def execute(pipeline: Any) -> Steps[list[Any]]:
     return list((yield lambda kv, seconds: pipeline.execute(seconds)))
 
 
-def _read_keys(keys: Sequence[str], kv: Any, seconds: float) -> Any:
+def _read_keys(keys: Sequence[str], kv: EitherKV, seconds: float) -> object:
     pipeline = kv.pipeline()
     for key in keys:
         pipeline.get(key, meta=True)
@@ -206,7 +206,7 @@ class Queue:
             A revision from before they were read (0 if there is none to read), and the keys.
         """
 
-        def read(kv: Any, seconds: float) -> Any:
+        def read(kv: EitherKV, seconds: float) -> object:
             pipeline = kv.pipeline()
             pipeline.get(self._queue_prefix + ticket.id, meta=True)
             for prefix in self.rivals:
@@ -321,7 +321,7 @@ class SemaphoreQueue(Queue):
     def _estimate_spare(self, ticket: Ticket) -> Steps[int]:
         """A lower bound of the places that are left beside this ticket's, in one round trip."""
 
-        def read(kv: Any, seconds: float) -> Any:
+        def read(kv: EitherKV, seconds: float) -> object:
             pipeline = kv.pipeline()
             pipeline.list(self._queue_prefix, after=self.key_of(ticket), limit=self._limit)
             pipeline.list(self.prefix, limit=self._limit)
@@ -337,7 +337,7 @@ class SemaphoreQueue(Queue):
         the holders in between is not missed."""
         waiting = ahead[:BATCH_KEYS]
 
-        def read(kv: Any, seconds: float) -> Any:
+        def read(kv: EitherKV, seconds: float) -> object:
             pipeline = kv.pipeline()
             for entry in waiting:
                 pipeline.get(entry.key, meta=True)
@@ -354,7 +354,7 @@ class SemaphoreQueue(Queue):
         """Move the ticket's key from the waiters to the holders. The new key's revision is the claim's token."""
         key = self.prefix + ticket.id
 
-        def move(kv: Any, seconds: float) -> Any:
+        def move(kv: EitherKV, seconds: float) -> object:
             transaction = kv.transaction()
             transaction.compare_revision(self.key_of(ticket), ticket.token)
             transaction.put(key, ticket.value.encode(), lease=ticket.lease)

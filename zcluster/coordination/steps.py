@@ -17,11 +17,15 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from zcluster.client.shield import Doorbell, interruptible, shielded
 from zcluster.errors import Busy, Compacted, LimitReached, NoQuorum, Timeout
 from zcluster.platform.clock import monotonic
+
+if TYPE_CHECKING:
+    from zcluster.client.kv.aio import AsyncKV
+    from zcluster.client.kv.blocking import KV
 
 T = TypeVar("T")
 CALL_S: Final = 10.0
@@ -64,7 +68,9 @@ class Sleep(NamedTuple):
     wakeup: Any = None
 
 
-Step = Callable[[Any, float], Any] | Change | Sleep
+EitherKV: TypeAlias = "KV | AsyncKV"
+"""What a step takes: the driver's store. The step returns a call's result untouched, since it may be an awaitable."""
+Step = Callable[[EitherKV, float], Any] | Change | Sleep
 Steps = Generator[Step, Any, T]
 
 
@@ -121,17 +127,21 @@ def call_seconds(deadline: float) -> float:
 
 
 @shielded
-def run(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
-    """Carry out steps in this thread. `deadline`, in monotonic seconds, shortens the timeouts of the calls."""
+def run(kv: KV | None, steps: Steps[T], deadline: float = math.inf) -> T:
+    """Carry out steps in this thread. `deadline`, in monotonic seconds, shortens the timeouts of the calls.
+
+    `kv` is None for a recipe that never uses it, such as a call of a stream.
+    """
+    store: Any = kv
     try:
         step = next(steps)
         while True:
             try:
                 result = None
                 if callable(step):
-                    result = step(kv, call_seconds(deadline))
+                    result = step(store, call_seconds(deadline))
                 else:
-                    _wait(kv, step)
+                    _wait(store, step)
             except BaseException as error:
                 step = steps.throw(error)
             else:
@@ -143,7 +153,7 @@ def run(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
         steps.close()
 
 
-def _wait(kv: Any, step: Change | Sleep) -> None:
+def _wait(kv: KV, step: Change | Sleep) -> None:
     if isinstance(step, Change):
         try:
             _watch(kv, step)
@@ -154,7 +164,7 @@ def _wait(kv: Any, step: Change | Sleep) -> None:
         interruptible(wakeup.wait, max(0.0, min(step.seconds, threading.TIMEOUT_MAX)))
 
 
-def _watch(kv: Any, awaited: Change) -> None:
+def _watch(kv: KV, awaited: Change) -> None:
     """Block until a matching change, the time limit or `stop()`. A compacted history ends the wait too."""
     end = monotonic() + awaited.seconds
     with suppress(Compacted), kv.watch(awaited.prefix, since=awaited.since) as changes:
@@ -164,13 +174,14 @@ def _watch(kv: Any, awaited: Change) -> None:
                     return
 
 
-async def run_async(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
+async def run_async(kv: AsyncKV | None, steps: Steps[T], deadline: float = math.inf) -> T:
     """`run` in an event loop; `kv` is that of `client.aio`."""
+    store: Any = kv
     try:
         step = next(steps)
         while True:
             try:
-                result = await (step(kv, call_seconds(deadline)) if callable(step) else _wait_async(kv, step))
+                result = await (step(store, call_seconds(deadline)) if callable(step) else _wait_async(store, step))
             except GeneratorExit:  # the coroutine is being destroyed and cannot await a cleanup
                 raise
             except BaseException as error:
@@ -184,7 +195,7 @@ async def run_async(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
         steps.close()
 
 
-async def _wait_async(kv: Any, step: Change | Sleep) -> None:
+async def _wait_async(kv: AsyncKV, step: Change | Sleep) -> None:
     import asyncio  # only here, so that blocking callers do not load it
 
     if isinstance(step, Change):
@@ -198,7 +209,7 @@ async def _wait_async(kv: Any, step: Change | Sleep) -> None:
                 await (step.wakeup or asyncio.Event()).wait()
 
 
-async def _watch_async(kv: Any, awaited: Change) -> None:
+async def _watch_async(kv: AsyncKV, awaited: Change) -> None:
     end = monotonic() + awaited.seconds
     with suppress(Compacted):
         async with kv.watch(awaited.prefix, since=awaited.since) as changes:

@@ -258,8 +258,9 @@ async def run_once(caller: Caller, slot: ReceiptSlot | None, recipe: Steps[Any],
     Args:
         answer_if_written: The result that the recipe has after that transaction.
     """
+    store: Any = _CallersStore(caller, slot, answer_if_written)  # stands in for an AsyncKV
     try:
-        answer = await run_async(_CallersStore(caller, slot, answer_if_written), recipe)
+        answer = await run_async(store, recipe)
     except _Decided as decided:
         return decided.answer
     if slot is not None:

@@ -171,7 +171,8 @@ class Contender(Holder):
                 self._await(lease, steps, step)
             else:
                 assert not isinstance(step, Sleep)
-                request = step(Store(self.model), CALL_S)
+                store: Any = Store(self.model)  # stands in for a KV
+                request = step(store, CALL_S)
                 if isinstance(request, Request):
                     self._client.ask(request.ask, CALLER, then=partial(self._answered, lease, steps, request))
                 elif isinstance(request, deque):

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
-from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.coordination.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import Compacted, Conflict, Error, InvalidInput
 from zcluster.platform import Life
 from zcluster.streams.backend import StreamBackend
@@ -104,7 +104,7 @@ def _replace(backend: StreamBackend, state: GroupState, settings: Settings) -> S
     """Store new settings, unless they have changed or a member has joined since `state` was read."""
     keys = state.keys
 
-    def write(kv: Any, seconds: float) -> Any:
+    def write(kv: EitherKV, seconds: float) -> object:
         transaction = _if_unchanged(kv, state)
         transaction.put(keys.settings, encode(settings))
         backend.release(transaction, keys.stream, keys.group)
@@ -115,7 +115,7 @@ def _replace(backend: StreamBackend, state: GroupState, settings: Settings) -> S
     return bool((yield write))
 
 
-def _if_unchanged(kv: Any, state: GroupState) -> Any:
+def _if_unchanged(kv: EitherKV, state: GroupState) -> Any:
     """Start a transaction that fails if the settings have changed or a member has joined since `state` was read."""
     transaction = kv.transaction()
     for key in (state.keys.settings, state.keys.joined):
@@ -142,7 +142,7 @@ def remove_dead_members(host: Host, keys: Keys) -> Steps[None]:
     if not dead or keys.settings not in state.values:
         return
 
-    def delete_unchanged(key: str, kv: Any, seconds: float) -> Any:
+    def delete_unchanged(key: str, kv: EitherKV, seconds: float) -> object:
         transaction = kv.transaction()
         transaction.compare(key, state.values[key])
         transaction.delete(key)
@@ -159,7 +159,7 @@ def release_for(keys: Keys, consumer: str) -> Steps[None]:
     if keys.replay in state.values:
         yield from release_for(keys.replays, consumer)
 
-    def release(number: int, kv: Any, seconds: float) -> Any:
+    def release(number: int, kv: EitherKV, seconds: float) -> object:
         position, transaction = state.positions[number], kv.transaction()
         for key in (keys.settings, keys.position(number)):
             transaction.compare(key, state.values[key])
@@ -226,7 +226,7 @@ def _move_to_start(backend: StreamBackend, state: GroupState, first: int, lost: 
     keys = state.keys
     behind = [number for number, offset in enumerate(state.offsets) if offset < first]
 
-    def move(number: int, kv: Any, seconds: float) -> Any:
+    def move(number: int, kv: EitherKV, seconds: float) -> object:
         transaction, old = kv.transaction(), state.positions[number]
         for key in (keys.settings, keys.position(number)):
             transaction.compare(key, state.values.get(key))
@@ -271,13 +271,13 @@ def _erase(backend: StreamBackend, state: GroupState) -> Steps[bool]:
     """Delete the settings, which ends the group, and then its other keys unless it has been created again."""
     keys = state.keys
 
-    def end(kv: Any, seconds: float) -> Any:
+    def end(kv: EitherKV, seconds: float) -> object:
         transaction = _if_unchanged(kv, state)
         transaction.delete(keys.settings)
         backend.release(transaction, keys.stream, keys.group)
         return transaction.commit(seconds)
 
-    def clean(leftovers: list[str], kv: Any, seconds: float) -> Any:
+    def clean(leftovers: list[str], kv: EitherKV, seconds: float) -> object:
         transaction = kv.transaction()
         transaction.compare(keys.settings, None)
         for key in leftovers:

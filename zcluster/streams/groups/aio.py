@@ -26,6 +26,7 @@ from zcluster.streams.groups.rest import Bell
 
 if TYPE_CHECKING:
     from zcluster.api import AsyncClient
+    from zcluster.client.kv.aio import AsyncKV
 
 T = TypeVar("T")
 
@@ -188,7 +189,7 @@ class AsyncGroup(BaseGroup):
             await self._close(error)
 
 
-async def _watch_batches(group: weakref.ref[AsyncGroup], kv: object, member: Member, rests: int) -> None:
+async def _watch_batches(group: weakref.ref[AsyncGroup], kv: AsyncKV, member: Member, rests: int) -> None:
     """Report the member's slow batches, until its next rest, this task is cancelled or the group is dropped."""
     while group() is not None and member.rests == rests:
         await asyncio.sleep(await run_async(kv, member.report_if_slow()))

@@ -27,6 +27,7 @@ from zcluster.streams.groups.rest import ThreadBell
 
 if TYPE_CHECKING:
     from zcluster.api import Client
+    from zcluster.client.kv.blocking import KV
 
 T = TypeVar("T")
 
@@ -244,7 +245,7 @@ class Group(BaseGroup):
         self._close(error)
 
 
-def _watch_batches(group: weakref.ref[Group], kv: object, member: Member, rests: int, stop: threading.Event) -> None:
+def _watch_batches(group: weakref.ref[Group], kv: KV, member: Member, rests: int, stop: threading.Event) -> None:
     """Report the member's slow batches, until its next rest or until its group is closed or dropped."""
     while group() is not None and member.rests == rests and not stop.is_set():
         stop.wait(run(kv, member.report_if_slow()))

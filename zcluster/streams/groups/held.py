@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from zcluster.client.kv.pipeline import PipelineResult
-from zcluster.coordination.steps import Steps
+from zcluster.coordination.steps import EitherKV, Steps
 from zcluster.errors import LimitReached
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.layout import GroupState, Keys, Position, Settings, encode
@@ -178,7 +178,7 @@ class HeldPartitions:
             The value that was replaced, or None if the partition is lost.
         """
 
-        def replace_value(old: bytes | None, puts: dict[str, bytes], kv: Any, seconds: float) -> Any:
+        def replace_value(old: bytes | None, puts: dict[str, bytes], kv: EitherKV, seconds: float) -> object:
             transaction = self.fenced(())
             transaction.compare(self._keys.position(partition.number), old)
             self.put_position(transaction, partition, position)

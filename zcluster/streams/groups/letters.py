@@ -16,7 +16,7 @@ from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from zcluster.client.lookup import random_number
-from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.coordination.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import Conflict, LimitReached
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.blocks import decode_payload, encode_payload
@@ -48,7 +48,7 @@ def park(
         transaction.put(f"{prefix}{part:05d}", payload[start : start + value_bytes_max])
 
 
-def deliver(kv: Any, backend: StreamBackend, stream: str) -> Steps[bool]:
+def deliver(kv: EitherKV, backend: StreamBackend, stream: str) -> Steps[bool]:
     """Append the parked letters, oldest first and each exactly once. Return False if there is no room for all."""
     while first := (yield partial(_list, prefix_of(stream), 1)):
         if parts := (yield partial(_list, min(first).rpartition("/")[0] + "/", None)):
@@ -61,11 +61,11 @@ def deliver(kv: Any, backend: StreamBackend, stream: str) -> Steps[bool]:
     return True
 
 
-def _list(prefix: str, limit: int | None, kv: Any, seconds: float) -> Any:
+def _list(prefix: str, limit: int | None, kv: EitherKV, seconds: float) -> object:
     return kv.list(prefix, limit=limit, timeout=seconds)
 
 
-def _move(kv: Any, backend: StreamBackend, stream: str, parts: dict[str, bytes]) -> Steps[None]:
+def _move(kv: EitherKV, backend: StreamBackend, stream: str, parts: dict[str, bytes]) -> Steps[None]:
     """Append one parked letter to its stream and delete its keys, in one transaction that only one member can win."""
     transaction = kv.transaction()
     last = max(parts)

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.coordination.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import InvalidInput
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.layout import encode
@@ -153,7 +153,7 @@ def prune(backend: StreamBackend, name: str) -> Steps[None]:
         yield partial(_delete, unneeded)
 
 
-def _delete(keys: list[str], kv: Any, seconds: float) -> Any:
+def _delete(keys: list[str], kv: EitherKV, seconds: float) -> object:
     transaction = kv.transaction()
     for key in keys:
         transaction.delete(key)
