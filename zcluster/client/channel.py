@@ -73,7 +73,7 @@ liveness.after_fork(futures_lock._at_fork_reinit)  # type: ignore[attr-defined]
 _holds_futures_lock: Final[Callable[[], bool]] = futures_lock._is_owned  # type: ignore[attr-defined]
 
 
-class _Errand(NamedTuple):
+class _DelayedCall(NamedTuple):
     """A call that was passed to `Channel.after`."""
 
     function: Callable[..., object]
@@ -81,10 +81,10 @@ class _Errand(NamedTuple):
 
 
 class _BreakError(Exception):
-    """A waiting thread must leave the channel for a moment: to run an errand, to raise, or else for signal handlers."""
+    """A waiting thread must leave the channel for a moment: to run a delayed call, to raise, or for signal handlers."""
 
-    def __init__(self, errand: _Errand | None = None, interruption: BaseException | None = None) -> None:
-        self.errand = errand
+    def __init__(self, call: _DelayedCall | None = None, interruption: BaseException | None = None) -> None:
+        self.call = call
         self.interruption = interruption
 
 
@@ -133,7 +133,7 @@ class Channel:
         self._spin = AdaptiveSpin()
         self._inner = platform.open_poller()
         self._sockets = SocketSet(self._inner, security, probe=probe, message_bytes_max=message_bytes_max)
-        self._after: deque[_Errand] = deque()
+        self._after: deque[_DelayedCall] = deque()
         self._watchers: dict[int, Callable[[int], None]] = {}
         self._waiters = Waiters()
         self._waiting_threads: set[int] = set()  # the driver and all that wait in line
@@ -299,17 +299,17 @@ class Channel:
             try:
                 return self._take_part(me, done, give_up)
             except _BreakError as reason:
-                errand = reason.errand
+                call = reason.call
                 interruption = reason.interruption
             except BaseException:
                 self._recover_driver(me)
                 raise
             if interruption is not None:
                 raise interruption
-            if errand is None:
+            if call is None:
                 run_deferred()
             else:
-                _run_errand(errand)
+                _run_delayed_call(call)
 
     def _recover_driver(self, me: int) -> None:
         """Make sure that some thread drives, after an exception that may have cut the handover short."""
@@ -367,7 +367,7 @@ class Channel:
                 self._waiters.leave(waiter)
 
     def _drive(self, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
-        """Poll and do turns until `done()` (True) or `give_up` (False). Raise _BreakError for an errand or a signal."""
+        """Do turns until `done()` (True) or `give_up` (False). Signals and delayed calls raise _BreakError."""
         ready: list[tuple[int, int]] = []
         while True:
             with self.lock:
@@ -379,8 +379,8 @@ class Channel:
                     self._check()
                 until = 0 if self._sockets.unread else self._next_deadline()
                 self._until = until = until if until < give_up else give_up
-            if self._after and (errand := self._take_errand()) is not None:
-                raise _BreakError(errand)
+            if self._after and (call := self._take_delayed_call()) is not None:
+                raise _BreakError(call)
             now = monotonic_ns()
             if now >= give_up:
                 return False
@@ -454,11 +454,11 @@ class Channel:
         A waiting thread runs it, or else the background thread. The function is shielded, and must not raise: there is
         no caller to report to, so its exceptions are dropped, except those of signal handlers.
         """
-        self._after.append(_Errand(function, args))
+        self._after.append(_DelayedCall(function, args))
         if self._turning != threading.get_ident():
             self._ring()
 
-    def _take_errand(self) -> _Errand | None:
+    def _take_delayed_call(self) -> _DelayedCall | None:
         try:
             return self._after.popleft()
         except IndexError:  # another thread was quicker
@@ -468,8 +468,8 @@ class Channel:
         """Body of the background thread."""
         is_readable = False
         while (until := self._background_turn(is_readable)) is not None:
-            while not self._driver and (errand := self._take_errand()) is not None:
-                _run_errand(errand)
+            while not self._driver and (call := self._take_delayed_call()) is not None:
+                _run_delayed_call(call)
             now = monotonic_ns()
             timeout_s = min(_SLEEP_S_MAX, (until - now) / 1e9)
             is_readable = until > now and bool(self._outer.poll(timeout_s))
@@ -606,9 +606,9 @@ def _sleep(sleep: Callable[..., T], *args: Any) -> T:
 
 
 @shielded
-def _run_errand(errand: _Errand) -> None:
+def _run_delayed_call(call: _DelayedCall) -> None:
     with suppress_own_errors():
-        errand.function(*errand.args)
+        call.function(*call.args)
 
 
 _channels: Final[weakref.WeakValueDictionary[int, Channel]] = weakref.WeakValueDictionary()
