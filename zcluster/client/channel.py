@@ -8,7 +8,7 @@ session, the task pool) live elsewhere; they see whole messages, deadlines and a
           |  lock
     [ protocol state ] <- on_message(key, parts, now) / on_deadline(now) / on_writable(key)
           |
-    [ SocketSet ]  and a bell (a Wakeup)                   all descriptors are in the poller `_inner`
+    [ SocketSet ]  and a Wakeup                            all descriptors are in the poller `_inner`
           |
     background thread       sleeps on `_outer`, which holds only `_inner`. A driver mutes that entry when it starts
                             and restores it when it leaves: two system calls, and no thread is woken
@@ -150,11 +150,11 @@ class Channel:
             self._outer.register(self._inner_fd, select.POLLIN)
             for key, endpoint in endpoints.items():
                 self._sockets.connect(key, endpoint)
-            self._bell = platform.Wakeup()
+            self._wakeup = platform.Wakeup()
         except BaseException:
             self._sockets.close()
             raise
-        self._inner.register(self._bell.fd, select.POLLIN)
+        self._inner.register(self._wakeup.fd, select.POLLIN)
         _channels[id(self)] = self
 
     # -- connections ---------------------------------------------------------------------------------------------------
@@ -170,7 +170,7 @@ class Channel:
         self._check()
         with self.lock:
             self._sockets.connect(key, endpoint)
-            self._ring()
+            self._wake()
 
     def endpoint(self, key: int) -> str:
         """See `SocketSet.endpoint`."""
@@ -191,7 +191,7 @@ class Channel:
         self._check()
         with self.lock:
             self._sockets.listen(key, endpoint)
-            self._ring()
+            self._wake()
 
     @shielded
     def remove(self, key: int) -> None:
@@ -229,7 +229,7 @@ class Channel:
             self._start()
         sent = self._sockets.send(key, parts)
         if self._sockets.unread and self._turning != threading.get_ident():
-            self._ring()
+            self._wake()
         return sent
 
     # -- calls from finalizers ----------------------------------------------------------------------------------------
@@ -251,7 +251,7 @@ class Channel:
             return
         with self.lock:
             self._sockets.mark_all_unread()
-            self._ring()
+            self._wake()
             if self.on_damage is not None:
                 self.on_damage()
 
@@ -403,7 +403,7 @@ class Channel:
         self._outer.modify(self._inner_fd, select.POLLIN)
         self._until = self._background_until
         if self._sockets.unread or self._after or self._next_deadline() < self._until:
-            self._ring()
+            self._wake()
 
     # -- turns ---------------------------------------------------------------------------------------------------------
 
@@ -414,8 +414,8 @@ class Channel:
         try:
             sockets = self._sockets
             for descriptor, events in ready:
-                if descriptor == self._bell.fd:
-                    self._bell.clear()
+                if descriptor == self._wakeup.fd:
+                    self._wakeup.clear()
                 elif descriptor in self._watchers:
                     self._watchers[descriptor](events)
                 else:
@@ -456,7 +456,7 @@ class Channel:
         """
         self._after.append(_DelayedCall(function, args))
         if self._turning != threading.get_ident():
-            self._ring()
+            self._wake()
 
     def _take_delayed_call(self) -> _DelayedCall | None:
         try:
@@ -509,12 +509,12 @@ class Channel:
             if self._background is None:
                 self._start()
             if (recheck and self._driver) or self._sockets.unread or self._next_deadline() < self._until:
-                self._ring()
+                self._wake()
 
-    def _ring(self) -> None:
+    def _wake(self) -> None:
         """Wake the thread that polls: the driver, or else the background thread."""
         if not self.closed:
-            self._bell.set()
+            self._wakeup.set()
 
     def _start(self) -> None:
         """Start the background thread. This waits for the first use, because the owner is incomplete before.
@@ -543,7 +543,7 @@ class Channel:
         """
         if self._background is not None:
             self._may_rest = True
-            self._ring()
+            self._wake()
 
     def _check(self) -> None:
         """Check that the channel is open and belongs to this process.
@@ -568,7 +568,7 @@ class Channel:
         with self.lock:
             if self.closed:
                 return
-            self._ring()
+            self._wake()
             if self._driver:
                 self._outer.modify(self._inner_fd, select.POLLIN)
             self.closed = True
@@ -581,14 +581,14 @@ class Channel:
 
     def _release(self) -> None:
         """Free the descriptors once the channel is closed and no thread sleeps on them. Needs the lock."""
-        if self.closed and not self._driver and not self._watched and self._bell.fd >= 0:
+        if self.closed and not self._driver and not self._watched and self._wakeup.fd >= 0:
             self._outer.close()
             self._inner.close()
-            self._bell.close()
+            self._wakeup.close()
 
     def __del__(self) -> None:
-        if hasattr(self, "_bell"):
-            self._bell.close()
+        if hasattr(self, "_wakeup"):
+            self._wakeup.close()
 
 
 def _sleep(sleep: Callable[..., T], *args: Any) -> T:

@@ -71,7 +71,7 @@ class Consumer:
 
     def stop(self) -> None:
         self.leaving = True
-        self.member.bell.ring()
+        self.member.wakeup.set()
 
     def _run(self, world: World, member: Member):
         while delivery := (yield from member.next_batch(math.inf, lambda: self.leaving)):
@@ -173,7 +173,7 @@ class World:
             with suppress(Error):
                 action()
         consumer.wake_at = self.now + self.random.random() / 50
-        if self.now < consumer.rests_until and not consumer.member.bell.has_rung:
+        if self.now < consumer.rests_until and not consumer.member.wakeup.is_set():
             return
         consumer.rests_until = 0
         try:
@@ -314,7 +314,7 @@ def test_partitions_do_not_wait_for_a_member_that_is_busy(monkeypatch):
 
 
 def is_asleep(world: World) -> bool:
-    return all(each.rests_until == math.inf and not each.member.bell.has_rung for each in world.consumers)
+    return all(each.rests_until == math.inf and not each.member.wakeup.is_set() for each in world.consumers)
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))

@@ -22,7 +22,6 @@ from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
 from zcluster.streams.groups.replay import Replayed
-from zcluster.streams.groups.rest import Bell
 
 if TYPE_CHECKING:
     from zcluster.api import AsyncClient
@@ -31,28 +30,28 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class LoopBell(Bell):
-    """The bell of a task, which may run in another event loop at each call."""
+class LoopWakeup:
+    """The wake-up of a task, which may run in another event loop at each call."""
 
     def __init__(self) -> None:
-        self._has_rung = False
+        self._is_set = False
         self._sleeper: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None
 
-    def ring(self) -> None:
-        self._has_rung = True
+    def set(self) -> None:
+        self._is_set = True
         if (sleeper := self._sleeper) is not None:
             loop, woken = sleeper
             with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(woken.set)
 
     def clear(self) -> None:
-        self._has_rung = False
+        self._is_set = False
 
     async def wait(self) -> None:
         woken = asyncio.Event()
         self._sleeper = asyncio.get_running_loop(), woken
         try:
-            if not self._has_rung:
+            if not self._is_set:
                 await woken.wait()
         finally:
             self._sleeper = None
@@ -92,7 +91,7 @@ class AsyncGroup(BaseGroup):
     ...         await batch.commit()
     """
 
-    _bell_type = LoopBell
+    _wakeup_type = LoopWakeup
 
     def _reset(self) -> None:
         super()._reset()

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from zcluster.client.kv.transaction import Transaction
-from zcluster.client.shield import reentered, shielded, shielded_with_undo
+from zcluster.client.shield import Doorbell, reentered, shielded, shielded_with_undo
 from zcluster.coordination.arguments import checked_timeout
 from zcluster.coordination.steps import Steps, run
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
@@ -23,7 +23,6 @@ from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
 from zcluster.streams.groups.replay import Replayed
-from zcluster.streams.groups.rest import ThreadBell
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -90,7 +89,7 @@ class Group(BaseGroup):
     One thread at a time may consume; any thread may call `stop` or `close`. A pickled or forked copy is a new member.
     """
 
-    _bell_type = ThreadBell
+    _wakeup_type = Doorbell
 
     def _reset(self) -> None:
         super()._reset()

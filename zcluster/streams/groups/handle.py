@@ -22,7 +22,7 @@ from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Commit, Delivery, Member, Options
 from zcluster.streams.groups.replay import Replayed, Replayer
 from zcluster.streams.groups.replaying import ReplayingMember
-from zcluster.streams.groups.rest import Bell
+from zcluster.streams.groups.rest import AnyWakeup
 from zcluster.streams.handle import BaseStream
 from zcluster.streams.records import Record
 from zcluster.transport import liveness
@@ -212,7 +212,7 @@ class BaseGroup:
         name: The group's name.
     """
 
-    _bell_type: ClassVar[type[Bell]]
+    _wakeup_type: ClassVar[type[AnyWakeup]]
 
     def __init__(self, stream: BaseStream, name: str, options: Options) -> None:
         self.name = checked_name(name, "the name of a group")
@@ -226,7 +226,9 @@ class BaseGroup:
     def _reset(self) -> None:
         """Set up the state that a forked child must not share with its parent."""
         self._forks = liveness.forks
-        self._member: Member = ReplayingMember(self._stream.client, self._keys, self._options, bell=self._bell_type())
+        self._member: Member = ReplayingMember(
+            self._stream.client, self._keys, self._options, wakeup=self._wakeup_type()
+        )
         self._watched_rests = 0  # the member's count when the watcher of slow batches started
 
     def _own_member(self) -> Member:
@@ -239,7 +241,7 @@ class BaseGroup:
         """End the iteration after the current batch, which can still be committed. Safe in a signal handler."""
         self._stopped = True
         if self._forks == liveness.forks:
-            self._member.bell.ring()
+            self._member.wakeup.set()
 
     def _is_stopped(self) -> bool:
         return self._stopped

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.log import LOGGER
+from zcluster.client.shield import Doorbell
 from zcluster.coordination.claims import holder_name
 from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, current_revision, is_outage
 from zcluster.errors import (
@@ -49,7 +50,7 @@ from zcluster.streams.groups.held import HeldPartitions
 from zcluster.streams.groups.layout import GroupState, Keys, Position, Presence, SlowBatch, encode, split
 from zcluster.streams.groups.membership import GroupMembership
 from zcluster.streams.groups.partition import Partition, backoff_s, pause_s
-from zcluster.streams.groups.rest import Bell, Rest, ThreadBell
+from zcluster.streams.groups.rest import AnyWakeup, Rest
 from zcluster.streams.groups.unconfirmed import UnconfirmedCommits
 from zcluster.streams.groups.warnings import SINGLE_RECORDS, list_warnings
 from zcluster.streams.handle import StreamClient
@@ -141,7 +142,7 @@ class Member:
     Not thread-safe: the group's handle runs one recipe at a time.
 
     Attributes:
-        bell: Ends the member's sleep. It must suit the driver of the recipes; the default is for threads.
+        wakeup: Ends the member's sleep. It must suit the driver of the recipes; the default is for threads.
         rests: Counts the rests that have begun. There is no outstanding batch at the start of one.
         unconfirmed: The commits that an `Attempt` has yet to confirm.
         on_warnings: Is called with the deploy's warnings whenever the member has read the group's keys.
@@ -154,9 +155,9 @@ class Member:
         options: Options,
         clock: Callable[[], float] = monotonic,
         host: Host | None = None,
-        bell: Bell | None = None,
+        wakeup: AnyWakeup | None = None,
     ) -> None:
-        self.bell = bell or ThreadBell()
+        self.wakeup: AnyWakeup = wakeup or Doorbell()
         self.rests = 0
         self.on_warnings: Callable[[list[str]], None] = lambda warnings: None
         self._client = client
@@ -169,7 +170,7 @@ class Member:
         self._held = HeldPartitions(client, keys, self._timer.note_change)
         self._membership = GroupMembership(self._held, keys, self._host, options.ttl, clock, self._pause_s)
         self._letters = DeadLetters(client, self._held, keys, self._host, clock, REFRESH_S)
-        self.unconfirmed = UnconfirmedCommits(self._held, keys, self.bell, self._timer.make_due)
+        self.unconfirmed = UnconfirmedCommits(self._held, keys, self.wakeup, self._timer.make_due)
         self._balancer = Balancer()
         self._errors = 0  # raised by next_batch since the last commit
         self._has_moved = False
@@ -207,12 +208,12 @@ class Member:
         """Move the group. This member then follows it, even to a new stream. May run beside the other recipes."""
         offset = yield from admin.seek(self._backend, self._keys, target, self._options.partitions)
         self._has_moved = True
-        self.bell.ring()
+        self.wakeup.set()
         return offset
 
     # -- handing out batches ------------------------------------------------------------------------------------------
     def next_batch(self, timeout: float, stop: Callable[[], bool]) -> Steps[Delivery | None]:
-        """Wait for a batch, also through outages. Return None once `stop()` is true, for which the bell must ring.
+        """Wait for a batch, also through outages. Return None once `stop()` is true and `wakeup` has been set.
 
         Raises:
             Timeout: No batch has arrived within `timeout` seconds.
@@ -264,7 +265,7 @@ class Member:
         yield from self.open()
         if self._membership.lease is None or not self._membership.lease.alive:
             yield from self._membership.renew_lease(self._adopt)
-            self._membership.lease.on_lost(self.bell.ring)
+            self._membership.lease.on_lost(self.wakeup.set)
         while self._clock() >= self._timer.due_at:
             if (yield from self._refresh()):
                 break
@@ -380,7 +381,7 @@ class Member:
         prefixes = [self._keys.prefix]
         if self._options.dead_letters is not None:
             prefixes.append(letters.prefix_of(self._options.dead_letters))
-        rest = Rest(self.bell)
+        rest = Rest(self.wakeup)
         stream_id = self._held.settings.stream_id
         for cursor in {held.cursor for held in self._held.partitions.values() if not held.pending}:
             if not self._backend.notify_of_record(self._keys.stream, cursor, stream_id, rest):
@@ -394,7 +395,7 @@ class Member:
         partitions = self._held.partitions.values()
         retry_at = min((held.retry_at for held in partitions if held.pending), default=math.inf)
         while True:
-            self.bell.clear()
+            self.wakeup.clear()
             now = self._clock()
             if rest.keys_have_changed or self._has_moved or self.unconfirmed.late:
                 return False
@@ -406,7 +407,7 @@ class Member:
                 return False
             if now >= deadline or stop():
                 return True
-            yield Sleep(min(deadline, retry_at) - now, self.bell)
+            yield Sleep(min(deadline, retry_at) - now, self.wakeup)
 
     def _end_rest(self) -> None:
         rest, self._rest = self._rest, None

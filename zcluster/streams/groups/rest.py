@@ -1,60 +1,44 @@
 """The notices that wake an idle member.
 
     a record at its offset    StreamBackend.notify_of_record --> Rest --+
-    a change of its keys      a watch of the store ------------> Rest --+--> Bell --> the member's `Sleep` ends
+    a change of its keys      a watch of the store ------------> Rest --+--> wake-up --> the member's `Sleep` ends
     a stop, a seek, the loss of its lease ------------------------------+
 
-A notice carries no data. It sets a flag and then rings the bell, and the member clears the bell before it reads the
+A notice carries no data. It sets a flag and then the wake-up, and the member clears the wake-up before it reads the
 flags, so none is lost. An error is a notice too: the member's next request raises it, or shows that it has passed.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Protocol
 
 from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.watch import Feed, Reader
-from zcluster.client.shield import Doorbell
 
 
-class Bell(ABC):
-    """The `wakeup` of a `steps.Sleep`, for one sleeper. Unlike an event, it is safe to ring in a signal handler."""
+class AnyWakeup(Protocol):
+    """A `Doorbell` or a `LoopWakeup`, for one sleeper. Unlike an event, it is safe to set in a signal handler."""
 
-    @abstractmethod
-    def ring(self) -> None:
+    def set(self) -> None:
         """End the current or the next sleep. For any thread."""
 
-    @abstractmethod
-    def clear(self) -> None:
-        """Forget the earlier rings."""
-
-
-class ThreadBell(Doorbell, Bell):
-    """The bell of a thread."""
-
-    @property
-    def has_rung(self) -> bool:
-        return self.is_set()
-
-    def ring(self) -> None:
-        self.set()
+    def clear(self) -> None: ...
 
 
 class _FirstChange(Reader):
-    """A watch that only rings at its first answer."""
+    """A watch that only wakes the member at its first answer."""
 
-    def __init__(self, feed: Feed, prefix: str, revision: int, bell: Bell) -> None:
+    def __init__(self, feed: Feed, prefix: str, revision: int, wakeup: AnyWakeup) -> None:
         super().__init__(feed, prefix, revision)
         self.has_answer = False
-        self._bell = bell
+        self._wakeup = wakeup
         self._ask()
 
     def receive(self, answer: Any) -> None:
         if not self.closed:
             self.has_answer = True
-            self._bell.ring()
+            self._wakeup.set()
 
 
 class Rest:
@@ -64,15 +48,15 @@ class Rest:
         has_record: The stream may have a new record.
     """
 
-    def __init__(self, bell: Bell) -> None:
+    def __init__(self, wakeup: AnyWakeup) -> None:
         self.has_record = False
-        self._bell = bell
+        self._wakeup = wakeup
         self._watches: list[_FirstChange] = []
 
     def receive(self, answer: None) -> None:
         """Take the notice of a record."""
         self.has_record = True
-        self._bell.ring()
+        self._wakeup.set()
 
     def watch(self, store: BaseBackend, prefixes: Iterable[str], revision: int) -> None:
         """Also wake for changes of these keys after `revision`.
@@ -80,7 +64,7 @@ class Rest:
         Raises:
             Closed: The client has been closed.
         """
-        self._watches += (_FirstChange(store.new_feed(), prefix, revision, self._bell) for prefix in prefixes)
+        self._watches += (_FirstChange(store.new_feed(), prefix, revision, self._wakeup) for prefix in prefixes)
 
     @property
     def keys_have_changed(self) -> bool:

@@ -13,7 +13,7 @@ from zcluster.coordination.steps import Steps
 from zcluster.streams.groups.held import HeldPartitions
 from zcluster.streams.groups.layout import Doubt, Keys, encode
 from zcluster.streams.groups.partition import Partition
-from zcluster.streams.groups.rest import Bell
+from zcluster.streams.groups.rest import AnyWakeup
 from zcluster.streams.groups.warnings import LATE_TRANSACTION, MEMBER_LOST, describe_doubt
 from zcluster.text.escaping import escape
 
@@ -29,12 +29,12 @@ class UnconfirmedCommits:
         late: The batches of late transactions whose doubts are still to be stored.
     """
 
-    def __init__(self, held: HeldPartitions, keys: Keys, bell: Bell, on_doubt: Callable[[], None]) -> None:
+    def __init__(self, held: HeldPartitions, keys: Keys, wakeup: AnyWakeup, on_doubt: Callable[[], None]) -> None:
         self.deploy_id = ""
         self.late: deque[Delivery] = deque()
         self._held = held
         self._keys = keys
-        self._bell = bell
+        self._wakeup = wakeup
         self._on_doubt = on_doubt
 
     def take_back(self, delivery: Delivery, batch_size: int) -> Steps[bool | None]:
@@ -87,7 +87,7 @@ class UnconfirmedCommits:
             delivery.partition.number,
         )
         self.late.append(delivery)
-        self._bell.ring()
+        self._wakeup.set()
 
     def _doubt_late(self) -> Steps[bool]:
         """Store the doubt of one late transaction, unless its partition has moved on. Return whether there was one."""

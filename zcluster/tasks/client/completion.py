@@ -35,7 +35,7 @@ class _Waiter:
         self.has_failure = False
         self.timeout = timeout
         self._needed = 1
-        self._bell = Doorbell()
+        self._wakeup = Doorbell()
         self._deadline = None
         if timeout is not None:
             self._deadline = monotonic() + timeout
@@ -43,14 +43,14 @@ class _Waiter:
     def add_result(self, future: Future[Any]) -> None:
         self.finished.append(future)
         if len(self.finished) >= self._needed:
-            self._bell.set()
+            self._wakeup.set()
 
     add_cancelled = add_result
 
     def add_exception(self, future: Future[Any]) -> None:
         self.finished.append(future)
         self.has_failure = True
-        self._bell.set()
+        self._wakeup.set()
 
     @shielded
     def attach(self) -> list[Future[Any]]:
@@ -78,13 +78,13 @@ class _Waiter:
         """Wait until `needed` futures are in `finished`. Return False at the deadline."""
         self._needed = needed
         while True:
-            self._bell.clear()
+            self._wakeup.clear()
             if len(self.finished) >= needed or (until_failure and self.has_failure):
                 return True
             seconds = None
             if self._deadline is not None:
                 seconds = max(0.0, self._deadline - monotonic())
-            if not interruptible(self._bell.wait, seconds):
+            if not interruptible(self._wakeup.wait, seconds):
                 return False
 
 
