@@ -277,7 +277,7 @@ def test_sleeping_member_wakes_for_records_also_after_a_restart(client: zcluster
         try:
             for value in (b"before", b"after"):
                 waiting = pool.submit(group.next, 60)
-                until(lambda: group._member._rest)
+                until(lambda: group._member._notices)
                 if value == b"after":
                     servers.kill()
                     servers.start()

@@ -144,12 +144,14 @@ def test_sleeping_members_wake_for_a_record_after_a_failover_and_when_their_clie
     with ThreadPoolExecutor(2) as pool, client:
         consumers = [pool.submit(consume) for _ in range(2)]
         until(
-            lambda: len(members) == 2 and all(member._rest and len(member._held.partitions) == 1 for member in members)
+            lambda: (
+                len(members) == 2 and all(member._notices and len(member._held.partitions) == 1 for member in members)
+            )
         )
         cluster.kill("leader")
         stream.append_all([b"0", b"1"], timeout=WATCHDOG_S)
         cluster.start()
-        until(lambda: set(values) == {b"0", b"1"} and all(member._rest for member in members))
+        until(lambda: set(values) == {b"0", b"1"} and all(member._notices for member in members))
     assert [type(consumer.exception()) for consumer in consumers] == [zcluster.Closed] * 2
 
 

@@ -60,7 +60,7 @@ def test_an_idle_member_makes_no_request_and_keeps_no_thread(client, store, grou
     others = set(threading.enumerate())
     client.stream("orders").append(b"one")
     group.next(WATCHDOG_S).commit()
-    while group._member._rest is None:
+    while group._member._notices is None:
         time_out(group)
     before = store.requests, store.fetches
     for _ in range(3):

@@ -16,7 +16,7 @@ own. See docs/consumer-groups.md.
     origins      which group each dead letter comes from                                 steps
     replay       giving a group its dead letters again                                   steps
     restores     noticing that the stream has lost records that the group has read     steps
-    rest         the notices that wake an idle member
+    notices      what wakes an idle member
     held         the partitions that a member holds, and their fenced writes             steps
     membership   a member's lease; taking and releasing partitions                       steps
     unconfirmed  confirming, taking back and doubting a deployed consumer's commits      steps

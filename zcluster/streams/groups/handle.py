@@ -20,9 +20,9 @@ from zcluster.streams.groups.admin import SeekTarget
 from zcluster.streams.groups.attempt import Attempt
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Commit, Delivery, Member, Options
+from zcluster.streams.groups.notices import AnyWakeup
 from zcluster.streams.groups.replay import Replayed, Replayer
 from zcluster.streams.groups.replaying import ReplayingMember
-from zcluster.streams.groups.rest import AnyWakeup
 from zcluster.streams.handle import BaseStream
 from zcluster.streams.records import Record
 from zcluster.transport import liveness

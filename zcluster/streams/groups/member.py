@@ -2,7 +2,7 @@
 
     join --> refresh --> fetch --> hand out a batch --> commit, or count a failure --> ... --> leave
                 ^  twice a second, between batches: balance, notice a seek, move past other partitions' records
-                '- once neither the keys nor the stream have changed for a whole round: sleep until one does (`rest`)
+                '- once neither the keys nor the stream have changed for a whole round: sleep until one does
 
 A busy group is polled, because a watch would wake every member for every commit.
 
@@ -49,8 +49,8 @@ from zcluster.streams.groups.dead_letters import DeadLetters
 from zcluster.streams.groups.held import HeldPartitions
 from zcluster.streams.groups.layout import GroupState, Keys, Position, Presence, SlowBatch, encode, split
 from zcluster.streams.groups.membership import GroupMembership
+from zcluster.streams.groups.notices import AnyWakeup, IdleNotices
 from zcluster.streams.groups.partition import Partition, backoff_s, pause_s
-from zcluster.streams.groups.rest import AnyWakeup, Rest
 from zcluster.streams.groups.unconfirmed import UnconfirmedCommits
 from zcluster.streams.groups.warnings import SINGLE_RECORDS, list_warnings
 from zcluster.streams.handle import StreamClient
@@ -175,7 +175,7 @@ class Member:
         self._errors = 0  # raised by next_batch since the last commit
         self._has_moved = False
         self._was_slow = False  # since the last refresh
-        self._rest: Rest | None = None
+        self._notices: IdleNotices | None = None
         self._outstanding: Delivery | None = None
 
     @property
@@ -224,8 +224,8 @@ class Member:
         while not stop():
             try:
                 is_resting = False
-                if may_rest and self._rest is not None:
-                    is_resting = yield from self._sleep(self._rest, deadline, stop)
+                if may_rest and self._notices is not None:
+                    is_resting = yield from self._sleep(self._notices, deadline, stop)
                 if not is_resting:
                     delivery = yield from self._turn(deadline)
                     if delivery is not None:
@@ -381,27 +381,27 @@ class Member:
         prefixes = [self._keys.prefix]
         if self._options.dead_letters is not None:
             prefixes.append(letters.prefix_of(self._options.dead_letters))
-        rest = Rest(self.wakeup)
+        notices = IdleNotices(self.wakeup)
         stream_id = self._held.settings.stream_id
         for cursor in {held.cursor for held in self._held.partitions.values() if not held.pending}:
-            if not self._backend.notify_of_record(self._keys.stream, cursor, stream_id, rest):
+            if not self._backend.notify_of_record(self._keys.stream, cursor, stream_id, notices):
                 return
-        rest.watch(self._client.kv.backend, prefixes, revision)
-        self._rest = rest
+        notices.watch(self._client.kv.backend, prefixes, revision)
+        self._notices = notices
         self.rests += 1
 
-    def _sleep(self, rest: Rest, deadline: float, stop: Callable[[], bool]) -> Steps[bool]:
+    def _sleep(self, notices: IdleNotices, deadline: float, stop: Callable[[], bool]) -> Steps[bool]:
         """Go on with a rest, which may span calls. Return False if it is over, and True at the deadline or a stop."""
         partitions = self._held.partitions.values()
         retry_at = min((held.retry_at for held in partitions if held.pending), default=math.inf)
         while True:
             self.wakeup.clear()
             now = self._clock()
-            if rest.keys_have_changed or self._has_moved or self.unconfirmed.late:
+            if notices.keys_have_changed or self._has_moved or self.unconfirmed.late:
                 return False
             if not self._membership.lease.alive or now >= retry_at:
                 return False
-            if rest.has_record:  # the keys are as they were, so the record need not wait for a refresh
+            if notices.has_record:  # the keys are as they were, so the record need not wait for a refresh
                 self._timer.due_at = now + REFRESH_S
                 self._letters.postpone(now)
                 return False
@@ -410,9 +410,9 @@ class Member:
             yield Sleep(min(deadline, retry_at) - now, self.wakeup)
 
     def _end_rest(self) -> None:
-        rest, self._rest = self._rest, None
-        if rest is not None:
-            rest.close()
+        notices, self._notices = self._notices, None
+        if notices is not None:
+            notices.close()
 
     # -- slow batches -------------------------------------------------------------------------------------------------
     def report_if_slow(self) -> Steps[float]:

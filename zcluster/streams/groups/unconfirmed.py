@@ -12,8 +12,8 @@ from zcluster.client.log import LOGGER
 from zcluster.coordination.steps import Steps
 from zcluster.streams.groups.held import HeldPartitions
 from zcluster.streams.groups.layout import Doubt, Keys, encode
+from zcluster.streams.groups.notices import AnyWakeup
 from zcluster.streams.groups.partition import Partition
-from zcluster.streams.groups.rest import AnyWakeup
 from zcluster.streams.groups.warnings import LATE_TRANSACTION, MEMBER_LOST, describe_doubt
 from zcluster.text.escaping import escape
 

@@ -1,8 +1,8 @@
 """The notices that wake an idle member.
 
-    a record at its offset    StreamBackend.notify_of_record --> Rest --+
-    a change of its keys      a watch of the store ------------> Rest --+--> wake-up --> the member's `Sleep` ends
-    a stop, a seek, the loss of its lease ------------------------------+
+    a record at its offset    StreamBackend.notify_of_record --> IdleNotices --+
+    a change of its keys      a watch of the store ------------> IdleNotices --+--> wake-up --> its `Sleep` ends
+    a stop, a seek, the loss of its lease -------------------------------------+
 
 A notice carries no data. It sets a flag and then the wake-up, and the member clears the wake-up before it reads the
 flags, so none is lost. An error is a notice too: the member's next request raises it, or shows that it has passed.
@@ -41,7 +41,7 @@ class _FirstChange(Reader):
             self._wakeup.set()
 
 
-class Rest:
+class IdleNotices:
     """The notices of one sleep.
 
     Attributes:
