@@ -27,7 +27,7 @@ from zcluster.admin.faults import (
     links_of_partition,
     wait_out_confirmation,
 )
-from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
+from zcluster.admin.operations import Progress, read_status, resolve, transfer, wait_healthy, wait_workers
 from zcluster.admin.readiness import check_restartable, wait_ready, wait_workers_of
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
@@ -126,7 +126,7 @@ class Cluster(Access):
 
     def describe(self) -> Status:
         """Return `status` as a typed record, for zcluster's own tools. Its attributes may change between releases."""
-        return look(self, measured=True, complete=True)
+        return read_status(self, measured=True, complete=True)
 
     def live(self, every: float = 1.0) -> Live:
         """Show the status in a notebook and refresh it, until the cluster is gone or you call `stop()` on the result.
@@ -352,7 +352,7 @@ class Cluster(Access):
             self.control.call("restart", targets=[name], timeout_s=timeout, timeout=timeout + 10)
             if name in self.nodes:
                 self.wait_restarted(name)
-                if look(self, measured=False).quorum:
+                if read_status(self, measured=False).quorum:
                     self.wait_leader(30)
                 if name in self.staying:
                     wait_workers_of(self, name)
@@ -418,7 +418,7 @@ class Cluster(Access):
         while monotonic() < give_up:
             with suppress(Timeout):
                 return self.wait(node, timeout=RESTART_LOOK_S)
-            for found in look(self, measured=False).nodes:
+            for found in read_status(self, measured=False).nodes:
                 if found.name == node and found.failure and not found.disk_full:
                     raise Timeout(f"{node} failed to restart: {found.failure}. {see}")
         raise Timeout(f"{node} did not answer within {duration_text(RESTART_S)}. {see}")

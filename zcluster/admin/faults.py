@@ -107,12 +107,12 @@ class NetworkFaults:
     """Injects faults into the network of one cluster, and removes them.
 
     Args:
-        look: returns the current process of each node's replica.
+        read_processes: returns the current process of each node's replica.
     """
 
-    def __init__(self, spec: ClusterSpec, look: Callable[[], Mapping[str, Seen]]) -> None:
+    def __init__(self, spec: ClusterSpec, read_processes: Callable[[], Mapping[str, Seen]]) -> None:
         self._spec = spec
-        self._look = look
+        self._read_processes = read_processes
         self._command = config.command(spec.path)
 
     @property
@@ -133,7 +133,7 @@ class NetworkFaults:
         """
         self.check_peers()
         until = _until(seconds)
-        seen = self._look()
+        seen = self._read_processes()
         able = [n for n in self.names if seen[n].condition == "up"]
         down = [n for n in self.names if seen[n].condition == "down"]
         live = sorted((a, b) for a, b in links if a not in down and b not in down)
@@ -192,7 +192,7 @@ class NetworkFaults:
         Raises:
             Degraded: Raised when a node could not be told; the others are healed.
         """
-        seen = self._look()
+        seen = self._read_processes()
         up = [n for n in self.names if seen[n].condition == "up"]
         silent = self._tell(dict.fromkeys(up, Order(KINDS)))
         paused = [n for n in self.names if seen[n].condition == "paused"]
@@ -243,7 +243,7 @@ class NetworkFaults:
         self.check_peers()
         if not names:
             raise InvalidInput("no node was given")
-        seen = self._look()
+        seen = self._read_processes()
         for condition in ("down", "paused"):
             if absent := [n for n in names if seen[n].condition == condition]:
                 raise self._refusal(Conflict, "some nodes cannot be reached", ClusterStatus.absent(absent, condition))

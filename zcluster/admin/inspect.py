@@ -21,7 +21,7 @@ from typing import Final
 
 from zcluster.admin import report
 from zcluster.admin.access import Access
-from zcluster.admin.operations import ask_leader, look
+from zcluster.admin.operations import ask_leader, read_status
 from zcluster.base import wire
 from zcluster.base.types import Index
 from zcluster.config import ClusterSpec, command
@@ -70,7 +70,7 @@ def inspect(access: Access, name: str, progress: Progress = _silent) -> Inspecti
     """
     spec = access.spec
     replica_id = spec.replica_id(name)
-    status = look(access, measured=True)
+    status = read_status(access, measured=True)
     node = next(node for node in status.nodes if node.name == name)
     reply = node.reply
     directory = spec.data_directory(name)

@@ -37,7 +37,7 @@ from zcluster.admin.directory import (
     remove_unfinished,
 )
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway, wait_gateway
-from zcluster.admin.operations import Progress, look, wait_healthy
+from zcluster.admin.operations import Progress, read_status, wait_healthy
 from zcluster.admin.settings import change_archiver, change_setting
 from zcluster.config import AUTO_BALANCE, STORED_AUTO_BALANCE, ClusterSpec, find_directory, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
@@ -213,7 +213,7 @@ def _bring_back(cluster: Cluster, warn: Warn, changes_archive: bool) -> dict[str
     paused = [p.name for p in processes if p.paused] + paused_runners
     of_paused_nodes = {worker for name in paused for worker in cluster.spec.worker_names(name)}
     cluster.resume(",".join(["all", "router", *paused_runners]))
-    if any(reply.faults for reply in look(cluster, measured=False).replies.values()):
+    if any(reply.faults for reply in read_status(cluster, measured=False).replies.values()):
         cluster.heal()
     cluster.start("all")
     if cluster.spec.settings.archive and not changes_archive and renew_archiver(cluster, warn):

@@ -57,7 +57,7 @@ Progress = Callable[[str, dict[str, Any]], None]
 """Called with a step towards readiness, once each: "nodes", "leader", "workers", and the facts known by then."""
 
 
-def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
+def read_status(access: Access, *, measured: bool, complete: bool = False) -> Status:
     """Return the cluster's status.
 
     This starts a new supervisor if the old one has died, and records an event if the replicas' states differ.
@@ -272,7 +272,7 @@ def wait_healthy(
                 continue
             if seems_ready and heard:
                 return None
-            status = look(access, measured=measured)
+            status = read_status(access, measured=measured)
             only_data = status.state == DEGRADED and judge_processes(status) == HEALTHY
             if status.state == HEALTHY or (only_data and not check_data):
                 _wait_version(access, min(give_up, now + VERSION_S))
@@ -394,7 +394,7 @@ def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, conseq
             return wire.decode(answer)
         if monotonic() >= give_up:
             break
-    status = look(access, measured=False)
+    status = read_status(access, measured=False)
     role = access.spec.leader_word
     if may_have_quorum(status):
         raise Timeout(f"no {role} answered in time, although enough nodes are running. {BUSY_ADVICE}")
@@ -405,7 +405,7 @@ def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, conseq
 
 def _leaderless(access: Access) -> NoQuorum | Timeout:
     """Build the error for a missing leader. The fix depends on whether nodes are down, paused or cut off."""
-    found = look(access, measured=False)
+    found = read_status(access, measured=False)
     status = found.summary
     role = access.spec.leader_word
     if not found.quorum and may_have_quorum(found):
@@ -422,7 +422,7 @@ def transfer(access: Access, selector: str, timeout: float) -> str:
     try:
         target = resolve(access, selector)[0]
     except NoQuorum:
-        if look(access, measured=False).summary.fixes:
+        if read_status(access, measured=False).summary.fixes:
             raise
         access.wait_leader_name(timeout)  # all nodes are well, so an election is under way
         target = resolve(access, selector)[0]

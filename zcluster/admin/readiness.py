@@ -11,7 +11,7 @@ from typing import Final
 from zcluster import config
 from zcluster.admin.access import Access
 from zcluster.admin.gateway import wait_gateway
-from zcluster.admin.operations import check_crashing, look
+from zcluster.admin.operations import check_crashing, read_status
 from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.status.judge import may_have_quorum
@@ -127,7 +127,7 @@ def _wait_job_runner(access: Access, name: str) -> None:
             failure = runner.error or f"its job runner has ended ({runner.exit})"
         elif runner.state == "running":
             is_serving = _is_serving(access.directory, name)
-            status = look(access, measured=False, complete=bool(runner.services))
+            status = read_status(access, measured=False, complete=bool(runner.services))
             failure = _failure_of_parts(status, runner, is_serving)
             waiting = [one for one in status.services if one.name in runner.services and one.state == "starting"]
             if is_serving and not failure and not waiting:

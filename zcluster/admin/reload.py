@@ -45,14 +45,14 @@ class Reloader:
         packages = {os.path.dirname(file) for file in self._files if file.endswith(".py")}
         packages = {package for package in packages if os.path.isfile(os.path.join(package, "__init__.py"))}
         packages = {package for package in packages if os.path.dirname(package) not in packages}
-        before = {file: moment for file, moment in self._look(packages).items() if moment < self._began}
+        before = {file: moment for file, moment in self._stat_files(packages).items() if moment < self._began}
         while True:
-            now = self._look(packages)
+            now = self._stat_files(packages)
             if changed := {file for file, _ in now.items() ^ before.items()}:
                 return sorted(changed)
             time.sleep(POLL_S)
 
-    def _look(self, packages: Iterable[str]) -> dict[str, int]:
+    def _stat_files(self, packages: Iterable[str]) -> dict[str, int]:
         """Return the time of the last change of each file."""
         moments = {}
         for file in (*self._files, *(file for package in packages for file in _sources(package))):

@@ -19,7 +19,7 @@ from zcluster.admin import directory
 from zcluster.admin.archiving import ACCESS_SETTINGS, Warn, change_access, prepare_archive, refuse_with_shared_data
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway
-from zcluster.admin.operations import look, wait_workers
+from zcluster.admin.operations import read_status, wait_workers
 from zcluster.admin.readiness import check_restartable, wait_ready
 from zcluster.base.problems import text
 from zcluster.errors import Conflict, Degraded, NoQuorum, NotSupported, Timeout
@@ -181,7 +181,7 @@ def _check_ready(cluster: Cluster, setting: str) -> None:
         Degraded: The change needs every node, and one does not answer or is being repaired.
     """
     command = config.command(cluster.directory)
-    status = look(cluster, measured=False)
+    status = read_status(cluster, measured=False)
     older = [name for name, reply in status.replies.items() if reply.cluster_version_known < LIMITS_SINCE]
     if older:
         raise NotSupported(
@@ -220,7 +220,7 @@ def _wait_in_force(cluster: Cluster, setting: str, value: Any) -> None:
     """
     give_up = monotonic() + WAIT_S
     while monotonic() < give_up:
-        status = look(cluster, measured=False)
+        status = read_status(cluster, measured=False)
         if getattr(cluster.spec.settings, setting) != value:
             raise Conflict(f"another command has changed {setting} to {getattr(cluster.spec.settings, setting)!r}")
         leader = status.replies.get(status.leader or "")
@@ -238,7 +238,7 @@ def _restart_due(cluster: Cluster, setting: str, progress: Progress, on_wait: Ca
     """Restart the processes that have an earlier value of a setting, the leader last. Return their names."""
     from zcluster.admin.unrepeatable import finish_unrepeatable  # `up` starts faster without the client
 
-    status = look(cluster, measured=False)
+    status = read_status(cluster, measured=False)
     retiring = {runner.name for runner in status.job_runners if not runner.deployed}
     names = [due.process for due in status.due_restarts if due.setting == setting and due.process not in retiring]
     names.sort(key=lambda name: name == status.leader)
@@ -248,7 +248,7 @@ def _restart_due(cluster: Cluster, setting: str, progress: Progress, on_wait: Ca
         is_replica = name in cluster.nodes
         if is_replica:
             _check_all_answer(
-                cluster, look(cluster, measured=False), f"{setting} is stored, but {name} is not restarted"
+                cluster, read_status(cluster, measured=False), f"{setting} is stored, but {name} is not restarted"
             )
         check_restartable(cluster.directory, name)
         if finish_unrepeatable(cluster, name, on_wait):

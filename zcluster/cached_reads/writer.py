@@ -55,7 +55,7 @@ class TableWriter:
         self._log = log
         self._mapped: _Mapped | None = None
         self._create_at: Nanoseconds = 0
-        if self._look() is not None:
+        if self._stat() is not None:
             with suppress(OSError, ValueError):
                 self._mapped = self._map()
             self._leave()
@@ -67,7 +67,7 @@ class TableWriter:
         Raises:
             StorageError: A table exists that can be neither written nor removed.
         """
-        status = self._look()
+        status = self._stat()
         mapped = self._mapped
         if mapped is not None and status is not None and table_file.is_still(status, mapped.status):
             return mapped.column
@@ -80,7 +80,7 @@ class TableWriter:
             return None
         return self._mapped.column
 
-    def _look(self) -> os.stat_result | None:
+    def _stat(self) -> os.stat_result | None:
         """Return the status of the file that has the table's name, or None if there is none."""
         try:
             return os.stat(self._path, dir_fd=self._directory, follow_symlinks=False)
@@ -118,7 +118,7 @@ class TableWriter:
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, ValueError) as error:
-            if self._look() is not None:
+            if self._stat() is not None:
                 self._log(f"removing {self._path}, which cannot be used: {error}")
                 self._remove()
             return None

@@ -188,7 +188,7 @@ class Step:
 
     def _prepare(self, places: dict[str, int]) -> None:
         self._place = places[self.operation.key]
-        self._look(self.operation, self._place)
+        self._note_values(self.operation, self._place)
 
     def run(self, values: Values) -> Values:
         """Execute the step, and return the new values of all keys.
@@ -199,7 +199,7 @@ class Step:
         at = self._place
         return (*values[:at], value_after(self.operation, values[at]), *values[at + 1 :])
 
-    def _look(self, operation: Operation, at: int) -> None:
+    def _note_values(self, operation: Operation, at: int) -> None:
         """Record the values that the operation reads and writes."""
         known = operation.status == "ok"
         output = operation.output
@@ -283,7 +283,7 @@ class TransactionStep(Step):
         for part in parts:
             place = self._places[part.key]
             if place not in done or part.kind == "put":
-                self._look(part, place)
+                self._note_values(part, place)
             elif part.kind != "get":
                 self.unclear.add(place)
             if part.kind != "get":

@@ -77,7 +77,7 @@ def get(app: App, name: str | None) -> None:
 
     For a running cluster, a comment tells how much of each capacity is used.
     """
-    from zcluster.admin.operations import look
+    from zcluster.admin.operations import read_status
 
     if name is not None:
         name = name.replace("-", "_")
@@ -90,7 +90,7 @@ def get(app: App, name: str | None) -> None:
         app.show(str(settings[name]))
         return
     app.emit({"cluster": cluster.name, "settings": settings})
-    capacities = look(cluster, measured=False).capacities
+    capacities = read_status(cluster, measured=False).capacities
     for setting, value in settings.items():
         uses = []
         for capacity in capacities:
@@ -184,10 +184,10 @@ def _outcome(name: str, value: Any, change: Change) -> str:
 
 def _warn_of_little_room(app: App, cluster: Cluster, name: str) -> None:
     """Warn if a capacity that the setting `name` limits is already nearly or fully used."""
-    from zcluster.admin.operations import look
+    from zcluster.admin.operations import read_status
     from zcluster.status.capacities import NEAR_PERCENT
 
-    for capacity in look(cluster, measured=False).capacities:
+    for capacity in read_status(cluster, measured=False).capacities:
         if capacity.setting == name and capacity.percent >= NEAR_PERCENT:
             used = f"{capacity.used:,} of {capacity.limit:,} are used already"
             app.say(f"warning: {used}. Nothing is deleted to make room; see: {app.command} status")

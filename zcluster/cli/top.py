@@ -94,11 +94,11 @@ def top(app: App) -> None:
     if sys.stdout.isatty() and not app.json:
         console = make_console(app)
         app.clear_transient()
-        draw_live(console, lambda: frame(meter.look(), console, app.command), INTERVAL_S)
+        draw_live(console, lambda: frame(meter.sample(), console, app.command), INTERVAL_S)
         return
-    meter.look()
+    meter.sample()
     pause(INTERVAL_S)
-    current = meter.look()
+    current = meter.sample()
     current.events = current.events[-EVENTS:]
     app.emit(plain(current))
     if app.color:
@@ -123,7 +123,7 @@ class Meter:
         self._note(read(cluster.directory))
         self._before: dict[str, tuple[float, float]] = {}
 
-    def look(self) -> Activity:
+    def sample(self) -> Activity:
         """Take a sample, and return the activity since the previous one."""
         from zcluster.admin import inspect as replicas
         from zcluster.events import parse

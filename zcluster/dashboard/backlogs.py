@@ -29,7 +29,7 @@ class BacklogSampler:
         self._read_at = float("-inf")
         self._histories: dict[tuple[str, ...], list[Reading]] = {}
 
-    def look(self) -> Json:
+    def sample(self) -> Json:
         """Add a reading to each history, and return a row for each."""
         with self._lock:
             if time.monotonic() - self._read_at > FRESH_S:

@@ -86,7 +86,7 @@ class TaskSampler:
         self._programs: dict[int, str] = {}
         self._seen: Json = {}
 
-    def look(self, after: int) -> Json:
+    def sample(self, after: int) -> Json:
         """Return the timeline of tasks, for a page that already has the bars numbered below `after`.
 
         Returns:
@@ -99,13 +99,13 @@ class TaskSampler:
         """
         with self._lock:
             if time.monotonic() - self._asked > FRESH_S:
-                self._seen = self._look()
+                self._seen = self._sample()
                 self._asked = time.monotonic()
             count = min(max(0, self._number - after), len(self._bars), PAGE_BARS_MAX)
             bars = list(islice(reversed(self._bars), count))[::-1]
             return self._seen | {"next": self._number, "bars": bars}
 
-    def _look(self) -> Json:
+    def _sample(self) -> Json:
         """Ask the router, append the new task runs to the bars, and return the rest of the page's data."""
         spec = load_spec(self._directory)
         answer = ask_router(partial(self._ask, spec, timeout_s=ANSWER_S), ListTasks(1), GetTimeline(self._known))
@@ -228,7 +228,7 @@ class LogSampler:
         self._asked = float("-inf")
         self._seen: Json = {}
 
-    def look(self) -> Json:
+    def sample(self) -> Json:
         """Return the state of each node's log.
 
         The result has "at_ms" (monotonic), "terms" (each term in words) and "nodes". A node has its "name" and its
@@ -237,11 +237,11 @@ class LogSampler:
         """
         with self._lock:
             if time.monotonic() - self._asked > FRESH_S:
-                self._seen = self._look(load_spec(self._directory))
+                self._seen = self._sample(load_spec(self._directory))
                 self._asked = time.monotonic()
             return self._seen
 
-    def _look(self, spec: ClusterSpec) -> Json:
+    def _sample(self, spec: ClusterSpec) -> Json:
         question, engine = wire.LOG_QUESTION.pack(ENTRIES), spec.settings.engine
         answers = self._ask(spec, self._answering(), wire.STATUS, question, timeout_s=ANSWER_S)
         nodes: list[Json] = []

@@ -128,7 +128,7 @@ class Dashboard(ThreadingHTTPServer):
         self.page = assemble_page()
         self._processor = ProcessorUse()
         self._lock = threading.Lock()
-        self._looked = float("-inf")
+        self._sampled_at = float("-inf")
         self._asked = time.monotonic()
         self._seen: Json = {}
         self._engine = "raft"
@@ -161,9 +161,9 @@ class Dashboard(ThreadingHTTPServer):
         """Return all that the page shows. If the cluster cannot be asked, `cluster` is None and `problems` says why."""
         self._asked = time.monotonic()
         with self._lock:
-            if time.monotonic() - self._looked > FRESH_S:
-                self._seen = self._look()
-                self._looked = time.monotonic()
+            if time.monotonic() - self._sampled_at > FRESH_S:
+                self._seen = self._sample()
+                self._sampled_at = time.monotonic()
             return self._seen | {
                 "pulse": self.pulse.samples(),
                 "writing": self.pulse.writing,
@@ -172,7 +172,7 @@ class Dashboard(ThreadingHTTPServer):
                 "faults": self.faults and not self.read_only,
             }
 
-    def _look(self) -> Json:
+    def _sample(self) -> Json:
         command = self.language.command
         try:
             status = self.cluster.describe()
@@ -220,7 +220,7 @@ class Dashboard(ThreadingHTTPServer):
         else:
             verbs = ", ".join([*ACTIONS, *records.JOB_ACTIONS, *records.QUEUE_ACTIONS, RETRY_ALL, WRITE, WORK])
             raise InvalidInput(f"no action {verb!r}; there are {verbs}")
-        self._looked = float("-inf")
+        self._sampled_at = float("-inf")
         return answer
 
 
@@ -250,14 +250,14 @@ _NO_QUERY: Final[Query] = {"token": "", "after": "0", "queue": "", "id": "", "cu
 """The parameters of a URL, with their defaults."""
 ANSWERS: Final[Mapping[str, Callable[[Dashboard, Query], Json]]] = {
     "/state": lambda server, query: server.state(),
-    "/tasks": lambda server, query: server.tasks.look(int(query["after"])),
-    "/log": lambda server, query: server.logs.look(),
+    "/tasks": lambda server, query: server.tasks.sample(int(query["after"])),
+    "/log": lambda server, query: server.logs.sample(),
     "/replay": lambda server, query: server.replay(),
     "/jobs": lambda server, query: records.list_jobs(
         server.cluster.directory, records.Search.of(query), query["cursor"]
     ),
     "/job": lambda server, query: records.show_job(server.cluster.directory, query["queue"], query["id"]),
-    "/backlogs": lambda server, query: server.backlogs.look(),
+    "/backlogs": lambda server, query: server.backlogs.sample(),
     "/streams": lambda server, query: records.list_streams(server.cluster.directory),
 }
 """Return the JSON for one of the paths that the page asks for."""

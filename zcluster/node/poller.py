@@ -55,11 +55,11 @@ class Poller:
         if spin and timeout_ms:
             ready.update(self._spin.poll(self._poller, timeout_ms * MS, began))
         else:
-            ready.update(self._look(timeout_ms))
+            ready.update(self._poll(timeout_ms))
         overslept = time.monotonic_ns() - began - timeout_ms * MS
         if overslept <= LATE:
             return ready, 0
-        ready.update(self._look(CATCH_UP_MS))
+        ready.update(self._poll(CATCH_UP_MS))
         return ready, overslept
 
     def watch(self, descriptor: int) -> None:
@@ -69,7 +69,7 @@ class Poller:
     def close(self) -> None:
         self._poller.close()
 
-    def _look(self, timeout_ms: int) -> list[tuple[int, int]]:
+    def _poll(self, timeout_ms: int) -> list[tuple[int, int]]:
         return self._poller.poll(timeout_ms / 1000, EVENTS_MAX)
 
     def _update(self) -> None:

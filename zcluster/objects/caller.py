@@ -28,7 +28,7 @@ from zcluster.objects.definition import Definition
 from zcluster.objects.digest import digest_of
 from zcluster.objects.fold import Fold, Outcome, Place
 from zcluster.objects.formats import Head, dump_arguments, encode_record
-from zcluster.objects.methods import Look, Result
+from zcluster.objects.methods import Getter, Result
 from zcluster.objects.storage import Storage
 from zcluster.transport import liveness
 
@@ -108,9 +108,9 @@ class Caller:
         return result
 
     # -- calls --------------------------------------------------------------------------------------------------------
-    def read(self, name: str, look: Look, arguments: Sequence[Any] = ()) -> Any:
-        """Return `look(state)` for a state that includes every call that ended before this one began."""
-        return self._when_current(lambda fold: self._use(fold, fold.read, name, look, arguments)).take()
+    def read(self, name: str, getter: Getter, arguments: Sequence[Any] = ()) -> Any:
+        """Return `getter(state)` for a state that includes every call that ended before this one began."""
+        return self._when_current(lambda fold: self._use(fold, fold.read, name, getter, arguments)).take()
 
     def write(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Append a call, and return its result or raise its exception."""

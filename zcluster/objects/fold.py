@@ -24,7 +24,7 @@ from zcluster.objects import interrupts
 from zcluster.objects.definition import Definition
 from zcluster.objects.digest import ATOMS, WEIGHT_PER_CALL, Digest, Walk, digest_of
 from zcluster.objects.formats import FORMAT, Call, Check, Progress, Repair, Upgrade, decode_record, dump_state
-from zcluster.objects.methods import Look, Result, detached, run_method, run_read
+from zcluster.objects.methods import Getter, Result, detached, run_method, run_read
 from zcluster.objects.reading import Spare, changed_by_read
 
 SMALL_WEIGHT: Final = 256
@@ -310,26 +310,26 @@ class Fold:
         if not errors:
             self._examined.add(method)
 
-    def read(self, name: str, look: Look, arguments: Sequence[Any]) -> Result:
-        """Return `look(state)`, which runs the method or gets the attribute `name`.
+    def read(self, name: str, getter: Getter, arguments: Sequence[Any]) -> Result:
+        """Return `getter(state)`, which runs the method or gets the attribute `name`.
 
         Raises:
             Diverged: The read has changed the state.
         """
         if self.definition.is_plain_attribute(name):
-            return detached(run_read(look, self.state), self.name, name)
+            return detached(run_read(getter, self.state), self.name, name)
         # A method could hand parts of the state to any other argument, and the program could change them later.
         is_small = self._small_digest is not None and ATOMS.issuperset(map(type, arguments))
         if not is_small and (spare := self._current_spare()) is not None:
             try:
-                return detached(spare.read(name, look, arguments, self.state), self.name, name)
+                return detached(spare.read(name, getter, arguments, self.state), self.name, name)
             except Diverged as error:
                 self._spare = None
                 raise self._refused(error) from None
             except Unpicklable:
                 self._spare = None
         before = self._small_digest or digest_of(self.state)
-        result = detached(run_read(look, self.state), self.name, name)
+        result = detached(run_read(getter, self.state), self.name, name)
         if digest_of(self.state) != before:
             raise changed_by_read(self.definition, [name])
         return result

@@ -145,8 +145,8 @@ def _forwarder(cls: type, method: str, only_reads: bool) -> Callable[..., Any]:
     """Return the handle's method that makes a call of `method` as a read or as a write."""
 
     def read(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
-        look = methodcaller(method, *args, **kwargs)
-        return interrupts.watched(handle._caller.read, method, look, (*args, *kwargs.values()))
+        getter = methodcaller(method, *args, **kwargs)
+        return interrupts.watched(handle._caller.read, method, getter, (*args, *kwargs.values()))
 
     def write(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
         result = interrupts.watched(handle._caller.write, method, args, kwargs)

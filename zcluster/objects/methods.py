@@ -17,7 +17,7 @@ from zcluster.errors import Unpicklable
 from zcluster.objects import interrupts
 from zcluster.objects.digest import ATOMS
 
-Look = Callable[[Any], Any]
+Getter = Callable[[Any], Any]
 """A function of the state."""
 
 
@@ -55,21 +55,21 @@ def run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str
         interrupts.thread.method = None
 
 
-def run_read(look: Look, state: object) -> Result:
+def run_read(getter: Getter, state: object) -> Result:
     """Run a read of the state, and return its value or its exception.
 
     An interruption or a shortage is raised instead. Either may have left a temporary change in the state.
     """
-    result = _invoke(look, state)
+    result = _invoke(getter, state)
     if result.error is not None and interrupts.shortage(result.error) is not None:
         raise result.error
     return result
 
 
-def _invoke(look: Look, state: object) -> Result:
-    """Run `look` to its end. A lazy result may still change the state, so every copy evaluates it."""
+def _invoke(getter: Getter, state: object) -> Result:
+    """Run `getter` to its end. A lazy result may still change the state, so every copy evaluates it."""
     try:
-        value = interruptible(look, state)
+        value = interruptible(getter, state)
         result = Result(value if type(value) in ATOMS or value is state else _materialized(value))
     except BaseException as error:  # `sys.exit()` ends the method in every copy, and concerns only its caller
         result = Result(None, error)

@@ -21,7 +21,7 @@ from zcluster.objects import interrupts
 from zcluster.objects.definition import Definition, attributes
 from zcluster.objects.digest import ATOMS, BYTES_PER_WEIGHT, WEIGHT_PER_CALL, digest_of
 from zcluster.objects.formats import Call, dump_state
-from zcluster.objects.methods import Look, Result, run_method, run_read
+from zcluster.objects.methods import Getter, Result, run_method, run_read
 
 OUTLINE_OBJECTS_MAX: Final = 32
 OUTLINE_ITEMS_MAX: Final = 16
@@ -76,7 +76,7 @@ class Spare:
                 return False
         return True
 
-    def read(self, name: str, look: Look, arguments: Sequence[Any], original: object) -> Result:
+    def read(self, name: str, getter: Getter, arguments: Sequence[Any], original: object) -> Result:
         """Run a read. `original` is the copy's state. After either of these errors, this spare is useless.
 
         Raises:
@@ -84,7 +84,7 @@ class Spare:
             Unpicklable: The state cannot be duplicated.
         """
         before = outline(self.state, arguments)
-        result = run_read(look, self.state)
+        result = run_read(getter, self.state)
         self._unchecked.append(name)
         is_due = name not in self._examined or len(self._unchecked) * WEIGHT_PER_CALL >= self._weight
         is_suspect = name not in self._caching and outline(self.state, arguments) != before

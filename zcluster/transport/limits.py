@@ -89,7 +89,7 @@ class Admission:
         with suppress(OSError):
             self._note.unlink()
 
-    def look(self, clients: int, lanes: Sized = ()) -> None:
+    def note_shortage(self, clients: int, lanes: Sized = ()) -> None:
         """Write the note if descriptors have run short. `clients` is the number of clients seen so far.
 
         Descriptors are counted only now and then. A thread removes the note once there is room again.

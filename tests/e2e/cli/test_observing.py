@@ -58,13 +58,13 @@ def test_looking_into_a_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         assert found["unreadable"] == []
 
         cluster.wait_leader()
-        look = Meter.look
+        sample = Meter.sample
 
-        def look_and_write(meter: Meter) -> dict[str, Any]:
-            found = look(meter)
+        def sample_and_write(meter: Meter) -> dict[str, Any]:
+            found = sample(meter)
             client.kv.put("k", b"w")
             return found
 
-        monkeypatch.setattr(Meter, "look", look_and_write)
+        monkeypatch.setattr(Meter, "sample", sample_and_write)
         monkeypatch.setattr("zcluster.cli.top.INTERVAL_S", 0.01)
         assert ask("top")["writes_per_s"] > 0

@@ -174,15 +174,15 @@ def test_monitors_show_a_program_and_no_death_at_its_end(cluster: Cluster) -> No
     dashboard = TaskSampler(cluster.directory)
     with other_program(cluster, Path("re\x1b[2Jport.py"), HOLD_WORKERS) as pid:
         name = rf"re\x1b[2Jport.py ({pid})"
-        until(lambda: dashboard.look(0).get("programs") == [[name, 3, 2]])
+        until(lambda: dashboard.sample(0).get("programs") == [[name, 3, 2]])
         found = z_json("top")
         assert (found["programs"], found["queue_order"]) == ([{"pid": pid, "waiting": 3, "running": 2}], "turns")
         assert sum(found["worker_shares"].values()) == pytest.approx(1, abs=0.001)
         lines = z("top").stdout.splitlines()
         assert {"Policy: auto · programs take turns", f"3        2        {name}"} <= set(lines)
-        before = dashboard.look(0)
-    until(lambda: len(dashboard.look(before["next"])["bars"]) == 2)
-    after = dashboard.look(before["next"])
+        before = dashboard.sample(0)
+    until(lambda: len(dashboard.sample(before["next"])["bars"]) == 2)
+    after = dashboard.sample(before["next"])
     assert [bar[3] for bar in after["bars"]] == ["cancelled"] * 2
     assert (after["programs"], after["failures"]) == ([], before["failures"])
     assert not any(function["failed"] for function in after["functions"])

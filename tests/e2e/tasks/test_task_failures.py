@@ -48,7 +48,7 @@ def map_chunk(client: zcluster.Client) -> None:
 
 def wait_for_failure(sampler: TaskSampler, name: str) -> dict[str, Any]:
     give_up = time.monotonic() + 60
-    while not (groups := [group for group in sampler.look(0)["failures"] if group["function"] == name]):
+    while not (groups := [group for group in sampler.sample(0)["failures"] if group["function"] == name]):
         assert time.monotonic() < give_up, f"no failure of {name} was reported"
         time.sleep(0.02)
     return dict(groups[0])

@@ -45,10 +45,10 @@ def test_full_server_refuses_clients_until_room(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(limits, "LOOK_AGAIN_S", 0.001)
     (tmp_path / "run").mkdir()
     server = Admission(tmp_path, "n1")
-    server.look(1)
+    server.note_shortage(1)
     check_admission(tmp_path, ["n1", "n2"])
     spare = 0
-    server.look(3)
+    server.note_shortage(3)
     with pytest.raises(LimitReached, match="n1"):
         check_admission(tmp_path, ["n2", "n1"])
     check_admission(tmp_path, ["n2"])
@@ -61,7 +61,7 @@ def test_full_server_refuses_clients_until_room(tmp_path: Path, monkeypatch: pyt
 def test_lanes_keep_no_client_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "_spare", lambda: -1)
     (tmp_path / "run").mkdir()
-    Admission(tmp_path, "n1").look(1, ["lane", "another"])
+    Admission(tmp_path, "n1").note_shortage(1, ["lane", "another"])
     assert list((tmp_path / "run").iterdir()) == []
 
 

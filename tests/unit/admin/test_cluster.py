@@ -47,7 +47,7 @@ def leaves(cluster: Cluster, node: str) -> None:
 
 def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "wait", lambda *_, **__: None)
-    monkeypatch.setattr("zcluster.admin.cluster.look", lambda *_, **__: a_status(quorum=False))
+    monkeypatch.setattr("zcluster.admin.cluster.read_status", lambda *_, **__: a_status(quorum=False))
     monkeypatch.setattr(dead.control, "take_over_from_older_release", lambda field: None)
     up = {name: Seen("up", 1, 1) for name in dead.nodes}
     monkeypatch.setattr(Cluster, "replicas", lambda _: up)

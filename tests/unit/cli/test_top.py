@@ -99,9 +99,9 @@ def test_top_fills_the_terminal_and_no_more(columns: int, rows: int, working: Fa
     for term in range(100):
         events.record(working.directory, "election", "n1", term=term)
     meter = Meter(working)  # type: ignore[arg-type]
-    meter.look()
+    meter.sample()
     console = Console(file=io.StringIO(), width=columns, height=rows)
-    drawn = frame(meter.look(), console, "zcluster")
+    drawn = frame(meter.sample(), console, "zcluster")
     lines = ["".join(part.text for part in line).rstrip() for line in console.render_lines(drawn, pad=False)]
     assert len(lines) == max(rows, 10), "the status, which is never cut"
     if rows > 10:
@@ -126,9 +126,9 @@ def test_tables_and_events_share_the_rows_by_need() -> None:
 
 def test_top_new_events(working: FakeCluster) -> None:
     meter = Meter(working)  # type: ignore[arg-type]
-    assert meter.look().leaders == 2
+    assert meter.sample().leaders == 2
     events.record(working.directory, "leader", "n1", term=3)
-    found = meter.look()
+    found = meter.sample()
     assert (found.leaders, found.last_leader["node"], len(found.events)) == (3, "n1", 3)
 
 
@@ -137,18 +137,18 @@ def test_top_survives_router_death(working: FakeCluster, monkeypatch: pytest.Mon
         raise Degraded("the router does not answer")
 
     monkeypatch.setattr("zcluster.admin.inspect.work", work)
-    found = Meter(working).look()  # type: ignore[arg-type]
+    found = Meter(working).sample()  # type: ignore[arg-type]
     assert (found.running, found.queue_order) == ({}, None)
 
 
 def test_older_router_tells_of_no_functions(working: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: RouterReply.read({"tasks": {}}))
-    assert Meter(working).look().functions == []  # type: ignore[arg-type]
+    assert Meter(working).sample().functions == []  # type: ignore[arg-type]
 
 
 def test_top_shows_the_policy_that_is_in_force(working: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: RouterReply.read({"tasks": {}}))  # an older router
-    found = Meter(working).look()  # type: ignore[arg-type]
+    found = Meter(working).sample()  # type: ignore[arg-type]
     for active, shown in [(True, "mine:last"), (False, "least_loaded, in place of mine:last")]:
         policy = BalancingPolicy(active=active, failures=1, error="broken")
         found.status = a_status(balance="mine:last", router=RouterReply(policy=policy))

@@ -67,15 +67,15 @@ def test_bars_reach_each_page_once(directory: Path) -> None:
     bars = [["n1.w1", "m:f", pid, RETURNED, 1, 2_000 * MS, 2_500 * MS, 1], ["n1.w1", None, 0, RAISED, 2, 10, 20, 3]]
     router = Answering(router=timeline(bars=bars))
     tasks = TaskSampler(directory, router)
-    first = tasks.look(0)
+    first = tasks.sample(0)
     assert [(bar[1], bar[3], bar[4], bar[5], bar[6]) for bar in first["bars"]] == [
         ("m:f", "returned", 1, 2000.0, 2500.0),
         (None, "raised an exception", 2, 0.0, 0.0),
     ]
     assert str(pid) in first["bars"][0][2]
     router.answers["router"] = timeline(next=78, bars=[["n1.w1", "m:g", 0, RETURNED, 1, 10 * MS, 4_999 * MS, 1]])
-    assert [bar[1] for bar in tasks.look(first["next"])["bars"]] == ["m:g"]
-    assert len(tasks.look(0)["bars"]) >= 2  # of another page, which knows nothing yet
+    assert [bar[1] for bar in tasks.sample(first["next"])["bars"]] == ["m:g"]
+    assert len(tasks.sample(0)["bars"]) >= 2  # of another page, which knows nothing yet
     assert [queries.decode(wire.STATUS, body)[-1] for body in router.questions if body] == [
         queries.GetTimeline(after) for after in (0, 77, 78)
     ]
@@ -84,9 +84,9 @@ def test_bars_reach_each_page_once(directory: Path) -> None:
 def test_loaned_tasks_are_shown_as_sums(directory: Path) -> None:
     router = Answering(router=timeline(loaned={"n1.w1": ["m:f", 100, 0]}))
     tasks = TaskSampler(directory, router)
-    assert tasks.look(0)["bars"] == []  # nobody knows when these were
+    assert tasks.sample(0)["bars"] == []  # nobody knows when these were
     router.answers["router"] = timeline(now=5_400 * MS, loaned={"n1.w1": ["m:f", 160, 2]})
-    found = tasks.look(0)
+    found = tasks.sample(0)
     (bar,) = found["bars"]
     assert (bar[0], bar[1], bar[5:]) == ("n1.w1", "m:f", [5000.0, 5400.0, 60])
     assert [(each["name"], each["returned"], each["failed"]) for each in found["functions"]] == [("m:f", 58, 2)]
@@ -97,42 +97,42 @@ def test_progress_tells_what_is_unfinished_first(directory: Path) -> None:
     found = timeline(ended=ended, unfinished={"m:f": 4}) | {
         "tasks": {"n1.w1": {"id": 1, "function": "m:f", "client_pid": 0, "attempt": 1, "seconds": 0.5}}
     }
-    first, second = TaskSampler(directory, Answering(router=found)).look(0)["functions"]
+    first, second = TaskSampler(directory, Answering(router=found)).sample(0)["functions"]
     assert first == {"name": "m:f", "returned": 8, "failed": 2, "running": 1, "waiting": 3, "mean_ms": 100.0}
     assert (second["name"], second["waiting"]) == ("m:done", 0)
 
 
 def test_older_router_is_named_and_shown_as_far_as_it_tells(directory: Path) -> None:
-    found = TaskSampler(directory, Answering(router=OLD)).look(0)
+    found = TaskSampler(directory, Answering(router=OLD)).sample(0)
     assert found["problem"] and found["workers"] == ["n1.w1"] and found["bars"] == []
 
 
 def test_router_that_restarts_takes_nothing_away(directory: Path) -> None:
     router = Answering(router=timeline(bars=[["n1.w1", "m:f", 0, RETURNED, 1, 2_000 * MS, 2_500 * MS, 1]]))
     tasks = TaskSampler(directory, router)
-    tasks.look(0)
+    tasks.sample(0)
     del router.answers["router"]
-    found = tasks.look(0)
+    found = tasks.sample(0)
     assert found["problem"] and len(found["bars"]) == 1 and found["workers"] == ["n1.w1"]
 
 
 def test_logs_of_silent_and_of_older_replicas(directory: Path) -> None:
     log = {"first": 1, "last": 9, "durable": 8, "runs": [[1, 9, 3]]}
     status = {"role": "leader", "term": 3, "leader": 1, "commit_index": 7, "last_applied": 6, "checkpoint_index": 2}
-    found = LogSampler(directory, lambda: ["n1"], Answering(n1=status | {"log": log})).look()
+    found = LogSampler(directory, lambda: ["n1"], Answering(n1=status | {"log": log})).sample()
     assert found["terms"] == {3: "term 3"}
     assert [(node["name"], node["log"] is None, node["older"]) for node in found["nodes"]] == [
         ("n1", False, False),
         ("n2", True, False),
     ]
     assert found["nodes"][0]["log"] == log | {"committed": 7, "applied": 6, "checkpoint": 2}
-    older = LogSampler(directory, lambda: ["n1", "n2"], Answering(n2=status)).look()
+    older = LogSampler(directory, lambda: ["n1", "n2"], Answering(n2=status)).sample()
     assert [(node["log"], node["older"]) for node in older["nodes"]] == [(None, False), (None, True)]
 
 
 def test_policy_is_that_of_the_running_router(directory: Path) -> None:
     def shown(**sent: Any) -> str:
-        return TaskSampler(directory, Answering(router=timeline() | sent)).look(0)["policy"]
+        return TaskSampler(directory, Answering(router=timeline() | sent)).sample(0)["policy"]
 
     assert shown(queue_order="turns") == "auto · programs take turns"
     assert shown() == "auto · tasks start in order of arrival"

@@ -111,7 +111,7 @@ def run_until(server: Server, condition: Callable[[], bool]) -> None:
 
 def test_loop_never_sleeps_on_unwritten_batch(server: Server, writer: HandWriter) -> None:
     """What follows from a write may be another write: here the no-op of a leader whose own vote was the last needed."""
-    look = server._poller._look
+    look = server._poller._poll
     slept_on: list[int] = []
 
     def watched(timeout_ms: int) -> list[int]:
@@ -120,7 +120,7 @@ def test_loop_never_sleeps_on_unwritten_batch(server: Server, writer: HandWriter
             timeout_ms = 0
         return look(timeout_ms)
 
-    server._poller._look = watched  # type: ignore[method-assign]
+    server._poller._poll = watched  # type: ignore[method-assign]
     run_until(server, lambda: server.replica.core.commit_index >= 1)
     assert not slept_on
 

@@ -89,7 +89,7 @@ class _Watcher:
             with self.lock:
                 self._look_at_parent()
                 with suppress(OSError, MemoryError):  # a shortage proves nothing; the next look may succeed
-                    self._look(new_poll(), thorough=look % THOROUGH_EVERY == 0)
+                    self._poll(new_poll(), thorough=look % THOROUGH_EVERY == 0)
                 if not self.by_own_end and not self.parent_signal:
                     self.is_running = False
                     return
@@ -100,7 +100,7 @@ class _Watcher:
             number, self.parent_signal = self.parent_signal, 0
             os.kill(os.getpid(), number)
 
-    def _look(self, poller: select.poll, *, thorough: bool) -> None:
+    def _poll(self, poller: select.poll, *, thorough: bool) -> None:
         """Close this thread's end for each process that has exited, and for each watch that its caller has closed."""
         if not self.by_own_end:
             return

@@ -410,8 +410,8 @@ class SetupDescriber:
         if plan is None or "matplotlib" in called:
             requested.add("Matplotlib backend")
         self._on_change()  # other threads must not compare an earlier call with the probes from here on
-        self.probe.look(requested)
-        self._interpreter_probe.look(requested)
+        self.probe.sample(requested)
+        self._interpreter_probe.sample(requested)
         values = settings.read(requested).items()
         dumped = {
             name: self._dump(one)

@@ -292,7 +292,7 @@ _GLANCES: Final[dict[str, Callable[[Any], Any] | None]] = {
 
 
 class Probe:
-    """Tells in microseconds whether the named settings are still as they were at the last `look`."""
+    """Tells in microseconds whether the named settings are still as they were at the last `sample`."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._names = list(names)
@@ -301,7 +301,7 @@ class Probe:
         self._seen: list[Any] = []
         self._absent: set[str] = set()
 
-    def look(self, requested: set[str]) -> None:
+    def sample(self, requested: set[str]) -> None:
         self._glances, self._modules, self._seen, self._absent = [], [], [], set()
         for name in self._names:
             setting = SETTINGS.get(name) or REGISTRIES[name]

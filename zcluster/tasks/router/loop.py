@@ -130,7 +130,7 @@ class Router:
             workers.receive()
         if clients.unread:
             clients.receive()
-            self._admission.look(len(dispatcher.clients))
+            self._admission.note_shortage(len(dispatcher.clients))
         now = time.monotonic_ns()
         workers.judge_dead(now)
         if self._user_policy is not None:
