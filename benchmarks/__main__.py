@@ -19,7 +19,7 @@ import msgspec
 from benchmarks import isolation, peers, python_build, report, scorecard
 from benchmarks.common import facts, say, say_table, verdict
 from benchmarks.isolation import ROOT, Failed, TooSlow
-from benchmarks.scorecard import ONE_NODE, OWN, Experiment, Figures, Outcome, Results, Run, cell, middle
+from benchmarks.scorecard import ONE_NODE, OWN, Experiment, Figures, Outcome, Results, Run, cell_with_spread, middle
 from zcluster.bench.other_work import OtherWork, busy_warning
 
 LOGS = ROOT / "build" / "benchmarks"
@@ -92,7 +92,9 @@ def choose(experiments: dict[str, Experiment], options: argparse.Namespace) -> d
         systems = [system for system in each.systems if system in (options.systems or each.systems)]
         if systems and (not options.only or names[name].intersection(options.only)):
             chosen[name] = each._replace(
-                systems=systems, rounds=options.rounds or (1 if options.quick else each.rounds)
+                systems=systems,
+                minor=() if options.rounds else each.minor,
+                rounds=options.rounds or (1 if options.quick else each.rounds),
             )
     if not chosen:
         raise Refused("these experiments have none of these systems; --list shows them")
@@ -181,7 +183,7 @@ class Runner:
                 break
             for system, checkout in reversed(turns) if number % 2 else turns:
                 outcome = outcomes[checkout]
-                if system in outcome.failures or (number and system in experiment.once):
+                if system in outcome.failures or (number >= scorecard.ROUNDS and system in experiment.minor):
                     continue
                 show_progress(f"{self.clock} round {number + 1}/{experiment.rounds}: {system}")
                 try:
@@ -193,6 +195,8 @@ class Runner:
                         by_system.pop(system, None)
                 finally:
                     show_progress("")
+        if (picture := self.inputs / f"{name}.svg").exists() and not outcomes[ROOT].failures:
+            outcomes[ROOT].picture = picture.read_text(encoding="utf-8")
         return outcomes[ROOT], outcomes[self.baseline]
 
     def _is_compared(self, name: str, system: str) -> bool:
@@ -221,7 +225,7 @@ def show_progress(text: str) -> None:
         print(f"\r\033[K{text}", end="", file=sys.stderr, flush=True)
 
 
-def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome) -> None:
+def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome, so_far: Results) -> None:
     columns = [
         (f"{system}{suffix}", system, measured)
         for system in experiment.systems
@@ -229,12 +233,12 @@ def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome) -> 
         if any(system in by_system for by_system in measured.values())
     ]
     rows = [
-        [title, *(cell(middle(measured, title, system)) for _, system, measured in columns)]
+        [title, *(cell_with_spread(measured, title, system) for _, system, measured in columns)]
         for title in outcome.measured | baseline.measured
     ]
     say_table([["", *(heading for heading, _, _ in columns)], *rows])
     for target in experiment.targets:
-        reached = scorecard.score(target, outcome.measured)
+        reached = scorecard.score(target, report.merged(so_far, so_far) | outcome.measured)
         if reached is not None:
             reference = f" x {target.reference[1]}" if target.reference else ""
             judged = verdict(reached, target.bound, target.at_most)
@@ -252,7 +256,9 @@ def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome) -> 
 def run_all(runner: Runner, chosen: dict[str, Experiment], results: Results, options: argparse.Namespace) -> None:
     """Add the outcomes to `results`. The rounds that --minutes can best leave out come last."""
     slower, uncompared = [], []
-    order = sorted(chosen, key=lambda name: (chosen[name].rounds > 1, name not in (options.compare or ())))
+    order = sorted(
+        chosen, key=lambda name: (chosen[name].rounds < scorecard.HEADLINE_ROUNDS, name not in (options.compare or ()))
+    )
     for number, name in enumerate(order, 1):
         experiment = chosen[name]
         say(f"[{runner.clock}] {number}/{len(chosen)} {name}")
@@ -262,7 +268,7 @@ def run_all(runner: Runner, chosen: dict[str, Experiment], results: Results, opt
             say(f"  WARNING: {warning}")
         if options.is_whole:
             report.write_files({UNFINISHED: report.encode(results)})
-        say_outcome(experiment, results[name], baseline)
+        say_outcome(experiment, results[name], baseline, results)
         slower += [f"  {name}: {line}" for line in scorecard.slower(results[name].measured, baseline.measured)]
         uncompared += [f"{name} ({system})" for system in baseline.failures]
     if runner.baseline:

@@ -16,7 +16,7 @@ from benchmarks.peers import dask, etcd, ray
 from benchmarks.scorecard import Experiment, Figures, Target, measure_one
 
 CALLS = 500
-TURNS = 5
+TURNS = 2
 OWN_CLIENT, ADAPTER = "own client, ms", "through zcluster, ms"
 
 
@@ -87,7 +87,6 @@ EXPERIMENTS = {
     "calls": Experiment(
         calls,
         tuple(SYSTEMS),
-        rounds=1,
         targets=[
             Target(row, (f"{row}: {ADAPTER}", system), (f"{row}: {OWN_CLIENT}", system), 1.1)
             for system, (row, _) in SYSTEMS.items()

@@ -270,7 +270,6 @@ EXPERIMENTS = {
     "restore": Experiment(
         restoring,
         (ONE_NODE,),
-        rounds=1,
         targets=[
             Target("a replay beside the fastest writing", (REPLAYED_PUTS, ONE_NODE), (FASTEST_PUTS, ONE_NODE), 1),
             Target(
@@ -284,7 +283,6 @@ EXPERIMENTS = {
     "load": Experiment(
         under_load,
         (OWN,),
-        rounds=1,
         targets=[
             Target(f"p99 of puts during: {kind}", (f"{kind}: {P99}", OWN), (f"{NOTHING}: {P99}", OWN), bound)
             for kind, bound in ((ROUTINE, 1.2), (BACKUP, 1.3))

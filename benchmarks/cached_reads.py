@@ -138,13 +138,11 @@ EXPERIMENTS = {
     "repeated": Experiment(
         repeated,
         (OWN, REDIS, ONE_NODE),
-        once=(ONE_NODE,),
         targets=[beside(REPEATED_GET, REDIS, 0.05, main=True)],
     ),
     "skewed": Experiment(
         skewed,
         (ONE_NODE, REDIS, OWN),
-        once=(OWN,),
         targets=[beside(SKEWED_CALLS, REDIS, 2, ONE_NODE, main=True)],
     ),
 }

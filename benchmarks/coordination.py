@@ -65,9 +65,7 @@ def recipes(system: str, scale: float) -> Figures:
 
 
 EXPERIMENTS = {
-    "recipes": Experiment(
-        recipes, (OWN, ETCD, ONE_NODE), rounds=2, targets=[beside(SEEN, ETCD, 1), beside(LOCK, ETCD, 1.1)]
-    )
+    "recipes": Experiment(recipes, (OWN, ETCD, ONE_NODE), targets=[beside(SEEN, ETCD, 1), beside(LOCK, ETCD, 1.1)])
 }
 
 if __name__ == "__main__":

@@ -95,7 +95,7 @@ def task(system: str, scale: float) -> Figures:
         return costs("a task", lambda: submit().result(), pids, scale)
 
 
-EXPERIMENTS = {"store": Experiment(store_calls, (OWN, ONE_NODE), rounds=1), "task": Experiment(task, (OWN,), rounds=1)}
+EXPERIMENTS = {"store": Experiment(store_calls, (OWN, ONE_NODE)), "task": Experiment(task, (OWN,))}
 
 if __name__ == "__main__":
     measure_one(EXPERIMENTS)

@@ -35,7 +35,7 @@ def puts(system: str, scale: float) -> Figures:
     for size, nodes in NODES.items():
         with own_cluster(size, durability=MODES[system]) as (_, client):
             for count, callers in CALLERS.items():
-                result = own_load(client, False, count, max(1.5 * scale, 0.5))  # time for several slow syncs
+                result = own_load(client, False, count, max(scale, 0.5))  # time for several slow syncs
                 rates[RATE.format(nodes, callers)] = result.throughput_per_s
                 times[P99.format(nodes, callers)] = result.latency.p99 / 1000
     return rates | times
@@ -50,11 +50,10 @@ def puts_on_slow_disk(system: str, scale: float) -> Figures:
 
 _BOUNDED = [P99.format(nodes, CALLERS[1]) for nodes in NODES.values()]
 EXPERIMENTS = {
-    "disk": Experiment(puts, list(MODES), rounds=2),
+    "disk": Experiment(puts, list(MODES)),
     "slow_disk": Experiment(
         puts_on_slow_disk,
         list(MODES),
-        rounds=2,
         targets=[Target(title, (title, f"{OWN}-buffered"), None, 10) for title in _BOUNDED],
     ),
 }

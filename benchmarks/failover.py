@@ -15,7 +15,18 @@ from functools import partial
 
 from benchmarks import loads
 from benchmarks.peers import etcd
-from benchmarks.scorecard import ETCD, ONE_NODE, OWN, PAXOS, Experiment, Figures, beside, limits, measure_one
+from benchmarks.scorecard import (
+    ETCD,
+    HEADLINE_ROUNDS,
+    ONE_NODE,
+    OWN,
+    PAXOS,
+    Experiment,
+    Figures,
+    beside,
+    limits,
+    measure_one,
+)
 from zcluster.bench.failover import outage_ms, strike_under_load
 from zcluster.bench.loops import Load
 from zcluster.bench.workload import KvWork
@@ -62,7 +73,8 @@ EXPERIMENTS = {
     "kill": Experiment(
         kill,
         (OWN, ETCD, PAXOS, ONE_NODE),
-        once=(ONE_NODE,),
+        rounds=HEADLINE_ROUNDS,
+        minor=(PAXOS, ONE_NODE),
         targets=[*limits({OUTAGE: 150}), beside(OUTAGE, OWN, 1.5, PAXOS)],
     )
 }

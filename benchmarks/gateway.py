@@ -203,17 +203,14 @@ def idle(system: str, scale: float) -> Figures:
 
 
 EXPERIMENTS = {
-    "store": Experiment(
-        store, (OWN, ETCD_JSON), rounds=2, targets=[beside(PUTS, ETCD_JSON, 1), beside(GETS, ETCD_JSON, 1)]
-    ),
+    "store": Experiment(store, (OWN, ETCD_JSON), targets=[beside(PUTS, ETCD_JSON, 1), beside(GETS, ETCD_JSON, 1)]),
     "appends": Experiment(
         appends,
         (OWN,),
-        rounds=2,
         targets=[Target("keyed appends beside plain ones", (KEYED_APPENDS, OWN), (APPENDS, OWN), 0.5)],
     ),
-    "calls": Experiment(calls, (OWN, RAY_PROXY), rounds=1, targets=[beside(CALLS, RAY_PROXY, 5)]),
-    "idle": Experiment(idle, (OWN,), rounds=1, targets=limits({IDLE: 2})),
+    "calls": Experiment(calls, (OWN, RAY_PROXY), targets=[beside(CALLS, RAY_PROXY, 5)]),
+    "idle": Experiment(idle, (OWN,), targets=limits({IDLE: 2})),
 }
 
 if __name__ == "__main__":

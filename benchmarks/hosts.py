@@ -1,7 +1,7 @@
 """Jobs and consumers on hosts that share PostgreSQL, or three etcd nodes and three NATS servers.
 
-All are on this machine. Each host is a cluster of one node with two workers. Celery has two workers and a Redis, and
-procrastinate two workers and the same kind of PostgreSQL server. Redis, PostgreSQL and etcd sync every write.
+All are on this machine. Each host is a cluster of one node with two workers. procrastinate has two workers and the
+same kind of PostgreSQL server. PostgreSQL and etcd sync every write.
 
 The experiments `slow_commits` and `slow_jobs` imitate a distant standby with PostgreSQL's `commit_delay`. In them and
 in `fast_commits`, each calling process has one blocking client of the server's address.
@@ -28,7 +28,7 @@ from zcluster.bench.processes import Caller
 
 ONE_ON_POSTGRES, TWO_ON_POSTGRES = "zcluster-postgres-host", "zcluster-postgres-hosts"
 ONE_ON_ETCD, TWO_ON_ETCD = "zcluster-host", "zcluster-hosts"
-EMPTY_JOBS, NAPS_PER_HOST, RECORDS = 10_000, 120, 20
+EMPTY_JOBS, NAPS_PER_HOST, RECORDS = 10_000, 60, 20
 NAP_S = 0.1
 SLOW_COMMIT_MS, WRITERS = 80, 16
 SLOW_BACKLOG = 20_000
@@ -156,7 +156,7 @@ def fast_commits(system: str, scale: float) -> Figures:
     """The reads come first, so that they find the same table however fast the writes are."""
     with postgresql.server() as server:
         callers = postgres_callers.prepare_own(server.url, GETS, LISTINGS, PUTS, INCREMENTS, ENQUEUES)
-        return rates(callers, (1, WRITERS), max(scale, 0.5))
+        return rates(callers, (1, WRITERS), max(scale, 1))
 
 
 def slow_jobs(system: str, scale: float) -> Figures:
@@ -178,6 +178,11 @@ def slow_jobs(system: str, scale: float) -> Figures:
         return {JOBS_ALONE: starts.per_s(alone_ns, seconds), JOBS_BESIDE: starts.per_s(beside_ns, seconds)}
 
 
+def beside_celery(system: str, bound: float) -> Target:
+    """It gets a verdict in a run that includes `jobs.backlog`."""
+    return Target(BACKLOG, (BACKLOG, system), (jobs.BACKLOG, CELERY), bound)
+
+
 def own_ratio(title: str, reference: str, bound: float) -> Target:
     return Target(f"{title}, over {reference}", (title, ONE_ON_POSTGRES), (reference, ONE_ON_POSTGRES), bound)
 
@@ -195,31 +200,26 @@ EXPERIMENTS = {
     "fast_commits": Experiment(fast_commits, (ONE_ON_POSTGRES,)),
     "backlog": Experiment(
         backlog,
-        (*SETUPS, CELERY, PROCRASTINATE),
-        rounds=2,
-        once=(TWO_ON_POSTGRES, ONE_ON_ETCD, TWO_ON_ETCD),
+        (*SETUPS, PROCRASTINATE),
         targets=[
-            beside(BACKLOG, CELERY, 3, ONE_ON_POSTGRES),
+            beside_celery(ONE_ON_POSTGRES, 3),
             beside(BACKLOG, PROCRASTINATE, 1, ONE_ON_POSTGRES),
-            *(beside(BACKLOG, CELERY, 1, system) for system in (TWO_ON_POSTGRES, ONE_ON_ETCD, TWO_ON_ETCD)),
+            *(beside_celery(system, 1) for system in (TWO_ON_POSTGRES, ONE_ON_ETCD, TWO_ON_ETCD)),
         ],
     ),
     "sharing": Experiment(
         sharing,
         tuple(SETUPS),
-        rounds=1,
         targets=[beside(NAPS, ONE_ON_POSTGRES, 1.8, TWO_ON_POSTGRES), beside(NAPS, ONE_ON_ETCD, 1.8, TWO_ON_ETCD)],
     ),
     "records": Experiment(
         throughput,
         (ONE_ON_POSTGRES,),
-        rounds=2,
         targets=[Target(streams.CONSUMED, (streams.CONSUMED, ONE_ON_POSTGRES), None, 30_000)],
     ),
     "loss": Experiment(
         loss,
         (TWO_ON_POSTGRES, TWO_ON_ETCD),
-        rounds=1,
         targets=[
             Target(title, (title, system), None, 15)
             for system in (TWO_ON_POSTGRES, TWO_ON_ETCD)

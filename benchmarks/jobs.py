@@ -21,7 +21,7 @@ from benchmarks import job_queue, loads
 from benchmarks.job_probe import OVERLAP, WAIT_S, Starts
 from benchmarks.job_queue import OwnQueue
 from benchmarks.peers import queues, redis
-from benchmarks.scorecard import ONE_NODE, OWN, REDIS, Experiment, Figures, beside, limits, measure_one
+from benchmarks.scorecard import HEADLINE_ROUNDS, ONE_NODE, OWN, REDIS, Experiment, Figures, beside, limits, measure_one
 
 HUEY, CELERY, ARQ, PROCRASTINATE = "huey", "Celery", "arq", "procrastinate"
 BACKLOGS = {OWN: 15_000, ONE_NODE: 20_000, HUEY: 4_000, CELERY: 1_200, PROCRASTINATE: 1_500}
@@ -202,22 +202,26 @@ EXPERIMENTS = {
     "one": Experiment(
         one_caller,
         (ONE_NODE, REDIS, OWN, HUEY, CELERY),
-        once=(CELERY,),
         targets=[beside(ONE_CALLER, REDIS, 1.1, ONE_NODE, main=True)],
     ),
-    "many": Experiment(many_callers, QUEUES, rounds=1, targets=[beside(MANY_CALLERS, HUEY, 8)]),
-    "backlog": Experiment(backlog, QUEUES, rounds=2, targets=[beside(BACKLOG, HUEY, 2), beside(BACKLOG, CELERY, 8)]),
-    "crowded": Experiment(crowded, (OWN,), rounds=1),
-    "overlap": Experiment(overlap, (OWN, ARQ, ONE_NODE), rounds=1, targets=[beside(OVERLAPPED, ARQ, 1)]),
-    "idle": Experiment(idle, QUEUES, rounds=1, targets=[beside(START, CELERY, 1.25), *limits({IDLE: 1})]),
+    "many": Experiment(many_callers, QUEUES, targets=[beside(MANY_CALLERS, HUEY, 8)]),
+    "backlog": Experiment(
+        backlog,
+        QUEUES,
+        rounds=HEADLINE_ROUNDS,
+        minor=(ONE_NODE,),
+        targets=[beside(BACKLOG, HUEY, 2), beside(BACKLOG, CELERY, 8)],
+    ),
+    "crowded": Experiment(crowded, (OWN,)),
+    "overlap": Experiment(overlap, (OWN, ARQ, ONE_NODE), targets=[beside(OVERLAPPED, ARQ, 1)]),
+    "idle": Experiment(idle, QUEUES, targets=[beside(START, CELERY, 1.25), *limits({IDLE: 1})]),
     "kills": Experiment(
         kills,
         QUEUES,
-        rounds=1,
         targets=limits({PROCESS_KILLED: 0.2, ALL_KILLED: 3}),
     ),
-    "purge": Experiment(purge, (OWN,), rounds=1, targets=limits({PURGE_RATIO: 2})),
-    "restarts": Experiment(restarts, (OWN,), rounds=1, targets=limits({TENFOLD: 12})),
+    "purge": Experiment(purge, (OWN,), targets=limits({PURGE_RATIO: 2})),
+    "restarts": Experiment(restarts, (OWN,), targets=limits({TENFOLD: 12})),
 }
 
 if __name__ == "__main__":

@@ -132,7 +132,7 @@ EXPERIMENTS = {
         SYSTEMS,
         targets=[beside(WORDS, DASK, 0.8, system, main=True) for system in (OWN, REDUCER)],
     ),
-    "sums": Experiment(partial(measure, SUMS), SYSTEMS, rounds=1, targets=[beside(SUMS, DASK, 0.5)]),
+    "sums": Experiment(partial(measure, SUMS), SYSTEMS, targets=[beside(SUMS, DASK, 0.5)]),
 }
 
 if __name__ == "__main__":

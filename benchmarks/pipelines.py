@@ -87,9 +87,7 @@ def graphs(system: str, scale: float) -> Figures:
     return {**times, PEAK: peak_mb}
 
 
-EXPERIMENTS = {
-    "graphs": Experiment(graphs, (OWN, DASK), rounds=1, targets=[beside(CHAIN, DASK, 0.2), beside(TREE, DASK, 0.2)])
-}
+EXPERIMENTS = {"graphs": Experiment(graphs, (OWN, DASK), targets=[beside(CHAIN, DASK, 0.2), beside(TREE, DASK, 0.2)])}
 
 if __name__ == "__main__":
     measure_one(EXPERIMENTS)

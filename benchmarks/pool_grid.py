@@ -21,7 +21,7 @@ from typing import Any
 import numpy
 from scipy.integrate import quad_vec
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+sys.path.append(str(Path(__file__).resolve().parent.parent))  # behind the package of a baseline
 
 import zcluster
 from benchmarks import common
@@ -126,8 +126,9 @@ def measure(work: Work, ours: Executor, theirs: Executor, rounds: int, seconds: 
 def main() -> None:
     parser = common.options(__doc__, rounds=5)
     parser.add_argument("--only", default="", metavar="PATTERN", help="measure the cells that match this expression")
+    parser.add_argument("--seconds", type=float, default=0.1, help="the time of one pool in a round of a cell")
     arguments = parser.parse_args()
-    rounds, seconds = (1, 0.0) if arguments.quick else (arguments.rounds, 0.1)
+    rounds, seconds = (1, 0.0) if arguments.quick else (arguments.rounds, arguments.seconds)
     facts = common.facts(rounds=rounds)
     common.say_header("ms for zcluster, ms for ProcessPoolExecutor, and their ratio", facts, [])
     measured = {}

@@ -16,7 +16,7 @@ from random import Random
 import zcluster
 from benchmarks import job_queue, loads
 from tests.adapters.postgres_server import run_statement
-from zcluster.bench.processes import Call, Caller
+from zcluster.bench.processes import CLIENT_MODULES, Call, Caller
 
 DBOS_CLIENT, DBOS_SQL, INSERT = "DBOS", "DBOS-sql", "postgres-insert"
 PUTS, ENQUEUES, GETS, LISTINGS, INCREMENTS = "puts", "enqueues", "gets", "listings of 100 keys", "increments of one key"
@@ -66,7 +66,7 @@ def prepare_own(url: str, *operations: str) -> dict[str, Caller]:
     """Create zcluster's tables and keys, and return the caller of each operation."""
     with zcluster.connect(url) as client:
         loads.fill(client, KEYS, VALUE)
-    modules = ["psycopg", "zcluster.api", "zcluster.jobs.client.blocking"]
+    modules = [*CLIENT_MODULES, "zcluster.adapters.postgres.backend", "zcluster.jobs.client.blocking"]
     return {operation: Caller(partial(own_calls, url, operation), modules) for operation in operations}
 
 

@@ -33,7 +33,6 @@ EXPERIMENTS = {
     "restart": Experiment(
         restart,
         (OWN,),
-        rounds=1,
         targets=limits({MEMORY: 400, SERVING: 2.5}),
     )
 }

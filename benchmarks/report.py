@@ -22,12 +22,16 @@ from benchmarks import (
     durability,
     failover,
     gateway,
+    grid,
+    headlines,
     hosts,
     jobs,
     map_reduce,
+    policies,
     postgres_callers,
     store,
     streams,
+    sweep,
     tasks,
 )
 from benchmarks.isolation import ROOT, uninterrupted
@@ -42,13 +46,13 @@ from benchmarks.scorecard import (
     Results,
     Run,
     all_experiments,
-    cell,
-    middle,
+    cell_with_spread,
 )
 
 RESULTS = ROOT / "benchmarks" / "results.json"
 PAGE = ROOT / "docs" / "reference" / "performance.md"
 PICTURE = PAGE.with_suffix(".svg")
+PLOT = PAGE.with_name("sweep.svg")
 README = ROOT / "README.md"
 BLOCK = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 Rows = list[list[str]]
@@ -66,22 +70,6 @@ class Table(NamedTuple):
     pivot: str = ""
 
 
-class Headline(NamedTuple):
-    """A row of the README: the figure `title` of the system `own`, beside that of each peer."""
-
-    label: str
-    title: str
-    own: str
-    peers: Sequence[str]
-
-
-HEADLINES = (
-    Headline("writes per second, 16 processes, three nodes", store.PROCESS_PUTS[16], OWN, [ETCD]),
-    Headline("the same on one node", store.PROCESS_PUTS[16], ONE_NODE, [REDIS]),
-    Headline("outage after the leader is killed, ms", failover.OUTAGE, OWN, [ETCD]),
-    Headline("tasks per second", tasks.SUBMITS, OWN, [tasks.POOL]),
-    Headline("durable jobs per second", jobs.BACKLOG, OWN, [jobs.CELERY, jobs.HUEY]),
-)
 NODES = {OWN: "3 nodes", ONE_NODE: "1 node"}
 OURS = {OWN: "zcluster"}
 MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
@@ -95,9 +83,10 @@ TABLES = {
         [
             *store.PROCESS_PUTS.values(),
             store.PROCESS_GETS,
+            store.MANY_PROCESS_GETS,
             store.PROCESS_MIXED,
-            *store.PROCESS_PUT_TIME.values(),
-            *store.PROCESS_PUT_P99.values(),
+            *(store.PROCESS_PUT_TIME[1], store.PROCESS_PUT_TIME[16]),
+            *(store.PROCESS_PUT_P99[1], store.PROCESS_PUT_P99[16]),
         ],
     ),
     "store": Table(
@@ -124,6 +113,7 @@ TABLES = {
         [store.PUT_TIME[1], store.PUTS[256], store.PUT_TIME[256], failover.OUTAGE],
     ),
     "tasks": Table(["tasks"], OURS | {tasks.POOL: f"`{tasks.POOL}`"}),
+    "policies": Table(["policies"], policies.POLICIES, pivot="policy"),
     "pipelines": Table(["pipelines"], OURS | {"Dask": "Dask"}),
     "map_reduce": Table(["map_reduce"], MAP_REDUCE | {map_reduce.DASK: "Dask's bags"}),
     "services": Table(["services"], OURS | {"Ray": "Ray and Ray Serve"}),
@@ -193,6 +183,8 @@ def publish(results: Results) -> None:
     if any(outcome.run.quick for outcome in results.values()):
         raise ValueError("the figures of a quick run mean nothing, and do not go on the page")
     pages = {path: page(path.read_text(encoding="utf-8"), results) for path in (PAGE, README)}
+    if plot := plot_of(results):
+        pages[PLOT] = plot
     write_files({RESULTS: encode(results), PICTURE: picture(results), **pages})
 
 
@@ -244,7 +236,8 @@ def merged(names: Iterable[str], results: Results) -> Measured:
 
 def markdown(rows: Rows, notes: Sequence[str]) -> str:
     header, *body = rows
-    lines = [f"| {' | '.join(cells)} |" for cells in (header, ["---", *["---:"] * (len(header) - 1)], *body)]
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, *body)]
+    lines.insert(1, "|---|" + "---:|" * (len(header) - 1))
     return "\n".join([*(lines if body else []), *([""] if body else []), f"*{' '.join(notes)}*"])
 
 
@@ -253,7 +246,7 @@ def pivoted(table: Table, measured: Measured) -> Rows:
     for title, by_system in measured.items():
         row, _, column = title.rpartition(": ")
         for system in by_system:
-            cells.setdefault(row, {})[column] = cell(middle(measured, title, system))
+            cells.setdefault(row, {})[column] = cell_with_spread(measured, title, system)
     columns = list(dict.fromkeys(column for row in cells.values() for column in row))
     return [[table.pivot, *columns], *([row, *(each.get(name, "") for name in columns)] for row, each in cells.items())]
 
@@ -265,46 +258,68 @@ def figures(table: Table, results: Results) -> str:
     if table.pivot:
         rows = pivoted(table, measured)
     else:
-        rows = [["", *table.columns.values()]]
-        rows += [[title, *(cell(middle(measured, title, system)) for system in table.columns)] for title in titles]
+        systems = [system for system in table.columns if any(system in measured[title] for title in titles)]
+        rows = [["", *(table.columns[system] for system in systems)]]
+        rows += [[title, *(cell_with_spread(measured, title, system) for system in systems)] for title in titles]
+    return markdown(rows, caption(table, titles, results))
+
+
+def caption(table: Table, titles: Iterable[str], results: Results) -> list[str]:
+    names = named_by(table.sources)
+    measured = merged(names, results)
     counts = [len(measured[title][system]) for title in titles for system in table.columns.keys() & measured[title]]
     fewest, most = min(counts, default=0), max(counts, default=0)
     rounds = f"{fewest} to {most} rounds" if fewest < most else f"{most} round{'s' * (most != 1)}"
-    command = f"`bin/benchmarks --only {' '.join(table.sources)}`, {rounds}."
-    return markdown(rows, [command, *remarks(names, table.columns, results)])
+    sources = [f"`{' '.join(table.sources)}`, {rounds}."] if counts else []
+    return [*sources, *remarks(names, table.columns, results)]
 
 
-def rounded(rate: float) -> str:
-    """Format a rate with two significant digits."""
-    return f"{float(f'{rate:.2g}'):,.0f}"
+def grid_table(results: Results) -> str:
+    """Return the best, the middle and the worst cell of the pool's grid, or nothing if the run has left it out."""
+    if grid.NAME not in results:
+        return ""
+    measured = results[grid.NAME].measured
+    notes = caption(Table([grid.NAME], OURS), measured, results)
+    rows = [["", *grid.COLUMNS.values()]]
+    if ratios := grid.ratios(measured):
+        ranked = sorted(ratios, key=ratios.__getitem__)
+        for rank, name in {"best": ranked[0], "middle": ranked[len(ranked) // 2], "worst": ranked[-1]}.items():
+            cells = [cell_with_spread(measured, f"{name}: {column}", OWN) for column in grid.COLUMNS.values()]
+            rows.append([f"the {rank} cell: {name}", *cells])
+        within = sum(ratio <= grid.TARGET for ratio in ratios.values())
+        notes.append(f"In {within} of {len(ratios)} cells, the ratio is at most {grid.TARGET}.")
+    return markdown(rows, notes)
 
 
-def headline_cell(figure: float | None, system: str = "") -> str:
-    return f"{system} {rounded(figure)}".strip() if figure else ""
+def plot_of(results: Results) -> str:
+    return results[sweep.NAME].picture if sweep.NAME in results else ""
 
 
-def headlines(results: Results) -> str:
-    """Return the README's table, with a row for each main figure that was measured."""
+def summary(results: Results) -> str:
+    """Return the README's table and its plot, as far as they were measured."""
     link = "[Performance](docs/reference/performance.md) has all figures."
-    measured = merged(results, results)
-    rows = []
-    for headline in HEADLINES:
-        if own := middle(measured, headline.title, headline.own):
-            peers = [headline_cell(middle(measured, headline.title, peer), peer) for peer in headline.peers]
-            rows.append([headline.label, headline_cell(own), "; ".join(filter(None, peers))])
+    rows = list(headlines.rows(merged(results, results)))
     if not rows:
         return link
     cores = run_of(results).machine.partition(" of ")[0]
-    return markdown([["", "zcluster", "peers"], *rows], [f"On {cores}, with every write synced to disk.", link])
+    text = markdown([["", "zcluster", "peers"], *rows], [f"On {cores}, with every write synced to disk.", link])
+    if plot_of(results):
+        path = f"docs/reference/{PLOT.name}"
+        text += f"\n\n`zcluster {sweep.COMMAND} --svg {PLOT.name}` drew this:\n\n"
+        text += f'<a href="{path}"><img src="{path}" width="520" alt="Throughput and latency by callers"></a>'
+    return text
 
 
-def block(name: str, results: Results) -> str:
-    others = {"run": conditions, "headlines": headlines}
-    return others[name](results) if name in others else figures(TABLES[name], results)
+def block(match: re.Match[str], results: Results) -> str:
+    """Return a block with its new text. Without one, it stays as it is."""
+    opening, name, closing = match.groups()
+    others = {"run": conditions, "headlines": summary, "grid": grid_table}
+    text = others[name](results) if name in others else figures(TABLES[name], results)
+    return f"{opening}\n{text}\n\n{closing}" if text else match[0]
 
 
 def page(text: str, results: Results) -> str:
-    return BLOCK.sub(lambda match: f"{match[1]}\n{block(match[2], results)}\n\n{match[3]}", text)
+    return BLOCK.sub(lambda match: block(match, results), text)
 
 
 def picture(results: Results) -> str:

@@ -15,11 +15,13 @@ import msgspec
 SCENARIOS = (
     *("store", "backup", "tasks", "cached_reads", "streams", "jobs", "map_reduce", "startup", "failover"),
     *("coordination", "costs", "recovery", "pipelines", "services", "gateway", "adapters", "hosts", "durability"),
+    *("policies", "grid", "sweep"),
 )
 """The modules that have `EXPERIMENTS`."""
 OWN, ONE_NODE, PAXOS = "zcluster", "zcluster-1", "zcluster-paxos"
 """The name of every variant of zcluster begins with `OWN`. The others are peers."""
 ETCD, REDIS = "etcd", "Redis"
+ROUNDS, HEADLINE_ROUNDS = 3, 5
 QUICK_SCALE = 0.1
 SLOWER = 1.1
 """A figure has become slower if it is worse by this factor, and every round is worse than all of the baseline's."""
@@ -34,7 +36,7 @@ Measured = dict[str, dict[str, list[float | None]]]
 
 
 class Target(NamedTuple):
-    """A bound on a figure, or on its ratio to `reference`. Both are (title, system), and from the same experiment.
+    """A bound on a figure, or on its ratio to `reference`. Both are (title, system), and from the same run.
 
     `bin/benchmarks` prints a verdict on each. `--only targets` selects the experiments that have a `main` target.
     """
@@ -63,13 +65,13 @@ def limits(bounds: Mapping[str, float], main: bool = False) -> list[Target]:
 class Experiment(NamedTuple):
     """`measure` takes one of `systems`, and the factor for its sizes and durations. It runs in a process of its own.
 
-    The systems in `once` take part in the first round only.
+    The systems in `minor` are in no headline, and stop after ROUNDS.
     """
 
     measure: Callable[[str, float], Figures]
     systems: Sequence[str]
-    rounds: int = 3
-    once: Sequence[str] = ()
+    rounds: int = ROUNDS
+    minor: Sequence[str] = ()
     targets: Sequence[Target] = ()
 
     @property
@@ -89,12 +91,16 @@ class Run(msgspec.Struct, frozen=True):
     quick: bool = False
 
 
-class Outcome(msgspec.Struct):
-    """What one experiment found. `failures` has the reason for each system that has no figures."""
+class Outcome(msgspec.Struct, omit_defaults=True):
+    """What one experiment found. `failures` has the reason for each system that has no figures.
+
+    `picture` is what it has written to NAME.svg in the directory of inputs.
+    """
 
     run: Run
     measured: Measured = {}
     failures: dict[str, str] = {}
+    picture: str = ""
 
 
 Results = dict[str, Outcome]
@@ -142,6 +148,17 @@ def cell(value: float | None) -> str:
     if value == math.inf:
         return "not in time"
     return f"{value:,.{0 if value >= 100 or value % 1 == 0 else 1 if value >= 10 else 2}f}"
+
+
+def cell_with_spread(measured: Measured, title: str, system: str) -> str:
+    """Format the median, and how far the furthest round is from it. Where no percentage can say that, add the range."""
+    median = middle(measured, title, system)
+    rounds = _numbers(measured.get(title, {}).get(system, []))
+    if len(set(rounds)) < 2:
+        return cell(median)
+    if median == 0 or math.inf in rounds:
+        return f"{cell(median)} ({cell(min(rounds))} to {cell(max(rounds))})"
+    return f"{cell(median)}±{max(abs(value - median) for value in rounds) / median:.0%}"
 
 
 def score(target: Target, measured: Measured) -> float | None:

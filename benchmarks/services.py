@@ -204,7 +204,6 @@ EXPERIMENTS = {
     "calls": Experiment(
         calls,
         (OWN, RAY),
-        rounds=1,
         targets=[
             beside(ACTOR_CALL, RAY, 0.5),
             Target("call of a service, to an actor's", (CALL, OWN), (ACTOR_CALL, OWN), 1.3),
@@ -212,7 +211,7 @@ EXPERIMENTS = {
             beside(BATCHES, RAY, 1.5),
         ],
     ),
-    "faults": Experiment(faults, (OWN, RAY), rounds=1),
+    "faults": Experiment(faults, (OWN, RAY)),
 }
 
 if __name__ == "__main__":

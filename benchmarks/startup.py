@@ -22,7 +22,7 @@ from zcluster.system.process import find_processes
 
 MEMBERS, ACTORS = 100, 30
 SETTLE_S = 1.0
-STARTS = 5
+STARTS = 3
 """New clusters in one round. A single start varies by a fifth."""
 
 UP = "from the start command until the cluster serves, s"
@@ -109,7 +109,6 @@ EXPERIMENTS = {
     "empty": Experiment(
         empty,
         (OWN, ETCD, ONE_NODE),
-        rounds=2,
         targets=limits({UP: 1, IDLE: 2, MEMORY: 50}),
     ),
     "executor": Experiment(executor, (ONE_NODE,), rounds=7),

@@ -23,7 +23,18 @@ from benchmarks import loads
 from benchmarks.callers import etcd_calls, own_calls, redis_calls
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES, own_cluster
 from benchmarks.peers import etcd, redis
-from benchmarks.scorecard import ETCD, ONE_NODE, OWN, PAXOS, REDIS, Experiment, Figures, beside, measure_one
+from benchmarks.scorecard import (
+    ETCD,
+    HEADLINE_ROUNDS,
+    ONE_NODE,
+    OWN,
+    PAXOS,
+    REDIS,
+    Experiment,
+    Figures,
+    beside,
+    measure_one,
+)
 from zcluster.bench.loops import Result
 from zcluster.bench.processes import CLIENT_MODULES, Caller
 from zcluster.bench.workload import KvWork
@@ -47,6 +58,7 @@ PROCESS_PUTS = {count: f"puts per second, {text}" for count, text in _PROCESS_CO
 PROCESS_PUT_TIME = {count: f"time of a put, {text}, µs" for count, text in _PROCESS_COUNTS.items()}
 PROCESS_PUT_P99 = {count: f"p99 of puts, {text}, µs" for count, text in _PROCESS_COUNTS.items()}
 PROCESS_GETS = "uncached gets per second, 1 process"
+MANY_PROCESS_GETS = "uncached gets per second, 16 processes"
 PROCESS_MIXED = "calls per second, 80 % uncached gets, 16 processes"
 MEDIUM_PUTS = "puts of 4 KiB per second, 64 callers"
 LARGE_PUTS = "puts of 64 KiB per second, 64 callers"
@@ -131,12 +143,13 @@ def processes(system: str, scale: float) -> Figures:
     figures: Figures = {}
     with python_caller(system) as caller:
         for count in PROCESSES:
-            result = loads.many_processes(caller(0), count, 2 * scale)
+            result = loads.many_processes(caller(0), count, (2 if count >= 16 else 1) * scale)
             figures[PROCESS_PUTS[count]] = result.throughput_per_s
             figures[PROCESS_PUT_TIME[count]] = result.latency.p50
             figures[PROCESS_PUT_P99[count]] = result.latency.p99
         figures[PROCESS_GETS] = loads.many_processes(caller(1), 1, scale).throughput_per_s
-        figures[PROCESS_MIXED] = loads.many_processes(caller(0.8), 16, 2 * scale).throughput_per_s
+        figures[MANY_PROCESS_GETS] = loads.many_processes(caller(1), 16, scale).throughput_per_s
+        figures[PROCESS_MIXED] = loads.many_processes(caller(0.8), 16, scale).throughput_per_s
     return figures
 
 
@@ -158,7 +171,7 @@ EXPERIMENTS = {
     "processes": Experiment(
         processes,
         (OWN, ETCD, ONE_NODE, REDIS),
-        rounds=5,
+        rounds=HEADLINE_ROUNDS,
         targets=[
             *(beside(PROCESS_PUTS[count], ETCD, 1, main=True) for count in (4, 16, 64)),
             beside(PROCESS_PUTS[1], REDIS, 0.75, ONE_NODE, main=True),
@@ -172,13 +185,13 @@ EXPERIMENTS = {
     "one": Experiment(
         lambda system, scale: measure(system, (1,), scale),
         (OWN, ETCD, ONE_NODE, REDIS, PAXOS),
-        rounds=5,
         targets=[beside(PUT_TIME[1], ETCD, 0.75, main=True), beside(PUT_TIME[1], REDIS, 1.1, ONE_NODE, main=True)],
     ),
     "many": Experiment(
-        lambda system, scale: measure(system, (256,), 3 * scale),
+        lambda system, scale: measure(system, (256,), 2 * scale),
         (OWN, ETCD, REDIS, ONE_NODE, PAXOS, FIVE_NODES, SEVEN_NODES),
-        once=(FIVE_NODES, SEVEN_NODES),
+        rounds=HEADLINE_ROUNDS,
+        minor=(ONE_NODE, PAXOS, FIVE_NODES, SEVEN_NODES),
         targets=[
             beside(PUTS[256], ETCD, 8, main=True),
             beside(PUTS[256], REDIS, 1.1, main=True),
@@ -189,15 +202,17 @@ EXPERIMENTS = {
         ],
     ),
     "callers": Experiment(
-        lambda system, scale: measure(system, (64, 1_000), 1.5 * scale), (OWN, ETCD, REDIS, ONE_NODE), rounds=2
+        lambda system, scale: measure(system, (64, 1_000), 1.5 * scale),
+        (OWN, ETCD, REDIS, ONE_NODE),
+        rounds=HEADLINE_ROUNDS,
+        minor=(ONE_NODE,),
     ),
     "gets": Experiment(
         lambda system, scale: measure(system, CALLERS, scale, is_get=True),
         (OWN, ETCD, ONE_NODE),
-        rounds=2,
         targets=[beside(GETS[256], ETCD, 10)],
     ),
-    "values": Experiment(large_values, (OWN, ONE_NODE), rounds=1),
+    "values": Experiment(large_values, (OWN, ONE_NODE)),
 }
 
 if __name__ == "__main__":

@@ -189,34 +189,26 @@ def objects(name: str, scale: float) -> Figures:
 
 SYSTEMS = (OWN, REDIS, ONE_NODE, JETSTREAM)
 EXPERIMENTS = {
-    "one": Experiment(
-        one_caller, SYSTEMS, once=(JETSTREAM,), targets=[beside(SINGLY, REDIS, 1.1, ONE_NODE, main=True)]
-    ),
+    "one": Experiment(one_caller, SYSTEMS, targets=[beside(SINGLY, REDIS, 1.1, ONE_NODE, main=True)]),
     "small": Experiment(
         partial(on_fresh_system, small_records, 2),
         SYSTEMS,
-        once=(JETSTREAM,),
         targets=[beside(BATCHED, REDIS, 1.5, main=True), beside(CONSUMED, REDIS, 1)],
     ),
     "large": Experiment(
         partial(on_fresh_system, large_records, 2),
         SYSTEMS,
-        rounds=1,
         targets=[beside(LARGE_RECORDS, REDIS, 1), beside(LARGE_RECORDS, JETSTREAM, 1.3)],
     ),
-    "delay": Experiment(
-        partial(on_fresh_system, delay, 1), SYSTEMS, rounds=1, targets=[beside(DELAY, JETSTREAM, 1.25)]
-    ),
+    "delay": Experiment(partial(on_fresh_system, delay, 1), SYSTEMS, targets=[beside(DELAY, JETSTREAM, 1.25)]),
     "stored": Experiment(
         stored,
         (OWN,),
-        rounds=1,
         targets=limits({STORED_MEMORY: 150, STORED_START: 1.5}),
     ),
     "objects": Experiment(
         objects,
         (OWN, ONE_NODE),
-        once=(ONE_NODE,),
         targets=[Target(OBJECT_CALLS, (OBJECT_CALLS, OWN), (OBJECT_PUTS, OWN), 0.8, main=True)],
     ),
 }

@@ -15,7 +15,7 @@ from concurrent.futures import Executor, ProcessPoolExecutor, wait
 
 import zcluster
 from benchmarks.loads import MB, WORKERS, seconds_of
-from benchmarks.scorecard import OWN, Experiment, Figures, Target, beside, measure_one
+from benchmarks.scorecard import HEADLINE_ROUNDS, OWN, Experiment, Figures, Target, beside, measure_one
 from zcluster.bench.workload import noop
 
 POOL = "ProcessPoolExecutor"
@@ -169,17 +169,18 @@ def growing_data(system: str, scale: float) -> Figures:
 SYSTEMS = (OWN, POOL)
 EXPERIMENTS = {
     "submits": Experiment(
-        submits, SYSTEMS, rounds=5, targets=[beside(SUBMITS, POOL, 9, main=True), beside(ROUND_TRIP, POOL, 0.6)]
+        submits,
+        SYSTEMS,
+        rounds=HEADLINE_ROUNDS,
+        targets=[beside(SUBMITS, POOL, 9, main=True), beside(ROUND_TRIP, POOL, 0.6)],
     ),
-    "map": Experiment(maps, SYSTEMS, targets=[beside(MAP, POOL, 1.2)]),
+    "map": Experiment(maps, SYSTEMS, rounds=HEADLINE_ROUNDS, targets=[beside(MAP, POOL, 1.2)]),
     "constant_data": Experiment(
         constant_data, SYSTEMS, targets=[Target(WITH_TABLE, (WITH_TABLE, OWN), (WITHOUT_TABLE, OWN), 3)]
     ),
     "growing_data": Experiment(growing_data, SYSTEMS),
-    "arrays": Experiment(
-        arrays, SYSTEMS, rounds=1, targets=[beside(ARRAY_THERE, POOL, 0.3), beside(ARRAY_BACK, POOL, 0.4)]
-    ),
-    "libraries": Experiment(libraries, SYSTEMS, rounds=1, targets=[beside(DELAYED, POOL, 1.1)]),
+    "arrays": Experiment(arrays, SYSTEMS, targets=[beside(ARRAY_THERE, POOL, 0.3), beside(ARRAY_BACK, POOL, 0.4)]),
+    "libraries": Experiment(libraries, SYSTEMS, targets=[beside(DELAYED, POOL, 1.1)]),
 }
 
 if __name__ == "__main__":

@@ -9,9 +9,20 @@ from xml.etree import ElementTree
 import pytest
 from msgspec.structs import replace
 
-from benchmarks import cached_reads, python_build, report, store, tasks
+from benchmarks import cached_reads, grid, headlines, hosts, jobs, python_build, report, store, sweep, tasks
 from benchmarks.__main__ import Runner, say_outcome
-from benchmarks.scorecard import ETCD, ONE_NODE, OWN, REDIS, Outcome, Results, Run, all_experiments, slower
+from benchmarks.scorecard import (
+    ETCD,
+    ONE_NODE,
+    OWN,
+    REDIS,
+    Outcome,
+    Results,
+    Run,
+    all_experiments,
+    cell_with_spread,
+    slower,
+)
 
 RUN = Run("2031-01-02 03:04:05 UTC", "1234abcd", "tree", "2 cores of Abacus, Linux", "3.11.0", "etcd 3")
 PUTS, PUT_TIME = store.PUTS[256], store.PUT_TIME[1]
@@ -35,6 +46,7 @@ def pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         original = getattr(report, name)
         (tmp_path / original.name).write_bytes(original.read_bytes())
         monkeypatch.setattr(report, name, tmp_path / original.name)
+    monkeypatch.setattr(report, "PLOT", tmp_path / report.PLOT.name)
     return tmp_path
 
 
@@ -44,16 +56,71 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 def test_every_experiment_has_a_table_on_the_page() -> None:
     blocks = {match[2] for match in report.BLOCK.finditer(report.PAGE.read_text())}
-    assert blocks == {"run", *report.TABLES}
+    assert blocks == {"run", "grid", *report.TABLES}
     shown = {name for table in report.TABLES.values() for name in report.named_by(table.sources)}
-    assert shown == set(all_experiments())
+    assert shown | {grid.NAME, sweep.NAME} == set(all_experiments())
 
 
-def test_main_targets_have_three_rounds_of_both_sides() -> None:
+def test_headlines_get_five_alternating_rounds_and_other_figures_three(tmp_path: Path, monkeypatch) -> None:
+    turns: dict[str, list[str]] = {name: [] for name in all_experiments()}
+    monkeypatch.setattr(Runner, "_measure", lambda _, name, system, checkout: turns[name].append(system) or {})
+    for name, experiment in all_experiments().items():
+        Runner(RUN, tmp_path, baseline=None).alternate(name, experiment)
+        assert name == sweep.NAME or min(map(turns[name].count, experiment.systems)) >= 3
+    for headline in headlines.HEADLINES:
+        for name in headline.experiments:
+            sides = {headline.own, *headline.peers}
+            order = [system for system in turns[name] if system in sides]
+            first = order[: len(sides)]
+            assert set(first) == sides
+            assert order == (first + first[::-1]) * 2 + first
+
+
+def test_main_targets_name_systems_of_their_experiment() -> None:
     for experiment in all_experiments().values():
         for target in (each for each in experiment.targets if each.main):
-            systems = {system for _, system in filter(None, (target.figure, target.reference))}
-            assert experiment.rounds >= 3 and systems <= set(experiment.systems) - set(experiment.once)
+            assert {system for _, system in filter(None, (target.figure, target.reference))} <= set(experiment.systems)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "text"),
+    [
+        ([], ""),
+        ([200], "200"),
+        ([210, 100, 200], "200±50%"),
+        ([190, 200, 600], "200±200%"),
+        ([0, 0, 2], "0 (0 to 2)"),
+        ([1, 2, None], "2 (1 to not in time)"),
+        ([None, None], "not in time"),
+    ],
+)
+def test_spread_covers_every_round(rounds: list[float | None], text: str) -> None:
+    assert cell_with_spread({PUTS: {OWN: rounds}}, PUTS, OWN) == text
+
+
+def test_a_headline_takes_each_side_at_its_best_load(results: Results) -> None:
+    results["store.callers"] = Outcome(RUN, {store.PUTS[64]: {OWN: [20_000.0], ETCD: [9_000.0]}})
+    assert "| 41,000 | etcd (Go client) 9,000 |" in report.summary(results)
+
+
+def test_a_target_may_use_a_peer_of_an_earlier_experiment(capsys: pytest.CaptureFixture[str]) -> None:
+    earlier = {"jobs.backlog": Outcome(RUN, {jobs.BACKLOG: {jobs.CELERY: [500.0]}})}
+    outcome = Outcome(RUN, {hosts.BACKLOG: {hosts.ONE_ON_POSTGRES: [1_000.0]}})
+    say_outcome(hosts.EXPERIMENTS["backlog"], outcome, Outcome(RUN), earlier)
+    assert "2.00 x Celery, MISSED" in capsys.readouterr().out
+
+
+def test_a_run_publishes_its_worst_cell_and_its_plot(results: Results, pages: Path) -> None:
+    ratios = {"slow": [2.0, 2.0, 3.0], "noisy": [1.0, 1.0, 9.0], "fast": [0.5] * 3}
+    results[grid.NAME] = Outcome(RUN, {f"{name}: ratio": {OWN: rounds} for name, rounds in ratios.items()})
+    report.publish(results)
+    assert "| the worst cell: slow |  |  | 2±50% |" in report.PAGE.read_text()
+    assert "In 2 of 3 cells" in report.PAGE.read_text()
+    assert report.PLOT.name not in report.README.read_text()
+
+    report.publish(results | {sweep.NAME: Outcome(RUN, picture="<svg/>")})
+    assert report.PLOT.name in report.README.read_text()
+    assert report.PLOT.read_text() == "<svg/>"
 
 
 def test_chart_is_that_of_the_stored_results() -> None:
@@ -62,7 +129,7 @@ def test_chart_is_that_of_the_stored_results() -> None:
 
 def test_targets_compare_medians_in_the_right_direction(results: Results, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("store.one", "store.many"):
-        say_outcome(all_experiments()[name], results[name], Outcome(RUN, {}))
+        say_outcome(all_experiments()[name], results[name], Outcome(RUN, {}), results)
 
     verdicts = [line for line in capsys.readouterr().out.splitlines() if line.startswith("  * ")]
     assert verdicts == [  # Redis has no figure in store.many, so its targets there get no verdict
@@ -107,13 +174,13 @@ def test_pages_show_the_stored_results() -> None:
 def test_headlines_begin_with_processes_and_name_a_faster_peer(results: Results) -> None:
     rates = {OWN: [3_333.0], ONE_NODE: [7_000.0], REDIS: [10_900.0]}
     results["store.processes"] = Outcome(RUN, {store.PROCESS_PUTS[16]: rates})
-    assert report.headlines(results).splitlines()[2:4] == [
+    assert report.summary(results).splitlines()[2:4] == [
         "| writes per second, 16 processes, three nodes | 3,300 |  |",
-        "| the same on one node | 7,000 | Redis 11,000 |",
+        "| the same on one node | 7,000 | Redis (redis-py) 11,000 |",
     ]
 
 
-@pytest.mark.parametrize(("minutes", "rounds"), [(60, 5), (0, 1)])
+@pytest.mark.parametrize(("minutes", "rounds"), [(60, 3), (0, 1)])
 def test_every_system_gets_the_same_rounds_in_the_time_given(
     minutes: float, rounds: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
