@@ -3,6 +3,9 @@
 `tests/data/version-N.tar.gz`: a stopped node with the data of cluster version N, some of them after its checkpoint.
 In version 6, limits change in the checkpoint and in the log, which also has writes that they refused. Version 7
 continues that sample. Version 8 adds a stream with one setback of the clock in the checkpoint, and one in the log.
+
+`tests/data/buffered.tar.gz`: three stopped Paxos nodes of release 0.8.0 with their witnesses. Their logs have several
+segments of buffered writes, and marks that name the highest earlier index.
 """
 
 from __future__ import annotations
@@ -27,13 +30,17 @@ DATA = Path(__file__).parents[2] / "data"
 DAY_S = 24 * 3600
 
 
+def unpack(name: str, home: Path) -> None:
+    with tarfile.open(DATA / f"{name}.tar.gz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added the filters
+        archive.extractall(home)
+
+
 @pytest.mark.parametrize("version", range(1, wire.VERSION + 1))
 def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path))
-    with tarfile.open(DATA / f"version-{version}.tar.gz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added the filters
-        archive.extractall(tmp_path)
     name = f"version-{version}"
+    unpack(name, tmp_path)
     expected = {f"k{i:02}": b"%d" % i for i in range(1, 20)}
     expected |= {"k01": b"one", "bytes": bytes(range(256)), "log": b"one;two;", "n": b"41"}
     if version > 1:
@@ -51,6 +58,7 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
         try:
             with zcluster.connect(name) as client:
                 assert client.kv.list("") == expected
+                assert client.spec.settings.queue_order == "arrival"
                 if version > 2:
                     assert client.kv.get("month", meta=True) == (b"30 days", 27)
                     assert client.kv.ttl("month") == pytest.approx(30 * DAY_S, abs=600)
@@ -72,6 +80,22 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
                 expected["n"] = b"%d" % client.kv.increment("n", number)
         finally:
             down(name)
+
+
+def test_stored_buffered_cluster_opens_whole_and_keeps_its_settings(private_home: Path) -> None:
+    unpack("buffered", private_home)
+    expected = {f"k{i:02}": b"%02d" % i * 1000 for i in range(100)}
+    for _ in range(2):  # the second time from what the new code has written
+        cluster, _ = up("buffered", {}, 120)
+        try:
+            with cluster.connect() as client:
+                settings = client.spec.settings
+                assert (settings.durability, settings.queue_order) == ("buffered:20ms", "turns")
+                assert client.kv.list("") == expected
+                expected["n"] = b"%d" % client.kv.increment("n")
+            assert cluster.verify()["equal"]
+        finally:
+            down("buffered")
 
 
 def check_stored_streams(client: zcluster.Client) -> None:

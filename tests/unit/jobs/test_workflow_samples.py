@@ -1,0 +1,73 @@
+"""The workflows that a release has stored go on. `workflow_samples` tells how each sample came about."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.jobs import workflow_samples as samples
+from tests.unit.jobs.flows import DAY, HANDLE, effects, no_effects  # noqa: F401
+from tests.unit.jobs.workflow_samples import load
+from zcluster.coordination import steps
+from zcluster.jobs.calls import single_job
+
+
+def test_an_unfit_job_is_compensated_when_it_is_cancelled():
+    life = load("unfit")
+    assert (life.job().record.state, life.cancel()) == ("failed", True)
+    assert (life.run_once(samples.trip).state, effects) == ("cancelled", ["cancel car"])
+
+
+def test_an_unfit_job_goes_on_with_mended_code():
+    life = load("unfit")
+    life.retry()
+    assert (life.finish(samples.trip), effects) == ("travelled", [])
+
+
+@pytest.mark.parametrize(
+    ("sample", "farewells"), [("restarted", ["farewell"]), ("inheriting", ["farewell"]), ("half undone", [])]
+)
+def test_inherited_compensations_run_newest_first_and_once(sample, farewells):
+    life = load(sample)
+    life.cancel()
+    assert (life.finish(samples.subscription), effects) == ("cancelled: ", [*farewells, "revoke", "revoke"])
+
+
+def test_a_renewed_job_has_no_inherited_compensations():
+    life = load("renewed")
+    assert (life.cancel(), life.job().record.state) == (True, "cancelled")
+
+
+@pytest.mark.parametrize(("sample", "release"), [("backing off", "0.8.0"), ("eight tries", "0.7.0")])
+def test_the_back_off_of_a_step_is_shown_and_can_be_ended(sample, release):
+    life = load(sample, release)
+    stored_at = life.seconds
+    assert steps.run(life.client.kv, single_job.info(HANDLE)).awaits_retry
+    assert samples.retry_now(life)
+    life.run_once(samples.retrying)
+    assert (effects, round(life.seconds - stored_at)) == (["charge"], 0)
+
+
+def test_an_ended_back_off_stays_ended():
+    life = load("woken")
+    life.run_once(samples.retrying)
+    assert (effects, round(life.seconds)) == (["charge"], 0)
+
+
+@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+def test_a_step_has_only_its_remaining_tries(release):
+    life = load("eight tries", release)
+    assert life.finish(samples.retrying) == "failed: ConnectionError: charge"
+    assert (effects, round(life.seconds / DAY)) == (["charge"] * 2, 9)
+
+
+def test_receives_that_have_run_out_still_count_toward_a_timeout():
+    life = load("reminded")
+    assert (life.finish(samples.reminding), effects, round(life.seconds)) == ("failed: TimeoutError", [3], 124)
+
+
+def test_a_retry_credits_the_stored_call():
+    assert (load("paid").finish(samples.paying), effects) == ("amex", [])
+
+
+def test_an_equal_call_has_the_stored_digest():
+    assert (load("greeted").finish(samples.greeting), effects) == ("Ada", [])
