@@ -1,6 +1,6 @@
-"""A private PostgreSQL and a PgBouncer from the system's programs, on loopback or in the network of `hosts`.
+"""A private PostgreSQL, standby and PgBouncer from the system's programs, on loopback or in the network of `hosts`.
 
-Both refuse to run as root, so root runs them as the user `nobody`. This module can be imported without psycopg.
+They refuse to run as root, so root runs them as the user `nobody`. This module can be imported without psycopg.
 """
 
 from __future__ import annotations
@@ -147,11 +147,18 @@ class Server(ABC):
         until(lambda: all(map(has_ended, self._paused)))
         self._process, self._paused = None, []
 
+    def abort(self) -> None:
+        """End the server without a checkpoint or any wait. Unlike `crash`, this frees its shared memory."""
+        self._end(signal.SIGQUIT)
+
     def stop(self) -> None:
         """End all connections and the server, as `pg_ctl stop` does."""
+        self._end(signal.SIGINT)
+
+    def _end(self, number: int) -> None:
         if self._process is not None:
             self.resume()
-            self._process.send_signal(signal.SIGINT)
+            self._process.send_signal(number)
             self._process.wait(60)
             self._process = None
 
@@ -217,9 +224,18 @@ class PostgreSQL(Server):
             "PORT": self.port,
         }
 
+    @property
+    def superuser_url(self) -> str:
+        return self.url.replace(f"//{USER}:", f"//{SUPERUSER}:")
+
+    def configure(self, name: str, value: str) -> None:
+        """Change a setting that is not among `settings`, while the server runs."""
+        self.administer(f"alter system set {name} = '{value}'")
+        self.administer("select pg_reload_conf()")
+
     def administer(self, statement: str, *parameters: object) -> list[tuple]:
         """Like `execute`, as the superuser."""
-        return run_statement(self.url.replace(f"//{USER}:", f"//{SUPERUSER}:"), statement, parameters)
+        return run_statement(self.superuser_url, statement, parameters)
 
     def _prepare(self) -> None:
         self._write("password", self.password)
@@ -245,6 +261,35 @@ class PostgreSQL(Server):
     def _command(self) -> list[str]:
         settings = {"listen_addresses": self.host, "port": self.port, "unix_socket_directories": "", **self.settings}
         return [str(PROGRAMS / "postgres"), "-D", "data", *(f"--{name}={value}" for name, value in settings.items())]
+
+
+class Standby(PostgreSQL):
+    """A synchronous standby of a running server. Without it, that server's commits wait for ever."""
+
+    def __init__(self, primary: PostgreSQL) -> None:
+        super().__init__(host=primary.host, **primary.settings | {"fsync": False}, wal_retrieve_retry_interval="20ms")
+        self.primary = primary
+        self.password = primary.password
+
+    def join(self) -> None:
+        self.configure("primary_conninfo", self.primary.superuser_url)
+        until(lambda: self.primary.administer("select from pg_stat_replication where sync_state = 'sync'"))
+
+    def cut_off(self) -> None:
+        """Receive nothing more until `join`."""
+        self.configure("primary_conninfo", "")
+        until(lambda: not self.primary.administer("select from pg_stat_replication"))
+
+    def promote(self) -> None:
+        assert self.administer("select pg_promote()") == [(True,)]
+
+    def _prepare(self) -> None:
+        self._run("pg_basebackup", "-d", self.primary.superuser_url, "-D", "data", "-R", "--no-sync", "-c", "fast")
+        self.primary.configure("synchronous_standby_names", "*")
+
+    def start(self) -> None:
+        super().start()
+        self.join()
 
 
 class PgBouncer(Server):

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -21,10 +22,11 @@ from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.shared.signals import on_termination
 from zcluster.platform import WHY_PORTABLE, allowed_processors, boot_id, sync, sync_data
 from zcluster.system.mounts import IN_MEMORY, file_system
+from zcluster.text.addresses import POSTGRES_PREFIXES
 from zcluster.text.formatting import size_text
 
 if TYPE_CHECKING:
-    from zcluster.config import Settings
+    from zcluster.config import ClusterSpec, Settings
 
 TRIAL_PREFIX: Final = ".zcluster-doctor-"
 TRIAL_TASK_S: Final = 30.0
@@ -34,6 +36,7 @@ BLOCK_BYTES: Final = 4096
 SLOW_SYNC_MS: Final = 10.0
 FREE_BYTES_MIN: Final = 1 << 30
 OPEN_FILES_MIN: Final = 256
+CONNECTIONS_SHARE_MAX: Final = 0.8  # commands and deploys need the rest
 OK, WARN, FAIL = "ok", "warn", "fail"
 
 
@@ -208,6 +211,45 @@ def check_cluster(name: str) -> Finding:
     return Finding("cluster", OK, str(directory))
 
 
+def needed_connections(spec: ClusterSpec) -> int:
+    """Estimate a busy host's connections to PostgreSQL. A process needs 1, with a reader 2, and with many calls 3."""
+    from zcluster.system.deployments import read_valid
+
+    needed = len(spec.nodes) * spec.settings.workers + (3 if spec.settings.gateway else 0)
+    for module in read_valid(spec.path):
+        needed += 3 + sum(module.workers.values()) + sum(2 * one.members for one in module.declared.consumers)
+    return needed
+
+
+def check_connections(name: str) -> Finding | None:
+    """Compare that estimate with the server's limit, if the data is in PostgreSQL. This only ever warns."""
+    from zcluster.config import find_directory, load_spec
+    from zcluster.errors import Error
+    from zcluster.system.shared_data import read_addresses
+
+    address = ""
+    with suppress(Error):  # `check_cluster` reports it
+        spec = load_spec(find_directory(name))
+        address = read_addresses(spec).kv
+    if not address.startswith(POSTGRES_PREFIXES):
+        return None
+    try:
+        from zcluster.adapters.postgres.capacity import read_capacity
+
+        limit, room, used, is_pooled = read_capacity(address)
+    except (Error, ImportError) as error:
+        return Finding("PostgreSQL", WARN, f"cannot count its connections: {error}")
+    needed = max(needed_connections(spec), 0 if is_pooled else used)
+    text = f"this host needs about {needed} connections, and 1 to 3 for each further process that uses the data"
+    if is_pooled:
+        advice = f"the pooler must admit those of all hosts (max_client_conn), and {limit} leaves {room} for its pool"
+        return Finding("PostgreSQL", OK, f"{text}; {advice}")
+    text += f"; {limit} leaves {room} beside the other clients"
+    if needed > room * CONNECTIONS_SHARE_MAX:
+        return Finding("PostgreSQL", WARN, f"{text}. Raise it, run fewer workers, or use PgBouncer in transaction mode")
+    return Finding("PostgreSQL", OK, text)
+
+
 def check_sockets() -> Finding:
     """Check that a cluster's longest socket path fits the system's limit, using a trial directory that is removed."""
     from zcluster import config
@@ -316,6 +358,8 @@ def examine(name: str) -> list[Finding]:
         check_sync,
     ]
     findings = [_attempt(check) for check in checks]
+    if connections := check_connections(name):
+        findings.append(connections)
     for trial in (check_facilities, check_trial):
         if all(finding.verdict != FAIL for finding in findings):
             findings.append(_attempt(trial))
