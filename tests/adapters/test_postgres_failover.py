@@ -1,0 +1,221 @@
+"""An acknowledged write is on the synchronous standby, and clients find that standby once it is promoted."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager, suppress
+from unittest import mock
+
+import pytest
+
+import zcluster
+from tests.adapters.conftest import require
+from tests.adapters.postgres_cluster import END_CONNECTIONS
+from tests.adapters.postgres_load import SLOW_COMMITS, WAIT_S, Load, load_schema_1, schema_version
+from tests.adapters.postgres_server import HOST, SUPERUSER, PgBouncer, PostgreSQL, Server, Standby, new_schema
+from tests.e2e.conftest import private_home  # noqa: F401
+from tests.e2e.releases import Installation
+from tests.polling import until
+from zcluster.coordination import steps
+from zcluster.jobs.calls import enqueueing
+
+pytestmark = pytest.mark.slow
+
+WRITERS = 4
+CHANCE_S = 0.3
+"""The time that a client gets to acknowledge what it must not. A correct client passes with any value."""
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+@contextmanager
+def replicated() -> Iterator[Standby]:
+    """With this `client_min_messages`, the server does not even warn of a cancelled wait."""
+    require("postgres", "pgbouncer")
+    with PostgreSQL(**SLOW_COMMITS, client_min_messages="error") as primary, Standby(primary) as standby:
+        yield standby
+        primary.abort()
+
+
+@pytest.fixture(scope="module")
+def standby() -> Iterator[Standby]:
+    with replicated() as standby:
+        yield standby
+
+
+@contextmanager
+def ending_waits(standby: Standby, how: str) -> Iterator[list[tuple]]:
+    """Cancel or terminate each wait for the standby, and yield a list that gains a row for each."""
+    import psycopg
+
+    ended: list[tuple] = []
+    is_over = threading.Event()
+
+    def end_waits() -> None:
+        statement = f"select pg_{how}_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'"
+        with psycopg.connect(standby.primary.superuser_url, autocommit=True) as connection:
+            while not is_over.wait(0.02):
+                ended.extend(connection.execute(statement))
+
+    with ThreadPoolExecutor() as threads:
+        ending = threads.submit(end_waits)
+        try:
+            yield ended
+        finally:
+            is_over.set()
+            ending.result()
+
+
+@contextmanager
+def cut_off(standby: Standby, how: str) -> Iterator[list[tuple]]:
+    standby.cut_off()
+    try:
+        with ending_waits(standby, how) as ended:
+            yield ended
+    finally:
+        standby.join()
+
+
+def entrance(server: PostgreSQL, route: str, stack: ExitStack) -> Server:
+    return stack.enter_context(PgBouncer(server)) if route == "pooled" else server
+
+
+def with_first_host(port: int, address: str) -> str:
+    return address.replace("@", f"@{HOST}:{port},")
+
+
+def stored(server: PostgreSQL, schema: str, pattern: str) -> list[tuple]:
+    """Return the transaction that has written each of these keys."""
+    return server.execute(f"select xmin::text from {schema}.keys where start like %s", pattern.encode())
+
+
+@pytest.mark.parametrize(("route", "how"), [("direct", "cancel"), ("pooled", "terminate")])
+def test_a_promotion_under_load_loses_nothing_and_repeats_nothing(route, how, tmp_path, stack):
+    standby = stack.enter_context(replicated())
+    first = entrance(standby.primary, route, stack)
+    second = entrance(standby, route, stack)
+    installation = Installation(tmp_path / "env")
+    installation.install_current()
+    with Load(tmp_path, with_first_host(first.port, second.address())) as load:
+        load.add_host(installation)
+        load.add_writers(installation, WRITERS)
+        load.advance()
+        with cut_off(standby, how) as ended:
+            until(lambda: len(ended) >= 2 * WRITERS, WAIT_S)
+        load.advance()
+        standby.cut_off()
+        with ending_waits(standby, how) as ended:
+            until(lambda: len(ended) >= 5 * WRITERS, WAIT_S)
+        standby.primary.abort()
+        first.stop()
+        standby.promote()
+        load.advance()
+        load.check()
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("how", ["cancel", "terminate"])
+@pytest.mark.parametrize("route", ["direct", "pooled"])
+def test_no_write_is_acknowledged_before_the_standby_has_it(standby, route, how, version, stack):
+    schema = load_schema_1(standby.primary, SUPERUSER) if version == 1 else new_schema()
+    address = entrance(standby.primary, route, stack).address(schema)
+    clients = {  # with different addresses they share nothing, like processes
+        number: stack.enter_context(zcluster.connect(f"{address}&application_name={number}"))
+        for number in range(WRITERS)
+    }
+    threads = stack.enter_context(ThreadPoolExecutor(WRITERS))
+
+    def write_all(prefix: str) -> list:
+        return [
+            threads.submit(client.kv.increment, f"{prefix}/{number}", timeout=WAIT_S)
+            for number, client in clients.items()
+        ]
+
+    for _ in range(3):
+        wait(write_all("before"))
+    with cut_off(standby, how):
+        writes = write_all("cut")
+        until(lambda: len(stored(standby.primary, schema, "cut/%")) == WRITERS, WAIT_S)
+        assert not wait(writes, CHANCE_S).done
+    assert [write.result() for write in writes] == [1] * WRITERS
+    assert list(clients[0].kv.list("cut/").values()) == [b"1"] * WRITERS
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("how", ["cancel", "terminate"])
+def test_a_repeated_enqueue_is_not_acknowledged_before_the_standby_has_the_job(standby, how, version, stack):
+    schema = load_schema_1(standby.primary, SUPERUSER) if version == 1 else new_schema()
+    address = standby.primary.address(schema)
+    first = stack.enter_context(zcluster.connect(address))
+    other = stack.enter_context(zcluster.connect(f"{address}&application_name=other"))
+    threads = stack.enter_context(ThreadPoolExecutor())
+    first.jobs.enqueue("shop:order", 0)
+
+    def enqueue(client: zcluster.Client) -> str:
+        return client.jobs.options(id="repeated").enqueue("shop:order", 1).id
+
+    def is_in_doubt() -> bool:
+        with (
+            mock.patch.object(steps, "CALL_S", CHANCE_S),
+            mock.patch.object(enqueueing, "RESOLVE_S", 0),
+            pytest.raises(zcluster.Error) as raised,
+        ):
+            enqueue(first)
+        return raised.type is zcluster.Unknown and bool(stored(standby.primary, schema, "%/repeated"))
+
+    with cut_off(standby, how):
+        until(is_in_doubt)
+        repeats = [threads.submit(enqueue, client) for client in (first, other)]
+        assert not wait(repeats, CHANCE_S).done
+    assert [repeat.result() for repeat in repeats] == ["repeated"] * 2
+
+
+def test_a_client_goes_on_after_a_promotion_has_lost_its_migration(stack):
+    standby = stack.enter_context(replicated())
+    schema = load_schema_1(standby.primary)
+    standby.primary.execute(f"delete from {schema}.keys; delete from {schema}.leases")  # so that a read writes nothing
+    standby.cut_off()
+    with zcluster.connect(with_first_host(standby.primary.port, standby.address(schema))) as client:
+        assert schema_version(standby.primary, schema) == 2
+        standby.primary.abort()
+        standby.promote()
+        assert client.kv.increment("key", timeout=WAIT_S) == 1
+
+
+def test_a_dead_first_host_is_tried_once(standby, stack):
+    silent = stack.enter_context(socket.create_server((HOST, 0)))
+    address = with_first_host(silent.getsockname()[1], standby.primary.address())
+    with zcluster.connect(f"{address}&connect_timeout=2") as client, client.kv.watch("") as changes:
+        for _ in range(2):
+            client.kv.put("key", b"")
+            assert changes.next(WAIT_S).key == "key"
+            standby.primary.execute(END_CONNECTIONS)
+    silent.setblocking(False)
+    tries = 0
+    with suppress(BlockingIOError):
+        while True:
+            silent.accept()[0].close()
+            tries += 1
+    assert tries == 1
+
+
+@pytest.mark.parametrize("source", ["address", "variable"])
+@pytest.mark.parametrize(("line", "name"), [("application_name=billing", "billing"), ("", "zcluster")])
+def test_a_service_file_may_name_the_application(standby, source, line, name, tmp_path, monkeypatch):
+    server = standby.primary
+    (tmp_path / "services").write_text(f"[shop]\n{line}\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    if source == "variable":
+        monkeypatch.setenv("PGSERVICE", "shop")
+    schema = new_schema()
+    with zcluster.connect(server.address(schema) + ("&service=shop" if source == "address" else "")) as client:
+        server.execute(f"alter table {schema}.keys add writer text default current_setting('application_name')")
+        client.kv.put("key", b"")
+    assert server.execute(f"select writer from {schema}.keys") == [(name,)]
