@@ -26,7 +26,7 @@ with sessions as (  -- backend_type is null for the sessions of other roles
     from pg_database where datname = current_database() and datconnlimit >= 0
         and current_setting('is_superuser') = 'off'
 )
-select name, room, (select count(*) from sessions where is_ours), pg_backend_pid() from limits order by room limit 1
+select name, room, (select count(*) from sessions where is_ours) from limits order by room limit 1
 """
 
 
@@ -40,5 +40,5 @@ class Capacity(NamedTuple):
 def read_capacity(address: str) -> Capacity:
     """Ask the server, and change nothing. Raise an `Error` if it takes no connection."""
     with connected(parse(address), SILENCE_S, "Try again") as connection:
-        ((limit, room, used, pid),) = connection.execute(_TIGHTEST_LIMIT)
-        return Capacity(limit, max(room, 0), used, pid != connection.backend_pid)
+        ((limit, room, used),) = connection.execute(_TIGHTEST_LIMIT)
+        return Capacity(limit, max(room, 0), used, not connection.is_direct)
