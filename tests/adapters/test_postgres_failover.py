@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import socket
 import threading
 from collections.abc import Iterator
@@ -36,17 +37,17 @@ def stack() -> Iterator[ExitStack]:
 
 
 @contextmanager
-def replicated() -> Iterator[Standby]:
-    """With this `client_min_messages`, the server does not even warn of a cancelled wait."""
+def replicated(**settings: object) -> Iterator[Standby]:
     require("postgres", "pgbouncer")
-    with PostgreSQL(**SLOW_COMMITS, client_min_messages="error") as primary, Standby(primary) as standby:
+    with PostgreSQL(**SLOW_COMMITS, **settings) as primary, Standby(primary) as standby:
         yield standby
         primary.abort()
 
 
 @pytest.fixture(scope="module")
 def standby() -> Iterator[Standby]:
-    with replicated() as standby:
+    """With this setting, the server does not even warn of a cancelled wait."""
+    with replicated(client_min_messages="error") as standby:
         yield standby
 
 
@@ -132,20 +133,25 @@ def test_no_write_is_acknowledged_before_the_standby_has_it(standby, route, how,
     }
     threads = stack.enter_context(ThreadPoolExecutor(WRITERS))
 
-    def write_all(prefix: str) -> list:
-        return [
-            threads.submit(client.kv.increment, f"{prefix}/{number}", timeout=WAIT_S)
-            for number, client in clients.items()
-        ]
+    def write_without_standby() -> int:
+        """Let each client write once, and return the number of transactions that have applied the writes."""
+        prefix = secrets.token_hex(4)
+        with cut_off(standby, how):
+            writes = [
+                threads.submit(client.kv.increment, f"{prefix}/{number}", timeout=WAIT_S)
+                for number, client in clients.items()
+            ]
+            until(lambda: len(stored(standby.primary, schema, f"{prefix}/%")) == WRITERS, WAIT_S)
+            assert not wait(writes, CHANCE_S).done
+        assert [write.result() for write in writes] == [1] * WRITERS
+        assert list(clients[0].kv.list(prefix).values()) == [b"1"] * WRITERS
+        return len(set(stored(standby.primary, schema, f"{prefix}/%")))
 
-    for _ in range(3):
-        wait(write_all("before"))
-    with cut_off(standby, how):
-        writes = write_all("cut")
-        until(lambda: len(stored(standby.primary, schema, "cut/%")) == WRITERS, WAIT_S)
-        assert not wait(writes, CHANCE_S).done
-    assert [write.result() for write in writes] == [1] * WRITERS
-    assert list(clients[0].kv.list("cut/").values()) == [b"1"] * WRITERS
+    if version == 1:
+        write_without_standby()
+    else:
+        until(lambda: write_without_standby() < WRITERS, WAIT_S)  # one has committed the batches of others
+    assert schema_version(standby.primary, schema) == version
 
 
 @pytest.mark.parametrize("version", [1, 2])
