@@ -124,6 +124,7 @@ def test_a_promotion_under_load_loses_nothing_and_repeats_nothing(route, how, tm
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("how", ["cancel", "terminate"])
 @pytest.mark.parametrize("route", ["direct", "pooled"])
+@pytest.mark.deep(keep=["direct-cancel-2", "direct-terminate-1", "pooled-cancel-1", "pooled-terminate-2"])
 def test_no_write_is_acknowledged_before_the_standby_has_it(standby, route, how, version, stack):
     schema = load_schema_1(standby.primary, SUPERUSER) if version == 1 else new_schema()
     address = entrance(standby.primary, route, stack).address(schema)
@@ -156,6 +157,7 @@ def test_no_write_is_acknowledged_before_the_standby_has_it(standby, route, how,
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("how", ["cancel", "terminate"])
+@pytest.mark.deep(keep=["cancel-2", "terminate-1"])
 def test_a_repeated_enqueue_is_not_acknowledged_before_the_standby_has_the_job(standby, how, version, stack):
     schema = load_schema_1(standby.primary, SUPERUSER) if version == 1 else new_schema()
     address = standby.primary.address(schema)
@@ -183,6 +185,7 @@ def test_a_repeated_enqueue_is_not_acknowledged_before_the_standby_has_the_job(s
     assert [repeat.result() for repeat in repeats] == ["repeated"] * 2
 
 
+@pytest.mark.deep
 def test_a_client_goes_on_after_a_promotion_has_lost_its_migration(stack):
     standby = stack.enter_context(replicated())
     schema = load_schema_1(standby.primary)

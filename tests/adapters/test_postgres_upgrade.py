@@ -109,6 +109,7 @@ def test_a_migrated_schema_equals_a_fresh_one_and_keeps_its_data(server, fresh, 
 
 
 @pytest.mark.parametrize("victim", ["client", "session", "server"])
+@pytest.mark.deep(keep=["session"])
 def test_a_kill_in_the_middle_leaves_one_whole_version(server, fresh, victim):
     schema = load_schema_1(server)
     before = definitions(server, schema)
