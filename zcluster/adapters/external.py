@@ -42,9 +42,11 @@ class Postgres(System):
         with needs(ADAPTERS["postgresql"]):
             from zcluster.adapters.postgres.address import parse
             from zcluster.adapters.postgres.backend import PostgresBackend
+            from zcluster.adapters.postgres.outbox import Outbox
         self._parsed = parse(address)
         self._closed = False
         self._backend = PostgresBackend(self._parsed)  # it connects again in a forked child
+        self._backend.outbox = Outbox(self._parsed)
         self._streams: dict[bool, ClusterStreams] = {}  # by `blocking`; all handles share one, which counts refusals
         if not must_answer:
             return
@@ -63,7 +65,9 @@ class Postgres(System):
 
         if self._closed:
             raise Closed(CLOSED)
-        return AsyncKV.from_backend(AsyncPostgresBackend(self._parsed))
+        backend = AsyncPostgresBackend(self._parsed)
+        backend.outbox = self._backend.outbox
+        return AsyncKV.from_backend(backend)
 
     def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:
         store, streams = kv().backend, self._streams.get(blocking)

@@ -5,6 +5,7 @@
     django_writes      how those are seen in Django
     sqlalchemy_writes  and in SQLAlchemy
     writes             the records that the last three share
+    statements         running a statement on the program's connection, for a job in its transaction
 
 Neither library is imported unless the program has imported it. `jobs.uncommitted` applies this to steps.
 """

@@ -27,7 +27,7 @@ from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.receipts import ReceiptSlot
 from zcluster.gateway.tokens import Rights
 from zcluster.gateway.values import Arguments, Input, check_plain, jsonable
-from zcluster.jobs.calls import enqueueing, room, single_job
+from zcluster.jobs.calls import enqueueing, holders, room, single_job
 from zcluster.jobs.calls.overview import read
 from zcluster.jobs.calls.single_job import Handle
 from zcluster.jobs.model import django_tasks, records
@@ -139,7 +139,7 @@ def _store(caller: Caller, job: NewJob, queue: str, chosen: Options) -> Steps[di
             if other.record.key == chosen.key and not caller.writable.allows(f"jobs/{other.record.function}"):
                 raise Problem(403, "NoPermission", "`replace` would cancel a job that this token may not write")
     while True:
-        holder, writes = yield from enqueueing.named_writes(job, keys, chosen.unique)
+        holder, writes = yield from holders.named_writes(job, keys, chosen.unique)
         if not holder and (yield partial(room.transact, writes)):
             return {"id": job.id, "queue": queue}
         holder = holder or job.id

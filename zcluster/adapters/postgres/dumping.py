@@ -77,6 +77,8 @@ def begin(connection: Connection, address: PostgresAddress, mode: str) -> None:
 class SchemaReader:
     """Reads in a transaction that has one snapshot or the turn. Expired keys and aged records are still included.
 
+    The rows of the outbox appear as the keys that they would become if they were collected now.
+
     Attributes:
         last_stream: The highest id that a stream has had.
         now_ms: The server's time of day when this reader was made. The time left of keys counts from there.
@@ -87,18 +89,28 @@ class SchemaReader:
         (row,) = connection.execute(
             "select revision, last_stream, now_ms(), (select count(*) from keys) from read_head()"
         )
-        self.revision: int = row[0]
+        self._outbox_rows = 0
+        if connection.execute("select where to_regclass('outbox') is not null"):
+            ((self._outbox_rows,),) = connection.execute("select count(*) from outbox")
+        self.revision: int = row[0] + self._outbox_rows
         self.last_stream: int = row[1]
         self.now_ms: int = row[2]
-        self.key_count: int = row[3]
+        self.key_count: int = row[3] + self._outbox_rows
 
     def keys(self) -> Iterator[StoredKey]:
         """Yield all keys, in no particular order. Call this only once in a transaction."""
-        self._connection.execute(
-            "declare all_keys no scroll cursor for select k.start || k.rest, k.value, k.revision, k.lease, "
+        query = (
+            "select k.start || k.rest, k.value, k.revision, k.lease, "
             f"coalesce(k.ttl_ms, l.ttl_ms), coalesce(k.expires_ms, l.expires_ms) - {self.now_ms} "
             "from keys k left join leases l on l.id = k.lease"
         )
+        if self._outbox_rows:
+            query += (
+                " union all select outbox_key(revision), value, revision, null, null, null from (select value, "
+                f"{self.revision - self._outbox_rows} + row_number() over (order by added, backend, number) "
+                "as revision from outbox) o"
+            )
+        self._connection.execute(f"declare all_keys no scroll cursor for {query}")
         while rows := self._connection.query(b"fetch %d from all_keys" % PAGE_KEYS, ()):
             for key, *columns in rows:
                 yield StoredKey(key.decode(), *columns)

@@ -23,6 +23,7 @@ from zcluster.errors import NotSupported
 if TYPE_CHECKING:
     from asyncio import Future
 
+    from zcluster.adapters.postgres.outbox import Outbox
     from zcluster.base.types import Nanoseconds
     from zcluster.cached_reads.copies import Copy, ReadOp
     from zcluster.client.kv.watch import AsyncWatch, Feed, Watch
@@ -40,12 +41,14 @@ class BaseBackend(ABC):
         queued_waiters_max: The number of waiters of one lock that may hold a lease at a time, if renewals are
             expensive. None leaves the choice to `zcluster.coordination`.
         shares_revisions: Whether all changes of a transaction get one revision, rather than one each.
+        outbox: Takes jobs in an application's own transaction, if the store is an SQL database.
     """
 
     settings: Settings
     place: str = ""
     queued_waiters_max: int | None = None
     shares_revisions: bool = False
+    outbox: Outbox | None = None
 
     def operations_max(self) -> int:
         """Return how many comparisons and operations are sure to fit into a transaction.

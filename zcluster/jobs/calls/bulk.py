@@ -19,7 +19,7 @@ from zcluster.client.shield import run_users_code
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Busy, Error, InvalidInput, TooLarge, Unknown
 from zcluster.jobs import options
-from zcluster.jobs.calls import leftovers, search
+from zcluster.jobs.calls import leftovers, outbox, search
 from zcluster.jobs.calls.overview import has_compensations, listing, read
 from zcluster.jobs.calls.room import transact
 from zcluster.jobs.calls.single_job import StoredJob, cancel_write, function_name, named_queues, retry_write
@@ -164,6 +164,7 @@ def cancel_all(
     if options.checked_flag("running", running):
         states = (state, "running")
     selection = _selection(states, function, older_than)
+    yield from outbox.drain()
     sweep = _Sweep(progress)
 
     def decide(job: StoredJob) -> Steps[Write | None]:

@@ -26,12 +26,13 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.jobs import options
-from zcluster.jobs.calls import declarations, room
+from zcluster.jobs.calls import declarations, outbox, room
+from zcluster.jobs.calls.holders import named_writes, taken_warning, unique_holder
 from zcluster.jobs.calls.overview import read
 from zcluster.jobs.calls.single_job import Handle, named_queues
 from zcluster.jobs.model import definition, records
 from zcluster.jobs.model.definition import DEFAULT_QUEUE, Function, JobSpec
-from zcluster.jobs.model.records import JobRecord, QueueKeys
+from zcluster.jobs.model.records import QueueKeys
 from zcluster.jobs.model.request import NewJob, Options, Template, template_of
 from zcluster.jobs.model.transitions import Version, Write, add_write
 from zcluster.jobs.values import parameter_names
@@ -73,7 +74,7 @@ def _is_held_in_default_queue(spec: JobSpec, chosen: Options) -> Steps[bool]:
     keys = QueueKeys(DEFAULT_QUEUE)
     holder = ""
     if chosen.unique:
-        _, holder = yield from _unique_holder(keys, chosen.unique)
+        _, holder = yield from unique_holder(keys, chosen.unique)
     for job_id in filter(None, (holder, chosen.id)):
         value = yield from read(keys.jobs + job_id)
         record = records.JOB.try_read(value or b"")
@@ -184,42 +185,6 @@ def holder_in_transaction(chosen: Options, keys: QueueKeys, stored_holder: str) 
     return Version(job_id, value, records.JOB.read(keys.jobs + job_id, value))
 
 
-def named_writes(job: NewJob, keys: QueueKeys, unique: str) -> Steps[tuple[str, list[Write]]]:
-    """Return the id of the job that holds a `unique` text, if any, and the writes that store `job` unless one does."""
-    if not unique:
-        return "", [job.write]
-    stored, holder = yield from _unique_holder(keys, unique)
-    expected = None if holder else stored
-    ref = records.reference(job.id, job.created)
-    return holder, [job.write, Write(keys.uniques + unique, expected, ref.encode())]
-
-
-def _unique_holder(keys: QueueKeys, text: str) -> Steps[tuple[bytes | None, str]]:
-    """Return the value of a `unique` key, and the id of its job. That is empty if the key has outlived the job."""
-    stored = yield from read(keys.uniques + text)
-    if stored is None:
-        return None, ""
-    ref = stored.decode(errors="replace")
-    job_id = records.id_of(ref)
-    value = yield from read(keys.jobs + job_id)
-    if value is None:
-        return stored, ""
-    record = records.JOB.read(keys.jobs + job_id, value)
-    if record.ended or records.reference(job_id, record.created) != ref:
-        return stored, ""
-    return stored, job_id
-
-
-def taken_warning(job: NewJob, holder: JobRecord | None) -> str:
-    """Return the text of an IdTaken warning if a cancelled or failed job has the id of a new one."""
-    if holder is None or holder.created == job.created or holder.state not in ("cancelled", "failed"):
-        return ""
-    return (
-        f"nothing was enqueued, because the id {job.id!r} belongs to a {holder.state} job, which is returned instead. "
-        "To run that job again, call its retry(). To allow a new job once the old one has ended, use unique= for id="
-    )
-
-
 def enqueue_many(
     function: Function | str, arguments: Iterable[Sequence[Any]], chosen: Options, backend: BaseBackend, directory: str
 ) -> Steps[list[Handle]]:
@@ -236,7 +201,13 @@ def enqueue_many(
     template = yield from template_for(function, chosen, settings.value_bytes_max)
     made = (_make(template, args) for args in arguments)
     jobs: Iterator[NewJob] = iter(partial(run_users_code, next, made, None), None)
-    if chosen.transaction is not None:
+    if chosen.connection is not None:
+        part = _take(jobs, HELD_BYTES_MAX)
+        if next(jobs, None) is not None:
+            raise TooLarge(f"with connection=, one call takes {HELD_BYTES_MAX:,} bytes of jobs; make several calls")
+        yield from outbox.add(part, template.queue, chosen.connection, backend)
+        ids = [job.id for job in part]
+    elif chosen.transaction is not None:
         ids = _put_all(chosen.transaction, jobs, settings.transaction_ops_max)
     else:
         part = _take(jobs, HELD_BYTES_MAX)

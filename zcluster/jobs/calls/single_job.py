@@ -25,7 +25,7 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.jobs import options
-from zcluster.jobs.calls import declarations, messages, room
+from zcluster.jobs.calls import declarations, messages, outbox, room
 from zcluster.jobs.calls.overview import (
     has_compensations,
     listing,
@@ -79,7 +79,10 @@ def named_queues(queue: str | None) -> Steps[list[str]]:
 
 
 def _unknown(job_id: str) -> UnknownJob:
-    return UnknownJob(f"there is no job {job_id!r}: it was never enqueued, or has ended and is no longer kept")
+    return UnknownJob(
+        f"there is no job {job_id!r}: it was never enqueued, or has ended and is no longer kept, "
+        "or its transaction has not committed"
+    )
 
 
 def find(job_id: str, queue: str | None) -> Steps[str]:
@@ -93,15 +96,25 @@ def find(job_id: str, queue: str | None) -> Steps[str]:
         raise WrongType(f"the id of a job is a string, not {type(job_id).__name__}")
     if len(job_id) > 2 * options.NAME_LENGTH_MAX or not job_id.isprintable():
         raise _unknown(job_id[: options.NAME_LENGTH_MAX])
-    holders = []
-    for name in (yield from named_queues(queue)):
-        if (yield from read(QueueKeys(name).jobs + job_id)) is not None:
-            holders.append(name)
+    holders = yield from _queues_with(job_id, queue)
+    has_more = True
+    while has_more and not holders:
+        has_more = yield from outbox.drain_some()
+        holders = yield from _queues_with(job_id, queue)
     if len(holders) > 1:
         raise Conflict(f"the queues {', '.join(holders)} each have a job {job_id!r}; name the queue")
     if not holders:
         raise _unknown(job_id)
     return holders[0]
+
+
+def _queues_with(job_id: str, queue: str | None) -> Steps[list[str]]:
+    holders = []
+    for name in (yield from named_queues(queue)):
+        _, value = yield from outbox.read_job(QueueKeys(name), job_id)
+        if value is not None:
+            holders.append(name)
+    return holders
 
 
 def function_name(function: Function | str | None) -> str | None:
@@ -122,6 +135,7 @@ def scan(
         raise InvalidInput(f"state must be one of {', '.join(STATES)}, not {state!r}")
     name = function_name(function)
     unreadable: list[StorageError] = []
+    yield from outbox.drain()
     for queue_name in (yield from named_queues(queue)):
         keys = QueueKeys(queue_name)
         after = None
@@ -206,16 +220,19 @@ def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
 
 
 # -- one job ----------------------------------------------------------------------------------------------------------
-def load(job: Handle) -> Steps[StoredJob]:
-    key = QueueKeys(job.queue).jobs + job.id
-    return _stored(job, key, (yield from read(key)))
-
-
-def _stored(job: Handle, key: str, value: bytes | None) -> StoredJob:
-    """Decode the value that was read from a job's key. Raise UnknownJob if the key was absent."""
-    if value is None:
-        raise _unknown(job.id)
-    return StoredJob(job.queue, job.id, value, records.JOB.read(key, value))
+def load(job: Handle, deadline: float = math.inf) -> Steps[StoredJob]:
+    """Read a job, which may still be in the outbox. The result may have another id; see `outbox.read_job`."""
+    keys = QueueKeys(job.queue)
+    job_id = job.id
+    value = yield from read(keys.jobs + job_id)
+    while value is None:
+        has_more = yield from outbox.drain_some()
+        job_id, value = yield from outbox.read_job(keys, job.id)
+        if value is None and not has_more:
+            raise _unknown(job.id)
+        if value is None and monotonic() >= deadline:
+            raise Timeout(f"job {job.id!r} has not been found yet: the outbox has more jobs")
+    return StoredJob(job.queue, job_id, value, records.JOB.read(keys.jobs + job_id, value))
 
 
 def info(job: Handle, reveal: bool = False) -> Steps[JobInfo]:
@@ -275,17 +292,17 @@ def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
     Raises:
         Timeout: The time limit has passed. The message says why the job has not ended.
     """
-    key = QueueKeys(job.queue).jobs + job.id
     while True:
         try:
             revision = yield from current_revision()  # first, so that the watch misses no change
-            stored = _stored(job, key, (yield from read(key)))
+            stored = yield from load(job, deadline)
+            job = replace(job, id=stored.id)  # the wait may outlast an alias
             if stored.record.ended:
                 return stored
             if monotonic() >= deadline:
                 (brief,) = yield from describe([stored], job.directory)
                 break
-            yield Change(key, revision, seconds=deadline - monotonic())
+            yield Change(QueueKeys(job.queue).jobs + job.id, revision, seconds=deadline - monotonic())
         except Error as error:
             if not is_outage(error) or monotonic() >= deadline:
                 raise
@@ -318,9 +335,9 @@ def next_update(job: Handle, last: Update | None, deadline: float) -> Steps[Upda
     keys = QueueKeys(job.queue)
     while True:
         revision = yield from retrying(current_revision(), is_late)
-        stored = yield from retrying(load(job), is_late)
+        stored = yield from retrying(load(job, deadline), is_late)
         record = stored.record
-        progress = yield from retrying(read(keys.data(job.id, record).progress), is_late)
+        progress = yield from retrying(read(keys.data(stored.id, record).progress), is_late)
         mark = (record.state, record.attempt, progress)
         if last is None or mark != last.mark:
             full = yield from retrying(_full_info(stored, job.directory), is_late)
@@ -329,7 +346,7 @@ def next_update(job: Handle, last: Update | None, deadline: float) -> Steps[Upda
             raise Timeout(f"job {job.id!r} ({record.function}) has not ended yet: it is {record.state}")
         # Progress has a key under another prefix, which only changes while the job runs.
         longest = POLL_S if record.state == "running" else math.inf
-        yield Change(keys.jobs + job.id, revision, seconds=min(longest, deadline - monotonic()))
+        yield Change(keys.jobs + stored.id, revision, seconds=min(longest, deadline - monotonic()))
 
 
 def result(job: Handle, deadline: float) -> Steps[Any]:
@@ -344,7 +361,7 @@ def result(job: Handle, deadline: float) -> Steps[Any]:
     record = stored.record
     if record.state != "done":
         raise failure((yield from _full_info(stored, job.directory)))
-    data = record.result or (yield from read(QueueKeys(job.queue).data(job.id, record).result))
+    data = record.result or (yield from read(QueueKeys(job.queue).data(stored.id, record).result))
     if data is None:
         raise _unknown(job.id)
     signature = job.signature
@@ -435,7 +452,7 @@ def send(job: Handle, name: str, value: object, message_id: str | None, value_by
     check_size(message, f"the value of the signal {name!r} has", value_bytes_max, records.STEP_HEADER_BYTES)
     stored = yield from load(job)
     keys = QueueKeys(job.queue)
-    data = keys.data(job.id, stored.record)
+    data = keys.data(stored.id, stored.record)
     if stored.record.state in ("done", "cancelled") or records.is_being_cancelled(stored.record):
         return message_id is not None and (yield from messages.was_sent(data, name, message_id))
     return (yield from messages.send(keys, data, name, message, message_id))

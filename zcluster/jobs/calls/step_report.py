@@ -22,7 +22,7 @@ def describe(job: Handle, reveal: bool) -> Steps[list[StepInfo]]:
     options.checked_flag("reveal", reveal)
     stored = yield from single_job.load(job)
     (brief,) = yield from single_job.describe([stored], job.directory)
-    data = QueueKeys(job.queue).data(job.id, stored.record)
+    data = QueueKeys(job.queue).data(stored.id, stored.record)
     if (yield from read(data.history)) == records.OLD_HISTORY:
         return []
     failures = yield from _read_all(data.outcomes + "failure ")

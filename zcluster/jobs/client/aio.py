@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 from zcluster.coordination.steps import run_async
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
 from zcluster.errors import LimitReached, Unknown
-from zcluster.jobs.calls import bulk, controls, enqueueing, overview, search, single_job, step_report
+from zcluster.jobs.calls import bulk, controls, enqueueing, outbox, overview, search, single_job, step_report
 from zcluster.jobs.calls.search import Order, Query
 from zcluster.jobs.calls.single_job import Handle
 from zcluster.jobs.client.blocking import BaseJob, BaseJobs
@@ -104,7 +104,9 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
             template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
         job = template.make(args, kwargs)
         job_id = job.id
-        if chosen.id or chosen.unique:
+        if chosen.connection is not None:
+            await run_async(kv, outbox.add([job], template.queue, chosen.connection, kv.backend))
+        elif chosen.id or chosen.unique:
             job_id, warning = await run_async(kv, enqueueing.enqueue_named(job, template, chosen))
             if warning:
                 warnings.warn(warning, enqueueing.IdTaken, stacklevel=2)
@@ -271,6 +273,7 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
 
     async def unschedule(self, name: str) -> bool:
         """See Jobs.unschedule."""
+        self._refuse_connection()
         return await run_async(self._client.kv, controls.unschedule(name))
 
     async def schedules(self, queue: str | None = None) -> builtins.list[StoredScheduleInfo]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 from zcluster.coordination.steps import run
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
 from zcluster.errors import InvalidInput, LimitReached, NotSupported, Unknown
-from zcluster.jobs.calls import bulk, controls, enqueueing, overview, search, single_job, step_report
+from zcluster.jobs.calls import bulk, controls, enqueueing, outbox, overview, search, single_job, step_report
 from zcluster.jobs.calls.search import Order, Query
 from zcluster.jobs.calls.single_job import Handle, StoredJob
 from zcluster.jobs.model.definition import DEFAULT_QUEUE, Function
@@ -60,7 +60,7 @@ class BaseJob(Generic[C]):
             raise NotSupported(
                 "a job's output lies on the host that ran it: connect to the cluster there, or see Dask's or Ray's logs"
             )
-        return output.read(host.path, self.queue, self.id, stored.record.created, limit)
+        return output.read(host.path, self.queue, stored.id, stored.record.created, limit)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, BaseJob) and self._identity == other._identity
@@ -99,6 +99,9 @@ class BaseJobs(Generic[C]):
             priority, queue: replace those of the function.
             transaction: add the job to this `kv.transaction()`. The job exists exactly if that is committed and
                 succeeds, and the transaction fails if the id or the `unique` text is taken.
+            connection: write the job in the present transaction of this connection or session of psycopg, Django or
+                SQLAlchemy, whose PostgreSQL database must hold the jobs. The job exists exactly if that commits.
+                `id` and `unique` are decided after the commit.
             metadata: a small dict of plain values, for `JobInfo.metadata` and `Run.metadata`.
 
         Raises:
@@ -109,6 +112,7 @@ class BaseJobs(Generic[C]):
 
     def _scope(self, queue: str | None) -> str | None:
         """Return the queue for a call on many jobs: the given one, else that of `options`, else None for all."""
+        self._refuse_connection()
         chosen = self._options
         if chosen.id or chosen.key or chosen.unique or chosen.transaction is not None:
             raise InvalidInput(
@@ -117,8 +121,13 @@ class BaseJobs(Generic[C]):
             )
         return chosen.queue or None if queue is None else queue
 
+    def _refuse_connection(self) -> None:
+        if self._options.connection is not None:
+            raise InvalidInput("connection only applies to enqueue and enqueue_many; make this call without it")
+
     def _one_queue(self, queue: str | None) -> str:
         """Return the queue for a call on one queue: the given one, else that of `options`, else the default."""
+        self._refuse_connection()
         return self._options.queue or DEFAULT_QUEUE if queue is None else queue
 
 
@@ -249,7 +258,9 @@ class Jobs(BaseJobs["Client"]):
             template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
         job = template.make(args, kwargs)
         job_id = job.id
-        if chosen.id or chosen.unique:
+        if chosen.connection is not None:
+            run(kv, outbox.add([job], template.queue, chosen.connection, kv.backend))
+        elif chosen.id or chosen.unique:
             job_id, warning = run(kv, enqueueing.enqueue_named(job, template, chosen))
             if warning:
                 warnings.warn(warning, enqueueing.IdTaken, stacklevel=2)
@@ -479,6 +490,7 @@ class Jobs(BaseJobs["Client"]):
 
     def unschedule(self, name: str) -> bool:
         """Delete a stored schedule. The jobs that it has made stay. Return False if there is none."""
+        self._refuse_connection()
         return run(self._client.kv, controls.unschedule(name))
 
     def schedules(self, queue: str | None = None) -> builtins.list[StoredScheduleInfo]:

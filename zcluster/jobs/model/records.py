@@ -14,6 +14,8 @@
                         turn-BUCKET          the same for some of the keys, on several hosts; see `sharing`
     zcluster/job-data/QUEUE/REF/...          the parts of a job that job runners need not see; see `DataKeys`
     zcluster/job-unique/QUEUE/TEXT           the REF of the job that was enqueued with `unique=TEXT`, until it ends
+    zcluster/job-outbox/NUMBER               OutboxRecord, until it becomes a job; see `outbox`
+    zcluster/job-alias/QUEUE/ID              the id of the job that held the `unique` text of such a record; has a ttl
     zcluster/job-functions/FUNCTION          Declaration
     zcluster/job-rates/FUNCTION              the time of the function's latest start, as decimal text
 
@@ -37,6 +39,7 @@ FORMAT: Final = 1
 ROOT: Final = "zcluster/jobs/"
 RATES: Final = "zcluster/job-rates/"
 DECLARATIONS: Final = "zcluster/job-functions/"
+OUTBOX: Final = "zcluster/job-outbox/"
 LEVEL: Final = 1
 """What this release's job runners obey. Those of level 0 ignore pauses and stored schedules, and drop the fields of a
 job after `reserve`."""
@@ -239,6 +242,16 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     undone_before: int = 0
     routing: Routing | None = None
     is_unfit: bool = False
+
+
+class OutboxRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A job from an application's transaction: its encoded JobRecord, and its data keys with their values."""
+
+    format: int
+    queue: str
+    id: str
+    record: bytes
+    data: tuple[tuple[str, bytes | None], ...]
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -539,6 +552,7 @@ def _format_of(value: bytes) -> int:
 
 
 JOB: Final = Reader(JobRecord)
+OUTBOX_ENTRY: Final = Reader(OutboxRecord)
 RUNNER: Final = Reader(RunnerRecord)
 DECLARATION: Final = Reader(Declaration)
 SCHEDULE: Final = Reader(ScheduleRecord)
@@ -658,6 +672,9 @@ class QueueKeys:
         self.summary = prefix + "summary"
         self.turn = prefix + "turn"
         self.turns = prefix + "turn/"
+
+    def alias(self, job_id: str) -> str:
+        return f"zcluster/job-alias/{self.queue}/{job_id}"
 
     def signal(self, ref: str, name: str) -> str:
         return f"{self.signals}{ref}/{name}"

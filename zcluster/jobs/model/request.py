@@ -38,6 +38,7 @@ class EnqueueOptions(TypedDict, total=False):
     priority: int | None
     queue: str | None
     transaction: Any
+    connection: Any
     metadata: Mapping[str, Any] | None
 
 
@@ -55,6 +56,7 @@ class Options(NamedTuple):
     metadata: bytes = b""
     unique: str = ""
     expires: int = 0
+    connection: Any = None
 
     def updated(self, changes: Mapping[str, object]) -> Options:
         """Return these options with changes applied. None changes nothing.
@@ -71,7 +73,10 @@ class Options(NamedTuple):
             raise InvalidInput("give delay or at, not both")
         if "delay" in checked or "at" in checked:
             checked = {"delay": 0, "at": 0} | checked
-        return self._replace(**checked)
+        chosen = self._replace(**checked)
+        if chosen.transaction is not None and chosen.connection is not None:
+            raise InvalidInput("give transaction or connection, not both")
+        return chosen
 
 
 def _checked_transaction(what: str, value: object) -> object:
@@ -100,6 +105,7 @@ _CHECKS: Final[dict[str, Any]] = {
     "priority": options.checked_integer,
     "queue": lambda _, value: options.checked_queue(value),
     "transaction": _checked_transaction,
+    "connection": lambda _, value: value,
     "metadata": _checked_metadata,
 }
 
@@ -257,6 +263,8 @@ def template_of(function: Function, chosen: Options, value_bytes_max: int) -> Te
     marker = stored_spec(function)
     if marker is None or chosen.id or chosen.unique or chosen.key or chosen.transaction is not None:
         return Template(function, chosen, value_bytes_max)
+    if chosen.connection is not None:  # the cache must not keep it open
+        chosen = chosen._replace(connection=None)
     return _cached_template(function, marker, chosen, value_bytes_max)
 
 

@@ -1,4 +1,4 @@
-"""The thread of a job runner that stores its `declarations`, and starts and ends the guests of `adoption`."""
+"""The thread of a job runner that stores its `declarations`, drains the `outbox`, and keeps guests for `adoption`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import queue
 import threading
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from zcluster.coordination import steps
-from zcluster.errors import Closed, TooLarge
-from zcluster.jobs.calls import declarations
+from zcluster.errors import Closed, LimitReached, NoPermission, StorageError, TooLarge
+from zcluster.jobs.calls import declarations, outbox
 from zcluster.jobs.model.definition import JobSpec
 from zcluster.jobs.model.records import HOOK_PREFIX
 from zcluster.jobs.runner.adoption import SEARCH_S, Search
@@ -21,6 +21,8 @@ from zcluster.platform.queues import timed_queue
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
+
+OUTBOX_POLL_S: Final = 0.1
 
 
 class Scout:
@@ -75,11 +77,19 @@ class Scout:
     def run(self) -> None:
         """Search every SEARCH_S, until `stop` is called or the client is closed."""
         waiters: list[threading.Event] = []
+        search_at = 0.0
         while not self.is_stopped:
-            pause_s = SEARCH_S
+            pause_s = SEARCH_S if self._kv.backend.outbox is None else OUTBOX_POLL_S
             try:
-                self._declare()
-                self._visit(steps.run(self._kv, self._search.queues_to_visit(monotonic())))
+                is_search_due = bool(waiters) or self._kv.backend.outbox is None or monotonic() >= search_at
+                if is_search_due:
+                    self._declare()
+                has_more = self._drain_outbox(only_if_new=not is_search_due)
+                if is_search_due:
+                    self._visit(steps.run(self._kv, self._search.queues_to_visit(monotonic())))
+                    search_at = monotonic() + SEARCH_S
+                if has_more:
+                    continue
             except Closed:
                 return
             except OUTAGES:  # the loops report them
@@ -92,6 +102,14 @@ class Scout:
                 if waiter is not None:
                     waiters.append(waiter)
                     self._search.forget()
+
+    def _drain_outbox(self, *, only_if_new: bool) -> bool:
+        """Return whether more may be left. A refusal must not stop the jobs that are stored already."""
+        try:
+            return steps.run(self._kv, outbox.drain_some(only_if_new=only_if_new))
+        except (LimitReached, NoPermission, StorageError) as error:
+            outbox.report_once(f"the job runner cannot drain the outbox, and keeps trying: {error}")
+            return False
 
     def _declare(self) -> None:
         """Store the declarations, unless that is done. Jobs must also run in a store that has no room for them."""

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.base.types import MS, SECOND
 from zcluster.errors import Conflict, InvalidInput, UnknownJob
-from zcluster.jobs.calls import enqueueing
+from zcluster.jobs.calls import enqueueing, holders
 from zcluster.jobs.model import definition, django_tasks, records
 from zcluster.jobs.model.definition import Function
 from zcluster.jobs.model.records import JobRecord, Parent, QueueKeys
@@ -130,7 +130,7 @@ def store(journal: Journal, name: str, call: ChildCall) -> bytes:
 
 def _plan(journal: Journal, template: Template, job: NewJob, chosen: Options) -> tuple[str, list[Write]]:
     """Return the id of the job that has the child's `id` or `unique` text, if any, and the child's writes."""
-    holder, writes = journal.read(lambda: enqueueing.named_writes(job, QueueKeys(template.queue), chosen.unique))
+    holder, writes = journal.read(lambda: holders.named_writes(job, QueueKeys(template.queue), chosen.unique))
     if not holder and chosen.id and journal.get(job.write.key) is not None:
         holder = job.id
     return holder, writes
@@ -151,7 +151,7 @@ def _is_usable(journal: Journal, template: Template, job: NewJob, holder: str) -
             f"the id or unique text of the child belongs to job {holder!r}, whose work the compensations may have "
             "undone; put run.restarts in it"
         )
-    warning = enqueueing.taken_warning(job, record)
+    warning = holders.taken_warning(job, record)
     if warning:
         warnings.warn(warning, enqueueing.IdTaken, stacklevel=5)
     return True

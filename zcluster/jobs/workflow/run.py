@@ -578,6 +578,8 @@ class ChildOptions:
 
     def options(self, **chosen: Unpack[RunOptions]) -> ChildOptions:
         """Return a view with further options. See `Run.options`."""
+        if chosen.get("connection") is not None:
+            raise WrongType("a child takes no connection; in a step, use run.client.jobs.options(connection=...)")
         for_children: dict[str, Any] = dict(chosen)
         for_steps = {name: for_children.pop(name) for name in step_retries.NAMES if name in chosen}
         if for_children.get("delay") is not None:

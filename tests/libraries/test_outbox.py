@@ -1,0 +1,116 @@
+"""Jobs in the transactions of Django, SQLAlchemy and psycopg2."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from contextlib import closing
+
+import psycopg2.extras
+import pytest
+import sqlalchemy
+from sqlalchemy import orm
+from sqlalchemy.ext import asyncio as aio
+
+import zcluster
+
+
+@pytest.fixture
+def client(postgresql):
+    with zcluster.connect(postgresql.address()) as client:
+        yield client
+
+
+def orders(client):
+    return [info.args[0] for info in client.jobs.describe()]
+
+
+def test_psycopg2(postgresql, client):
+    with closing(psycopg2.connect(postgresql.url, cursor_factory=psycopg2.extras.RealDictCursor)) as connection:
+        jobs = client.jobs.options(connection=connection)
+        jobs.enqueue("ship", 0)
+        connection.rollback()
+        jobs.enqueue("ship", 1)
+        jobs.enqueue_many("ship", [])
+        connection.commit()
+    assert orders(client) == [1]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+@pytest.mark.parametrize(
+    "begin", [sqlalchemy.Engine.connect, orm.Session, lambda engine: orm.scoped_session(orm.sessionmaker(engine))]
+)
+def test_sqlalchemy(postgresql, client, driver, begin):
+    engine = sqlalchemy.create_engine(postgresql.url.replace(":", f"+{driver}:", 1), poolclass=sqlalchemy.NullPool)
+    with closing(begin(engine)) as target:
+        jobs = client.jobs.options(connection=target)
+        jobs.enqueue("ship", 0)
+        target.rollback()
+        jobs.enqueue_many("ship", zip([1, 2]))
+        savepoint = target.begin_nested()
+        jobs.enqueue("ship", 3)
+        savepoint.rollback()
+        assert orders(client) == []
+        target.commit()
+    assert orders(client) == [1, 2]
+
+
+@pytest.mark.parametrize("begin", [aio.AsyncEngine.connect, aio.AsyncSession])
+def test_async_sqlalchemy(postgresql, client, begin):
+    async def main():
+        engine = aio.create_async_engine(postgresql.url.replace(":", "+psycopg:", 1), poolclass=sqlalchemy.NullPool)
+        async with begin(engine) as target:
+            jobs = client.aio.jobs.options(connection=target)
+            await jobs.enqueue("ship", 0)
+            await target.rollback()
+            await jobs.enqueue_many("ship", zip([1, 2]))
+            savepoint = await target.begin_nested()
+            await jobs.enqueue("ship", 3)
+            await savepoint.rollback()
+            await target.commit()
+
+    asyncio.run(main())
+    assert orders(client) == [1, 2]
+
+
+def test_an_engine_and_another_kind_of_database_are_refused(client):
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
+    with pytest.raises(zcluster.WrongType, match="Engine"):
+        client.jobs.options(connection=engine).enqueue("ship", 0)
+    with orm.Session(engine) as session, pytest.raises(zcluster.InvalidInput, match="sqlite"):
+        client.jobs.options(connection=session).enqueue("ship", 0)
+
+
+DJANGO = """
+import json, sys, pytest, zcluster
+from django.conf import settings
+from django.db import connection, connections, transaction
+
+address, database, driver = sys.argv[1:]
+client = zcluster.connect(address)
+if driver == "psycopg2":
+    sys.modules["psycopg"] = None
+small = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(DATABASES={"default": json.loads(database), "small": small})
+assert connection.Database.__name__ == driver
+jobs = client.jobs.options(connection=connection)
+jobs.enqueue("ship", "autocommit")
+for rolls_back in (True, False):
+    with transaction.atomic():
+        jobs.options(connection=connections["default"]).enqueue("ship", rolls_back)
+        with transaction.atomic():
+            jobs.enqueue("ship", "savepoint")
+            transaction.set_rollback(True)
+        transaction.set_rollback(rolls_back)
+with pytest.raises(zcluster.InvalidInput, match="sqlite"):
+    jobs.options(connection=connections["small"]).enqueue("ship", "elsewhere")
+"""
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_django(postgresql, client, driver):
+    database = json.dumps(postgresql.django_settings)
+    subprocess.run([sys.executable, "-c", DJANGO, client.address, database, driver], check=True, timeout=120)
+    assert orders(client) == ["autocommit", False]

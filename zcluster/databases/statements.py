@@ -1,0 +1,104 @@
+"""Run a statement on a program's own connection to PostgreSQL, whichever library has made it.
+
+Django and SQLAlchemy run it themselves, so that they begin their transaction and learn of an error.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from zcluster.client.shield import interruptible
+from zcluster.errors import InvalidInput, WrongType
+
+Blobs = list[bytes] | None
+Execute = Callable[[str, Blobs], Any]
+"""Takes a statement and the value of its parameter `:blobs`. Returns its first row, if any, or an awaitable of that."""
+
+
+def executor(connection: Any, *, is_async: bool) -> Execute:
+    """Return the function that runs statements on a connection or session.
+
+    Raises:
+        WrongType: It is of an unknown kind, or does not suit `is_async`.
+        InvalidInput: Its database is not PostgreSQL.
+    """
+    execute = _choose(connection)
+    if is_async != (execute in (_on_async_psycopg, _on_async_sqlalchemy)):
+        raise WrongType("use client.jobs with a blocking connection, and client.aio.jobs with an async one")
+    if is_async:
+        return partial(execute, connection)
+    return lambda statement, blobs: interruptible(execute, connection, statement, blobs)
+
+
+def _choose(connection: object) -> Callable[[Any, str, Blobs], Any]:
+    for module, classes, execute in (
+        ("psycopg", ["Connection"], _on_psycopg),
+        ("psycopg", ["AsyncConnection"], _on_async_psycopg),
+        ("psycopg2.extensions", ["connection"], _on_psycopg2),
+        ("django.utils.connection", ["ConnectionProxy"], _on_django),
+        ("django.db.backends.base.base", ["BaseDatabaseWrapper"], _on_django),
+        ("sqlalchemy.engine", ["Connection"], _on_sqlalchemy),
+        ("sqlalchemy.orm", ["Session", "scoped_session"], _on_sqlalchemy),
+        ("sqlalchemy.ext.asyncio", ["AsyncConnection", "AsyncSession", "async_scoped_session"], _on_async_sqlalchemy),
+    ):
+        if any(isinstance(connection, getattr(sys.modules.get(module), name, ())) for name in classes):
+            return execute
+    raise WrongType(
+        "connection must be a connection of psycopg, psycopg2, Django or SQLAlchemy, or a session of SQLAlchemy, "
+        f"not {type(connection).__module__}.{type(connection).__name__}"
+    )
+
+
+def _require_postgresql(vendor: str) -> None:
+    if vendor != "postgresql":
+        raise InvalidInput(f"the connection leads to {vendor}, not PostgreSQL; enqueue after the commit, without it")
+
+
+def _for_cursor(statement: str, blobs: Blobs) -> tuple[str, list[Blobs] | None]:
+    return statement.replace(":blobs", "%s"), None if blobs is None else [blobs]
+
+
+def _on_cursor(cursor: Any, statement: str, blobs: Blobs) -> Any:
+    with cursor:
+        cursor.execute(*_for_cursor(statement, blobs))
+        return cursor.fetchone()
+
+
+def _on_psycopg(connection: Any, statement: str, blobs: Blobs) -> Any:
+    """Ignore the program's factories of cursors and rows. A ClientCursor prepares nothing, which suits a pooler."""
+    import psycopg
+
+    return _on_cursor(psycopg.ClientCursor(connection, row_factory=psycopg.rows.tuple_row), statement, blobs)
+
+
+async def _on_async_psycopg(connection: Any, statement: str, blobs: Blobs) -> Any:
+    import psycopg
+
+    async with psycopg.AsyncClientCursor(connection, row_factory=psycopg.rows.tuple_row) as cursor:
+        await cursor.execute(*_for_cursor(statement, blobs))
+        return await cursor.fetchone()
+
+
+def _on_psycopg2(connection: Any, statement: str, blobs: Blobs) -> Any:
+    return _on_cursor(sys.modules["psycopg2.extensions"].cursor(connection), statement, blobs)
+
+
+def _on_django(connection: Any, statement: str, blobs: Blobs) -> Any:
+    _require_postgresql(connection.vendor)
+    return _on_cursor(connection.cursor(), statement, blobs)
+
+
+def _on_sqlalchemy(target: Any, statement: str, blobs: Blobs) -> Any:
+    from sqlalchemy import text
+
+    connection = target if hasattr(target, "dialect") else target.connection()
+    _require_postgresql(connection.dialect.name)
+    return connection.execute(text(statement), {"blobs": blobs}).first()
+
+
+async def _on_async_sqlalchemy(target: Any, statement: str, blobs: Blobs) -> Any:
+    connection = target if hasattr(target, "dialect") else await target.connection()
+    return await connection.run_sync(_on_sqlalchemy, statement, blobs)

@@ -1,0 +1,160 @@
+"""Jobs that are enqueued in an application's SQL transaction, as steps.
+
+    add --> a row of PostgreSQL's outbox --collect--> a key under OUTBOX --admit--> a job
+
+Each move is a transaction that also deletes its source, so it happens once, whoever tries it. Job runners do, and so
+does a client that misses a job. A backup has the rows as keys, which are admitted on any backend.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final
+
+from zcluster.client.kv.backend import AsyncBackend, BaseBackend
+from zcluster.coordination.steps import Steps
+from zcluster.databases.statements import executor
+from zcluster.errors import LimitReached, NoPermission, NotSupported, StorageError, Timeout, TooLarge, Unknown
+from zcluster.jobs.calls import holders
+from zcluster.jobs.calls.overview import listing, read
+from zcluster.jobs.model import records
+from zcluster.jobs.model.records import FORMAT, OUTBOX, OutboxRecord, QueueKeys
+from zcluster.jobs.model.request import NewJob
+from zcluster.jobs.model.transitions import Write, add_write
+
+LOGGER: Final = logging.getLogger("zcluster.jobs")
+PAGE: Final = 250
+JOB_BYTES_MAX: Final = 4 << 20
+"""The transaction that admits a job has its bytes twice."""
+ALIAS_S: Final = 86_400
+
+
+def add(jobs: Sequence[NewJob], queue: str, connection: object, backend: BaseBackend) -> Steps[None]:
+    """Write jobs in the present transaction of a connection. No error of zcluster aborts that."""
+    if backend.outbox is None:
+        raise NotSupported(
+            "connection= needs the jobs in the same PostgreSQL database: use zcluster up --kv postgresql://..., or "
+            "zcluster.connect('postgresql://...'), in tests too. Otherwise enqueue after the commit, with an id"
+        )
+    execute = executor(connection, is_async=isinstance(backend, AsyncBackend))
+    values = [
+        records.encode(OutboxRecord(FORMAT, queue, job.id, job.write.value or b"", job.write.others)) for job in jobs
+    ]
+    if any(len(value) > JOB_BYTES_MAX for value in values):
+        raise TooLarge(f"with connection=, a job has at most {JOB_BYTES_MAX:,} bytes; put the data in a table")
+    yield from backend.outbox.add(execute, values)
+
+
+def drain() -> Steps[None]:
+    """Store all jobs whose transactions have committed, unless the store takes no writes from this client."""
+    with suppress(NoPermission, LimitReached):
+        while (yield from drain_some()):
+            pass
+
+
+def drain_some(*, only_if_new: bool = False) -> Steps[bool]:
+    """Store a slice of those jobs, and return whether more may be left.
+
+    Args:
+        only_if_new: while the table is empty, leave the keys to whoever has collected them.
+    """
+    backend: BaseBackend = yield _backend
+    has_new = has_more = False
+    try:
+        if backend.outbox is not None:
+            has_new, has_more = yield from backend.outbox.collect()
+        after = None
+        while (has_new or not only_if_new) and (page := (yield from listing(OUTBOX, after, PAGE))):
+            yield from _admit(page)
+            after = max(page)
+            if len(page) < PAGE:
+                break
+    except Unknown as error:  # the caller's own write is not in doubt
+        raise Timeout(f"the jobs in the outbox could not be stored in time: {error}") from None
+    return has_more
+
+
+def _backend(kv: Any, timeout: float) -> Any:
+    async def awaited() -> Any:
+        return kv.backend
+
+    return awaited() if isinstance(kv.backend, AsyncBackend) else kv.backend
+
+
+def _admit(page: dict[str, bytes]) -> Steps[None]:
+    """Turn keys into jobs, in order. One that cannot become a job stays, and is reported."""
+    try:
+        while page and not (yield from _try_to_admit(page)):
+            values = yield partial(_read_all, list(page))
+            page = {key: value for key, value in zip(page, values, strict=True) if value is not None}
+    except (StorageError, TooLarge) as error:
+        items = list(page.items())
+        if len(items) == 1:
+            report_once(f"a job from the outbox cannot be stored, and stays in the key {items[0][0]!r}: {error}")
+            return
+        yield from _admit(dict(items[: len(items) // 2]))
+        yield from _admit(dict(items[len(items) // 2 :]))
+
+
+@lru_cache(maxsize=4096)
+def report_once(problem: str) -> None:
+    LOGGER.error("%s", problem)
+
+
+def _try_to_admit(page: dict[str, bytes]) -> Steps[bool]:
+    """Decide each `id` and `unique` text, and commit. Return False if another client was quicker."""
+    entries = {key: records.OUTBOX_ENTRY.read(key, value) for key, value in page.items()}
+    job_keys = [QueueKeys(entry.queue).jobs + entry.id for entry in entries.values()]
+    stored = dict(zip(job_keys, (yield partial(_read_all, job_keys)), strict=True))
+    writes = [Write(key, value, None) for key, value in page.items()]
+    new_holders: dict[tuple[str, str], str] = {}  # by queue and `unique` text
+    aliases: dict[str, str] = {}
+    warnings = []
+    for (key, entry), job_key in zip(entries.items(), job_keys, strict=True):
+        keys = QueueKeys(entry.queue)
+        record = records.JOB.read(key, entry.record)
+        job = NewJob(entry.id, record.created, Write(job_key, None, entry.record, others=entry.data))
+        holder, job_writes = yield from holders.named_writes(job, keys, record.unique)
+        holder = new_holders.get((entry.queue, record.unique), holder)
+        if stored[job_key] is not None:
+            warnings.append(holders.taken_warning(job, records.JOB.try_read(stored[job_key])))
+        elif holder:
+            aliases[keys.alias(job.id)] = holder
+        else:
+            writes += job_writes
+            stored[job_key] = entry.record
+            if record.unique:
+                new_holders[entry.queue, record.unique] = job.id
+    if not (yield partial(_commit, writes, aliases)):
+        return False
+    for warning in filter(None, warnings):
+        LOGGER.warning("%s", warning)
+    return True
+
+
+def _read_all(keys: list[str], kv: Any, timeout: float) -> Any:
+    pipeline = kv.pipeline()
+    for key in keys:
+        pipeline.get(key)
+    return pipeline.execute(timeout)
+
+
+def _commit(writes: list[Write], aliases: dict[str, str], kv: Any, timeout: float) -> Any:
+    transaction = kv.transaction()
+    for write in writes:
+        add_write(transaction, write)
+    for key, holder in aliases.items():
+        transaction.put(key, holder.encode(), ttl=ALIAS_S)
+    return transaction.commit(timeout)
+
+
+def read_job(keys: QueueKeys, job_id: str) -> Steps[tuple[str, bytes | None]]:
+    """Return the id and the value of a job, or of the one that held its `unique` text when it was admitted."""
+    value = yield from read(keys.jobs + job_id)
+    if value is None and (holder := (yield from read(keys.alias(job_id)))):
+        job_id = holder.decode()
+        value = yield from read(keys.jobs + job_id)
+    return job_id, value
