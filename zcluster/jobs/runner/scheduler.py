@@ -374,7 +374,7 @@ class Scheduler:
             owner = self._limit_keepers.get(function)
             can_claim = owner == self.id and not self.draining and not self.is_paused
             entry = None
-            if can_claim and room[self.workload.lanes[function]] > 0:
+            if can_claim and room[self.workload.pools[function]] > 0:
                 entry = self.backlog.peek_ready(function)
             next_rank = None if entry is None else ready_rank(entry)
             turn = self._values.get(self.keys.turns + function)
@@ -535,17 +535,17 @@ class Scheduler:
             return
         firsts: list[tuple[Rank, Entry]] = []  # a heap with the next job of each function
         claimed: Counter[str] = Counter()
-        lanes = self.workload.lanes
+        pools = self.workload.pools
         room = self.workload.room(self.workers)
         for function in self.claimable:
-            if room[lanes[function]] > 0:
+            if room[pools[function]] > 0:
                 self._push_first(firsts, function, 0, now)
         has_suspect = False
         while firsts and not batch.is_full:
             _, entry = heapq.heappop(firsts)
             record = entry.record
             policy = self._functions[record.function].policy
-            if room[lanes[record.function]] <= 0:
+            if room[pools[record.function]] <= 0:
                 continue
             is_left = self._peers.maybe_leave(entry, now)
             has_conditions = not is_left and (self._neighbours.views or record.key)
@@ -565,7 +565,7 @@ class Scheduler:
                 self._passed_over.append(entry)
             else:
                 self._add_claim(batch, entry, policy, now)
-                room[lanes[record.function]] -= self.workload.weight(record.function)
+                room[pools[record.function]] -= self.workload.weight(record.function)
                 claimed[record.function] += 1
                 has_suspect = has_suspect or is_suspect
             self._push_first(firsts, record.function, claimed[record.function], now)
@@ -714,7 +714,7 @@ class Scheduler:
         parked = [run.claim.record for run in self.workload.parked.values()]
         firsts: list[tuple[Rank, Entry]] = []
         for function in self.claimable:
-            if self.workload.lanes[function] != SHARED:
+            if self.workload.pools[function] != SHARED:
                 continue
             entry = self.backlog.peek_ready(function)
             if entry is not None:

@@ -23,7 +23,7 @@ STUCK: Final = 250 * MS
 """Jobs that were claimed ahead as short ones, and are still there after this long, are given back."""
 PARK_AFTER: Final = FRESH_CLAIM + 10 * MS
 SHARED: Final = ""
-"""The lane of the workers. A function with `overlap` has processes of its own, and so a lane with its name."""
+"""The pool of the workers. A function with `overlap` has processes of its own, and so a pool with its name."""
 
 RunState = Literal["submitted", "recalled", "stopped", "recalled and stopped", "finished"]
 """The state of a run in its job runner.
@@ -88,7 +88,7 @@ class Workload:
         finished: an index of the finished runs.
         parked: an index of the unfinished runs whose claim is parked.
         touched: the jobs whose record and run may disagree.
-        lanes: function -> its lane.
+        pools: function -> its pool.
     """
 
     def __init__(self, runner_id: str, policies: Mapping[str, Policy], jobs: Mapping[str, Entry]) -> None:
@@ -96,8 +96,8 @@ class Workload:
         self.finished: dict[str, LocalRun] = {}
         self.parked: dict[str, LocalRun] = {}
         self.touched: dict[str, None] = {}
-        self.lanes = {name: name if policy.overlap > 1 else SHARED for name, policy in policies.items()}
-        self._loads = dict.fromkeys(self.lanes.values(), 0)
+        self.pools = {name: name if policy.overlap > 1 else SHARED for name, policy in policies.items()}
+        self._loads = dict.fromkeys(self.pools.values(), 0)
         self._runner_id = runner_id
         self._policies = policies
         self._never_ahead = {
@@ -120,10 +120,10 @@ class Workload:
         return duration if duration > WEIGHT_MIN else WEIGHT_MIN
 
     def room(self, workers: int) -> dict[str, int]:
-        """Return the weight that each lane can still take."""
+        """Return the weight that each pool can still take."""
         return {
-            lane: workers * SLOT * (1 if lane == SHARED else self._policies[lane].overlap) - load
-            for lane, load in self._loads.items()
+            pool: workers * SLOT * (1 if pool == SHARED else self._policies[pool].overlap) - load
+            for pool, load in self._loads.items()
         }
 
     def drain(self) -> None:
@@ -136,14 +136,14 @@ class Workload:
             run.since = now
 
     def finish(self, job_id: str, outcome: Outcome, duration: int | None = None) -> LocalRun:
-        """Record a run's outcome, free its share of the lane, and update its function's estimated duration.
+        """Record a run's outcome, free its share of the pool, and update its function's estimated duration.
 
         The run stays in `runs` until its job's record no longer names this job runner.
         """
         run = self.runs[job_id]
         if run.allows("finish"):  # or else an error replaces an outcome that the store has refused
             run.apply("finish")
-            self._loads[self.lanes[run.function]] -= run.weight
+            self._loads[self.pools[run.function]] -= run.weight
             self._unchecked.pop(job_id, None)
         run.outcome = outcome
         self.finished[job_id] = run
@@ -185,12 +185,12 @@ class Workload:
         return actions
 
     def _add(self, entry: Entry, now: int) -> None:
-        """Create the run of a new claim, and add its weight to its lane."""
+        """Create the run of a new claim, and add its weight to its pool."""
         function = entry.record.function
-        lane, weight = self.lanes[function], self.weight(function)
+        pool, weight = self.pools[function], self.weight(function)
         self.runs[entry.id] = run = LocalRun(function, weight, now, entry)
-        self._loads[lane] += weight
-        if lane == SHARED:
+        self._loads[pool] += weight
+        if pool == SHARED:
             self._unchecked[entry.id] = run
 
     def next_deadline(self, now: int) -> int:
@@ -212,7 +212,7 @@ class Workload:
         """
         for job_id, run in self.runs.items():
             if run.allows("recall") and (self._recall_all or run.weight < SLOT):
-                self._loads[self.lanes[run.function]] += SLOT - run.weight
+                self._loads[self.pools[run.function]] += SLOT - run.weight
                 run.weight = SLOT
                 run.apply("recall")
                 self._durations.pop(run.function, None)
@@ -248,7 +248,7 @@ class Workload:
         """Give back the parked claims below this priority, and those that stand before a more urgent run."""
         recalled = []
         for job_id, run in reversed(self.runs.items()):
-            if run.allows("recall") and self.lanes[run.function] == SHARED:
+            if run.allows("recall") and self.pools[run.function] == SHARED:
                 if job_id in self.parked and run.claim.record.priority < priority:
                     run.apply("recall")
                     recalled.append(job_id)
