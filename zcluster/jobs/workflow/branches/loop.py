@@ -48,8 +48,8 @@ class JobLoop(_Loop):
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
         timeline = _current.get() if context is None else context.get(_current)
-        if timeline is not None and not timeline.is_stirred and _observer(context):
-            timeline.is_stirred = True
+        if timeline is not None and not timeline.has_scheduled and _observer(context):
+            timeline.has_scheduled = True
         return super().call_soon(callback, *args, context=context)
 
     def call_at(

@@ -47,7 +47,7 @@ class Timeline:
         dropped: a call for each sleep that the body has discarded, which makes up for the wait.
         kept: task -> the same for the sleeps that it has called since it last created a task, which might await them.
         threads: the number of the body's calls that are in progress on other threads.
-        is_stirred: a callback of the body has been scheduled since `Turns` last looked.
+        has_scheduled: a callback of the body has been scheduled since `Turns` last looked.
         is_timing_out: the run is ending, but the current turn is a timer's, whose cancellation may reach a step.
         is_finishing: the job's function has ended, so no further step begins.
         has_untimed_waits: each run gives the timers their whole delay, and none ends a sleep; see `origin`.
@@ -62,7 +62,7 @@ class Timeline:
     caught_up: threading.Event
     turns: Turns | None = None
     threads = 0
-    is_stirred = False
+    has_scheduled = False
     is_timing_out = False
     is_finishing = False
     is_closed = False

@@ -90,8 +90,8 @@ class Turns:
         timeline = self._timeline
         if timeline.is_closed:
             return
-        if timeline.is_stirred and spins < SPINS_MAX and not timeline.dropped:
-            timeline.is_stirred = False
+        if timeline.has_scheduled and spins < SPINS_MAX and not timeline.dropped:
+            timeline.has_scheduled = False
             self._loop.call_soon(self._look, spins + 1, context=self._context)
             return
         self._is_scheduled = timeline.is_timing_out = False
