@@ -35,7 +35,7 @@ MAY_GUESS = {
     "guest/fakes.py": "private",
     "guest/modules.py": "private",
     "joblib.py": "private",
-    "jobs/workflow/branches/shelter.py": "private",
+    "jobs/workflow/branches/shielding.py": "private",
     "jobs/workflow/call_site.py": "bytecode frames",
     "jobs/workflow/direct.py": "frames",
     "jobs/host.py": "frames",

@@ -19,7 +19,7 @@ Timeouts, semaphores, queues and task groups need no code here. They do the same
     turns      choosing the next event, suspending the run, and winding it down
     awaiting   the body's side: awaiting a step, a sleep, an arrival or a thread
     listening  the events that wait for a message or a child
-    shelter    keeping a step alive while a wait unwinds the tasks around it
+    shielding  keeping a step alive while a wait unwinds the tasks around it
 
 A workflow that awaits one thing at a time has no order to keep, and stores no history.
 """

@@ -23,7 +23,7 @@ from zcluster.jobs.model.request import CLOCK
 from zcluster.jobs.values import NONE, decode_plain
 from zcluster.jobs.workflow import deadlines, waits
 from zcluster.jobs.workflow.branches.events import Event, Gate, State
-from zcluster.jobs.workflow.branches.shelter import CoroutineProxy, Sheltered
+from zcluster.jobs.workflow.branches.shielding import CoroutineProxy, ShieldedStep
 from zcluster.jobs.workflow.branches.timeline import Timeline
 from zcluster.jobs.workflow.branches.timers import DELAY_MAX_S, TOGETHER_S, loop_time
 from zcluster.jobs.workflow.branches.turns import FAILURE_PATIENCE_S, refuse_uncancelled
@@ -82,7 +82,7 @@ def _current_task() -> asyncio.Task[Any]:
 
 async def _call_function(call: StepCall) -> Any:
     with call.calling():
-        return await Sheltered(call.limit(call.function), call.journal, _current_task())
+        return await ShieldedStep(call.limit(call.function), call.journal, _current_task())
 
 
 def _store_on_a_thread(call: StepCall, result: object) -> asyncio.Future[None]:

@@ -44,7 +44,7 @@ class CoroutineProxy(Coroutine[Any, Any, Any]):
         self._coroutine.close()
 
 
-class Sheltered(CoroutineProxy):
+class ShieldedStep(CoroutineProxy):
     """The call of a step's function."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], journal: Journal, task: asyncio.Task[Any]) -> None:
