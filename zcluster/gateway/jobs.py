@@ -27,7 +27,7 @@ from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.receipts import ReceiptSlot
 from zcluster.gateway.tokens import Rights
 from zcluster.gateway.values import Arguments, Input, check_plain, jsonable
-from zcluster.jobs.calls import enqueueing, holders, room, single_job
+from zcluster.jobs.calls import enqueueing, holders, quota, single_job
 from zcluster.jobs.calls.overview import read
 from zcluster.jobs.calls.single_job import Handle
 from zcluster.jobs.model import django_tasks, records
@@ -123,7 +123,7 @@ async def enqueue(exchange: Exchange) -> Response:
         try:
             return await receipts.replay_or(store, slot)
         except LimitReached as refusal:
-            return await run_async(kv, room.with_room(partial(store, slot), refusal))
+            return await run_async(kv, quota.with_room(partial(store, slot), refusal))
 
     answer = await receipts.once(exchange, store_with_room)
     response = json_response(answer, 202)
@@ -140,7 +140,7 @@ def _store(caller: Caller, job: NewJob, queue: str, chosen: Options) -> Steps[di
                 raise Problem(403, "NoPermission", "`replace` would cancel a job that this token may not write")
     while True:
         holder, writes = yield from holders.named_writes(job, keys, chosen.unique)
-        if not holder and (yield partial(room.transact, writes)):
+        if not holder and (yield partial(quota.transact, writes)):
             return {"id": job.id, "queue": queue}
         holder = holder or job.id
         function = yield from _function_of(queue, holder)

@@ -12,7 +12,7 @@ import zcluster
 from tests.polling import until
 from zcluster.base.wire import PREFIX_KEYS_MAX
 from zcluster.coordination.steps import run
-from zcluster.jobs.calls import bulk, leftovers, room
+from zcluster.jobs.calls import bulk, leftovers, quota
 from zcluster.jobs.model import records, retention
 from zcluster.jobs.model.records import FORMAT, JobRecord, Parent, QueueKeys
 from zcluster.jobs.runner.sweeper import Sweeper
@@ -87,7 +87,7 @@ def make_room(client: zcluster.Client) -> None:
         if remains(client):
             raise zcluster.LimitReached("the store is full")
 
-    run(client.kv, room.with_room(write, zcluster.LimitReached("the store is full")))
+    run(client.kv, quota.with_room(write, zcluster.LimitReached("the store is full")))
 
 
 def delete_by(way: str, client: zcluster.Client, state: str) -> None:
@@ -172,7 +172,7 @@ def test_a_retry_during_a_purge_keeps_every_step(client: zcluster.Client, monkey
     def transact(writes, kv, timeout):
         if not writes[0].delete_prefix:
             assert job.retry()
-        return room.transact(writes, kv, timeout)
+        return quota.transact(writes, kv, timeout)
 
     monkeypatch.setattr(bulk, "transact", transact)
     assert (client.jobs.purge("failed"), client.kv.count(DATA)) == (0, MANY)

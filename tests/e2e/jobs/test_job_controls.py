@@ -19,7 +19,7 @@ import zcluster
 from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
 from zcluster.jobs import IdTaken, Retry
-from zcluster.jobs.calls import bulk, room
+from zcluster.jobs.calls import bulk, quota
 from zcluster.jobs.model import definition, records
 
 WAIT_S = 60
@@ -240,7 +240,7 @@ def test_a_purge_is_exact_despite_changes_and_lost_answers(client: zcluster.Clie
             retried.retry()
         if commits.count(bulk.BATCH) == 3 and commits[-1] == bulk.BATCH:
             raise zcluster.Unknown("the request was lost")
-        result = room.transact(writes, kv, timeout)
+        result = quota.transact(writes, kv, timeout)
         if commits.count(bulk.BATCH) == 2 and commits[-1] == bulk.BATCH:
             raise zcluster.Unknown("the answer was lost")
         return result

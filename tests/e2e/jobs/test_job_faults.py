@@ -251,7 +251,7 @@ def test_a_job_behind_other_work_is_waiting(client: zcluster.Client, tmp_path: P
 
 def test_history_gives_way_to_new_jobs_and_failed_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.jobs.runner.sweeper.SPARED", 0)
-    monkeypatch.setattr("zcluster.jobs.calls.room.GAUGE_S", 0.05)
+    monkeypatch.setattr("zcluster.jobs.calls.quota.GAUGE_S", 0.05)
     page = bytes(100_000)
     with zcluster.LocalCluster(nodes=1, workers=1, quota_bytes=1 << 20) as cluster, cluster.connect() as client:
         for number in range(25):  # without a job runner

@@ -1,6 +1,6 @@
 """The client's calls, written once as steps that a thread or an event loop drives.
 
-enqueueing    storing new jobs; `declarations` has a function's options, and `room` keeps room in the store
+enqueueing    storing new jobs; `declarations` has a function's options, and `quota` keeps room in the store
 outbox        jobs from an application's SQL transaction; `holders` decides `id` and `unique` for both
 single_job    finding, following and changing one job; `messages` has the values of `send`
 overview      reading queues; `search` finds jobs, and `step_report` describes a workflow's steps

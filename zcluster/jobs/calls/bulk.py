@@ -21,7 +21,7 @@ from zcluster.errors import Busy, Error, InvalidInput, TooLarge, Unknown
 from zcluster.jobs import options
 from zcluster.jobs.calls import leftovers, outbox, search
 from zcluster.jobs.calls.overview import has_compensations, listing, read
-from zcluster.jobs.calls.room import transact
+from zcluster.jobs.calls.quota import transact
 from zcluster.jobs.calls.single_job import StoredJob, cancel_write, function_name, named_queues, retry_write
 from zcluster.jobs.model import records, retention, transitions
 from zcluster.jobs.model.definition import Function

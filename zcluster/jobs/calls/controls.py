@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from zcluster.coordination.steps import Steps
 from zcluster.errors import InvalidInput, LimitReached, TooLarge, UnknownJob
 from zcluster.jobs import options
-from zcluster.jobs.calls import enqueueing, room
+from zcluster.jobs.calls import enqueueing, quota
 from zcluster.jobs.calls.enqueueing import template_for
 from zcluster.jobs.calls.overview import listing, live_runners, queue_names, read
 from zcluster.jobs.calls.single_job import PAGE, Handle, named_queues
@@ -32,11 +32,11 @@ ARGUMENTS_BYTES_MAX: Final = 64 << 10
 
 def _commit(writes: list[Write]) -> Steps[bool]:
     """Commit writes, deleting old jobs if the store is full. Return False if a comparison has failed."""
-    step = partial(room.transact, writes)
+    step = partial(quota.transact, writes)
     try:
         return bool((yield step))
     except LimitReached as refusal:
-        return bool((yield from room.with_room(step, refusal)))
+        return bool((yield from quota.with_room(step, refusal)))
 
 
 def _warn_of_outdated(keys: QueueKeys, directory: str, ignored: str) -> Steps[None]:
@@ -162,7 +162,7 @@ def run_schedule(schedule: Function | str, chosen: Options, value_bytes_max: int
         writes = [job.write]
         if source.value is not None:
             writes.append(Write(source.key, source.value, _with_latest_job(source, source.value, job.id)))
-        is_stored = yield from enqueueing.commit(partial(room.transact, writes), job)
+        is_stored = yield from enqueueing.commit(partial(quota.transact, writes), job)
         if is_stored or (yield from read(job.write.key)) is not None:  # a first try may have been applied
             return Handle(source.template.queue, job.id, directory)
 

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zcluster.coordination.steps import Steps
-from zcluster.jobs.calls import room
+from zcluster.jobs.calls import quota
 from zcluster.jobs.calls.overview import listing, live_runners, queue_names, read
 from zcluster.jobs.model import records
 from zcluster.jobs.model.definition import JobSpec
@@ -58,7 +58,7 @@ def store(
         writes += yield from _name_scheduled_arguments(own, parameters)
         outcomes = []
         for start in range(0, len(writes), WRITES_MAX):
-            outcomes.append((yield partial(room.transact, writes[start : start + WRITES_MAX])))
+            outcomes.append((yield partial(quota.transact, writes[start : start + WRITES_MAX])))
         if all(outcomes):
             return
 

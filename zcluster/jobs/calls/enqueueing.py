@@ -26,7 +26,7 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.jobs import options
-from zcluster.jobs.calls import declarations, outbox, room
+from zcluster.jobs.calls import declarations, outbox, quota
 from zcluster.jobs.calls.holders import named_writes, taken_warning, unique_holder
 from zcluster.jobs.calls.overview import read
 from zcluster.jobs.calls.single_job import Handle, named_queues
@@ -96,7 +96,7 @@ def store(job: NewJob, kv: Any, timeout: float = CALL_S) -> Any:
     """
     write = job.write
     if write.others:
-        return room.transact([write], kv, timeout)
+        return quota.transact([write], kv, timeout)
     return kv.cas(write.key, None, write.value, timeout=timeout)
 
 
@@ -109,7 +109,7 @@ def recover(step: Callable[[Any, float], Any], job: NewJob, failure: Unknown | L
     """
     if isinstance(failure, LimitReached):
         try:
-            return (yield from room.with_room(step, failure))
+            return (yield from quota.with_room(step, failure))
         except Unknown as doubt:
             failure = doubt
     give_up_at = monotonic() + RESOLVE_S
@@ -155,7 +155,7 @@ def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enq
             for write in writes:
                 add_write(chosen.transaction, write)
             return Enqueued(job.id)
-        step = partial(room.transact, writes) if chosen.unique else partial(store, job)
+        step = partial(quota.transact, writes) if chosen.unique else partial(store, job)
         if (yield from commit(step, job)):
             return Enqueued(job.id)
         value = yield from read(job.write.key)

@@ -27,7 +27,7 @@ from typing import Final
 from zcluster.coordination.steps import Steps, current_revision
 from zcluster.errors import Error
 from zcluster.jobs.calls.overview import read
-from zcluster.jobs.calls.room import transact
+from zcluster.jobs.calls.quota import transact
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import DataKeys, QueueKeys
 from zcluster.jobs.model.request import CLOCK

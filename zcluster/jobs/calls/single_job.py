@@ -25,7 +25,7 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.jobs import options
-from zcluster.jobs.calls import declarations, messages, outbox, room
+from zcluster.jobs.calls import declarations, messages, outbox, quota
 from zcluster.jobs.calls.overview import (
     has_compensations,
     listing,
@@ -386,7 +386,7 @@ def _update(job: Handle, decide: Callable[[StoredJob], Steps[Write | bool]]) -> 
         write = yield from decide((yield from load(job)))
         if isinstance(write, bool):
             return write
-        if (yield partial(room.transact, [write])):
+        if (yield partial(quota.transact, [write])):
             return True
 
 

@@ -23,7 +23,7 @@ from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, WrongType
 from zcluster.guest.unfaked import read_bytes
 from zcluster.jobs import options
-from zcluster.jobs.calls import room
+from zcluster.jobs.calls import quota
 from zcluster.jobs.model import definition
 from zcluster.jobs.model.definition import Function, JobSpec, required_spec
 from zcluster.jobs.model.presence import Presence, runner_mark, site_of
@@ -261,7 +261,7 @@ class JobRunner:
         threading.Thread(target=self._run_scout, name="zcluster-jobs-scout", daemon=True).start()
         if self._store_spec is not None:
             threading.Thread(
-                target=self._watch_fill, args=(self._store_spec,), name="zcluster-jobs-room", daemon=True
+                target=self._watch_fill, args=(self._store_spec,), name="zcluster-jobs-quota", daemon=True
             ).start()
         while alive:
             try:
@@ -293,7 +293,7 @@ class JobRunner:
 
     def _watch_fill(self, spec: ClusterSpec) -> None:
         """Tell the loops how full the store is, until the job runner ends. This runs on a thread of its own."""
-        for fill in room.measure_fill(spec, lambda: sum(loop.commits for loop in self._loops), self._ended):
+        for fill in quota.measure_fill(spec, lambda: sum(loop.commits for loop in self._loops), self._ended):
             for loop in self._loops:
                 loop.store_filled(fill)
 

@@ -30,7 +30,7 @@ from zcluster.errors import (
     Unknown,
     WrongType,
 )
-from zcluster.jobs.calls import messages, room
+from zcluster.jobs.calls import messages, quota
 from zcluster.jobs.model.definition import JobSpec
 from zcluster.jobs.model.request import NO_OPTIONS, EnqueueOptions, Options
 from zcluster.jobs.model.schedule import NEVER
@@ -486,7 +486,7 @@ class Run:
                 raise
             journal.end(Suspend())  # the next claim fences this transaction, and that run finds out its fate
         except LimitReached as error:
-            if not journal.may_rerun or not room.is_store_full(error):
+            if not journal.may_rerun or not quota.is_store_full(error):
                 raise
             # A transaction can be sent only once, so the next run builds it again.
             LOGGER.warning("a job is waiting for the store: %s", error)
