@@ -4,7 +4,7 @@ scheduler     its decisions: what to write, start and stop. Pure, like its parts
               `timetable` (schedules), `sweeper` (deletions), `sharing` (hosts) and `versions` (rolling deploys)
 loop          the I/O around one scheduler; `arrival` has the order of a key's jobs on several hosts
 job_runner    `JobRunner`, with one loop for each queue
-scout         its work beyond its queues: it stores declarations, and finds jobs for `adoption`. `neighbours` and
+discovery     its work beyond its queues: it stores declarations, and finds jobs for `adoption`. `neighbours` and
               `board` keep limits and pauses across queues
 launch        where a run goes: to a worker as a task, or to one of the job runner's own processes
 """

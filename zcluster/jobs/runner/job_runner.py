@@ -29,10 +29,10 @@ from zcluster.jobs.model.definition import Function, JobSpec, required_spec
 from zcluster.jobs.model.presence import Presence, runner_mark, site_of
 from zcluster.jobs.model.records import FORMAT, HOOK_PREFIX, RunnerRecord
 from zcluster.jobs.runner.board import Board
+from zcluster.jobs.runner.discovery import Discovery
 from zcluster.jobs.runner.launch import Fork, Launcher, Launchers
 from zcluster.jobs.runner.loop import QueueLoop
 from zcluster.jobs.runner.scheduler import Deployed, Scheduler
-from zcluster.jobs.runner.scout import Scout
 from zcluster.jobs.values import parameter_names
 from zcluster.jobs.workflow import failure_hooks
 from zcluster.jobs.workflow.journal import LOGGER
@@ -182,7 +182,7 @@ class JobRunner:
         specs = {name: required_spec(function) for name, function in code.functions.items()}
         start_guest = partial(self._start_guest, code, skip_delays)
         names = {name: parameter_names(function) for name, function in code.functions.items()}
-        self._scout = Scout(
+        self._discovery = Discovery(
             client.kv, specs, code.modules, code.own, names, self.queues, directory, self._board, start_guest
         )
         if self._presence is not None:
@@ -193,7 +193,7 @@ class JobRunner:
 
     @property
     def _loops(self) -> list[QueueLoop]:
-        return [*self._served, *self._scout.guests.values()]
+        return [*self._served, *self._discovery.guests.values()]
 
     def _start_guest(self, code: Code, skip_delays: bool, name: str, adopts: frozenset[str]) -> QueueLoop:
         """Start a loop in a queue that the job runner does not serve; see `adoption`."""
@@ -258,7 +258,7 @@ class JobRunner:
         give_up_at = None
         for loop in self._loops:
             self._start_loop(loop)
-        threading.Thread(target=self._run_scout, name="zcluster-jobs-scout", daemon=True).start()
+        threading.Thread(target=self._run_discovery, name="zcluster-jobs-discovery", daemon=True).start()
         if self._store_spec is not None:
             threading.Thread(
                 target=self._watch_fill, args=(self._store_spec,), name="zcluster-jobs-quota", daemon=True
@@ -269,7 +269,7 @@ class JobRunner:
             except queue.Empty:
                 if give_up_at is not None:
                     break
-                if self._scout.has_begun and all(loop.registered.is_set() for loop in self._served):
+                if self._discovery.has_begun and all(loop.registered.is_set() for loop in self._served):
                     self.ready.set()
                 continue
             if request == "loop began":
@@ -278,10 +278,10 @@ class JobRunner:
                 alive -= 1
             if give_up_at is None and (request == "stop" or self._error is not None):
                 give_up_at = monotonic() + STOP_S
-                self._scout.stop()
+                self._discovery.stop()
                 for loop in self._loops:
                     threading.Thread(target=loop.interrupt, name="zcluster-cancel", daemon=True).start()
-        self._scout.stop()
+        self._discovery.stop()
         for loop in self._loops:
             loop.abandon()
         self._launchers.close()
@@ -308,10 +308,10 @@ class JobRunner:
     def _start_loop(self, loop: QueueLoop) -> None:
         threading.Thread(target=self._run_loop, args=(loop,), name="zcluster-jobs-queue", daemon=True).start()
 
-    def _run_scout(self) -> None:
-        """Run the scout on this thread. Its error stops the job runner, as that of a loop does."""
+    def _run_discovery(self) -> None:
+        """Run the discovery on this thread. Its error stops the job runner, as that of a loop does."""
         try:
-            self._scout.run()
+            self._discovery.run()
         except BaseException as error:
             self._note_error(error)
             self._requests.put("stop")
@@ -338,7 +338,7 @@ class JobRunner:
 
     def drain(self) -> None:
         """Hand over to other job runners at once, and end when the running jobs have. Safe in a signal handler."""
-        self._scout.stop()
+        self._discovery.stop()
         for loop in self._loops:
             loop.drain()
 
@@ -366,7 +366,7 @@ class JobRunner:
     def wait_idle(self, timeout: float | None = None) -> bool:
         """Wait until none of its jobs is running or ready to start, and return whether that happened in time."""
         deadline = None if timeout is None else monotonic() + timeout
-        if not self._wait_for(self._scout.search_now(), deadline, lambda: self._scout.is_stopped):
+        if not self._wait_for(self._discovery.search_now(), deadline, lambda: self._discovery.is_stopped):
             return False
         while True:
             progress = self._progress()

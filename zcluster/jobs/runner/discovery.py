@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 OUTBOX_POLL_S: Final = 0.1
 
 
-class Scout:
+class Discovery:
     """Call `run` in a thread of its own. The other methods are for any thread.
 
     Args:
