@@ -748,11 +748,11 @@ class Scheduler:
         times += [until for until in self._not_before.values() if until > now]
         times += [expiring.next_time() for _, expiring in self._expiring()]
         times += [self._timetable.next_time(self.owned, now), self.sweeper.next_parent_check()]
-        return min(*times, self._peers.look_again_at, *self._refused.values())
+        return min(*times, self._peers.claimable_at, *self._refused.values())
 
     def is_idle(self) -> bool:
         """Return whether no job runs here or waits for this job runner, provided that `plan` has just returned None."""
-        if self._is_catching_up() or self._peers.look_again_at != NEVER:
+        if self._is_catching_up() or self._peers.claimable_at != NEVER:
             return False
         paced = (function for function in self.owned if self._functions[function].policy.start_interval)
         return not self.runs and not self.orphans() and (self.is_paused or not any(map(self.backlog.peek_ready, paced)))

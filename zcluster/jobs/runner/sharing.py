@@ -53,12 +53,12 @@ class Peers:
 
     Attributes:
         sharers: function -> the job runners that claim its jobs, if those are this one and others.
-        look_again_at: the time at which a job that was left to a peer in this round may be claimed.
+        claimable_at: the time at which a job that was left to a peer in this round may be claimed.
     """
 
     def __init__(self, runner_id: str, backlog: Backlog, versions: Versions) -> None:
         self.sharers: dict[str, list[str]] = {}
-        self.look_again_at = NEVER
+        self.claimable_at = NEVER
         self._id = runner_id
         self._round_began = self._round_trip = 0
         self._backlog = backlog
@@ -103,7 +103,7 @@ class Peers:
     # -- ready jobs ---------------------------------------------------------------------------------------------------
     def begin_round(self) -> None:
         """Prepare for one pass through the ready jobs."""
-        self.look_again_at = NEVER
+        self.claimable_at = NEVER
         self._round_began = self._backlog.now
         self._left.clear()
 
@@ -122,7 +122,7 @@ class Peers:
                 until = max(until, claimed_at[self._left[claimant]] + recent)
             if until > now:
                 self._left[claimant] += 1
-                self.look_again_at = min(self.look_again_at, until)
+                self.claimable_at = min(self.claimable_at, until)
                 return True
         return False
 

@@ -28,8 +28,8 @@ FAN_OUT_MIN: Final = 4
 """A workflow that waits for fewer children is woken for each."""
 COLLECTED_MIN: Final = 8
 """So is one that has taken fewer results, because it may need only a few."""
-LOOK_INTERVAL_MIN: Final = 100 * MS
-LOOK_INTERVAL_MAX: Final = 10 * SECOND
+POLL_INTERVAL_MIN: Final = 100 * MS
+POLL_INTERVAL_MAX: Final = 10 * SECOND
 
 
 class ChildName(NamedTuple):
@@ -83,7 +83,7 @@ class FanOut:
         if len(awaited) < FAN_OUT_MIN:
             return None
         age = time.time_ns() - max(self._uncollected.values())
-        return LaterWaking(awaited[-1], min(max(age, LOOK_INTERVAL_MIN), LOOK_INTERVAL_MAX))
+        return LaterWaking(awaited[-1], min(max(age, POLL_INTERVAL_MIN), POLL_INTERVAL_MAX))
 
 
 class ResultCall:
@@ -93,7 +93,7 @@ class ResultCall:
         self.name = child.step
         self.event_name = f"result {call.number} {child.step}"
         self.wait = Wait(child.step, records.child_signal(child.step, call.journal.record.generation), call=call.number)
-        self.look_interval = 0
+        self.poll_interval = 0
         self._call = call
         self._journal = call.journal
         self._child = child
@@ -145,7 +145,7 @@ class ResultCall:
             if not self._has_timeout:
                 children.check_can_run(self._journal, self.name, self._keys, child)
             self.wait = replace(self.wait, retried=0 if child.queued == child.created else child.queued)
-            self.look_interval = children.look_interval(self._journal, self.name, child)
+            self.poll_interval = children.poll_interval(self._journal, self.name, child)
         return child
 
     def _outcome(self, wait: Callable[[], None]) -> bytes:

@@ -23,8 +23,8 @@ from zcluster.jobs.values import UNTYPED, Signature, decode_plain, signature_of
 from zcluster.jobs.workflow import child_retries
 from zcluster.jobs.workflow.journal import Journal
 
-LOOK_INTERVAL_MIN: Final = 100 * MS
-LOOK_INTERVAL_MAX: Final = 30 * SECOND
+POLL_INTERVAL_MIN: Final = 100 * MS
+POLL_INTERVAL_MAX: Final = 30 * SECOND
 
 
 class ChildCall(NamedTuple):
@@ -207,7 +207,7 @@ def check_can_run(journal: Journal, name: str, keys: QueueKeys, child: JobRecord
         )
 
 
-def look_interval(journal: Journal, name: str, child: JobRecord) -> int:
+def poll_interval(journal: Journal, name: str, child: JobRecord) -> int:
     """Return the nanoseconds until the next look at a job that stands in for a child, and so sends no signal.
 
     Returns:
@@ -216,4 +216,4 @@ def look_interval(journal: Journal, name: str, child: JobRecord) -> int:
     if child.parent == parent_of(journal, name):
         return 0
     age = time.time_ns() - child.queued
-    return min(max(age // 10, LOOK_INTERVAL_MIN), LOOK_INTERVAL_MAX)
+    return min(max(age // 10, POLL_INTERVAL_MIN), POLL_INTERVAL_MAX)

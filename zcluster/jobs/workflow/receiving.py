@@ -23,7 +23,7 @@ class ReceiveCall:
         keeps: senders are to add their values even if this call times out or is cancelled.
     """
 
-    look_interval = 0
+    poll_interval = 0
 
     def __init__(self, journal: Journal, name: str, number: int, keeps: bool) -> None:
         self.name = messages.step_name(name, number)
@@ -44,7 +44,7 @@ class ReceiveCall:
         """Do nothing: a replay need not read the store for a call that was cancelled."""
 
     def arrived_at(self) -> int | None:
-        removal = self._look()
+        removal = self._find_next()
         if removal.expected is None:
             return None
         if removal.key.startswith(self._journal.data.later_messages):
@@ -62,14 +62,14 @@ class ReceiveCall:
     def _store_next(self, wait: Callable[[], None]) -> bytes:
         journal = self._journal
         while True:
-            removal = self._look()
+            removal = self._find_next()
             if removal.expected is None:
                 wait()
             value = removal.expected or NONE
             if journal.commit(journal.step_write(self.name, "receive", value), removal):
                 return value
 
-    def _look(self) -> Write:
+    def _find_next(self) -> Write:
         """Return the write that removes the next value. If there is none, the next one will set the signal."""
         if self._keeps and not self._is_prepared:
             self._is_prepared = True

@@ -23,19 +23,19 @@ class Arrival(Protocol):
     Attributes:
         name: the same for all calls that wait for the same thing.
         event_name: identifies the call in each run.
-        look_interval: if no signal will come, the nanoseconds after which to look again.
+        poll_interval: if no signal will come, the nanoseconds after which to look again.
     """
 
     name: str
     event_name: str
     wait: Wait
-    look_interval: int
+    poll_interval: int
 
     def ended_at(self) -> int | None:
         """Return the time at which this call has ended in an earlier run, if it has."""
 
     def prepare(self) -> None:
-        """Complete `wait` and `look_interval`."""
+        """Complete `wait` and `poll_interval`."""
 
     def arrived_at(self) -> int | None:
         """Look in the store, and return the time of the arrival, if there is one. This takes nothing."""
@@ -72,7 +72,7 @@ def take(journal: Journal, arrival: Arrival, timeout: int | None) -> Any:
     """Return the outcome of an arrival, or end the run to wait for it."""
 
     def wait() -> None:
-        awaited, interval = arrival.wait, arrival.look_interval
+        awaited, interval = arrival.wait, arrival.poll_interval
         if records.is_for_child(awaited) and not interval and (later := journal.fan_out.later_waking()):
             awaited, interval = replace(awaited, signal=later.signal), later.interval
         _wait(journal, awaited, timeout, interval)

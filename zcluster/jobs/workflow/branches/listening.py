@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from zcluster.jobs.workflow.journal import Journal
     from zcluster.jobs.workflow.waits import Arrival
 
-LOOK_MIN_S: Final = 0.05
-LOOK_MAX_S: Final = 1.0
-LOOK_SHARE: Final = 0.1
+POLL_MIN_S: Final = 0.05
+POLL_MAX_S: Final = 1.0
+POLL_SHARE: Final = 0.1
 """The time between two looks, as a share of the time since something last arrived or began to be awaited."""
 SIGNALS_MAX: Final = 100
 """A job's record names no more signals. The run looks for the others every OVERFLOW_INTERVAL."""
@@ -89,16 +89,16 @@ class Listeners:
 
     def _note_change(self) -> None:
         self._changed_at = self._loop.time()
-        self.look_at = min(self.look_at, self._changed_at + LOOK_MIN_S) if self._arrivals else math.inf
+        self.look_at = min(self.look_at, self._changed_at + POLL_MIN_S) if self._arrivals else math.inf
 
     def look(self) -> None:
         """Read the job's signals, so that `first_arrived` finds what has come since the events began."""
         present = self._journal.signals()
         for event, arrival in self._arrivals.items():
-            if (arrival.wait.signal in present or arrival.look_interval) and event not in self._muted:
+            if (arrival.wait.signal in present or arrival.poll_interval) and event not in self._muted:
                 self._unchecked[event] = None
         now = self._loop.time()
-        self.look_at = now + min(max(LOOK_SHARE * (now - self._changed_at), LOOK_MIN_S), LOOK_MAX_S)
+        self.look_at = now + min(max(POLL_SHARE * (now - self._changed_at), POLL_MIN_S), POLL_MAX_S)
 
     def first_arrived(self) -> Event | None:
         """Return the event whose message or result has come first, if any has."""
@@ -129,7 +129,7 @@ class Listeners:
         if not arrivals:
             return wait
         signals = list(dict.fromkeys(arrival.wait.signal for arrival in arrivals))
-        intervals = [arrival.look_interval for arrival in arrivals if arrival.look_interval]
+        intervals = [arrival.poll_interval for arrival in arrivals if arrival.poll_interval]
         if later := self._journal.fan_out.later_waking():
             signals = [signal for signal in signals if not signal.startswith(records.CHILD_SIGNALS)] + [later.signal]
             intervals.append(later.interval)

@@ -83,16 +83,16 @@ class Turns:
     def schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._loop.call_soon(self._look, 0, context=self._context)
+            self._loop.call_soon(self._turn_when_idle, 0, context=self._context)
 
-    def _look(self, spins: int) -> None:
+    def _turn_when_idle(self, spins: int) -> None:
         """Take a turn, after a whole round of the loop in which the body has scheduled nothing."""
         timeline = self._timeline
         if timeline.is_closed:
             return
         if timeline.has_scheduled and spins < SPINS_MAX and not timeline.dropped:
             timeline.has_scheduled = False
-            self._loop.call_soon(self._look, spins + 1, context=self._context)
+            self._loop.call_soon(self._turn_when_idle, spins + 1, context=self._context)
             return
         self._is_scheduled = timeline.is_timing_out = False
         if self._alarm is not None:
