@@ -8,9 +8,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from zcluster.adapters.postgres.address import PostgresAddress
+from zcluster.adapters.postgres.backend import BasePostgresBackend
 from zcluster.adapters.postgres.requests import Command, Request
 from zcluster.adapters.postgres.session import Session
-from zcluster.coordination.steps import Steps
+from zcluster.coordination.steps import EitherKV, Steps
 from zcluster.databases.statements import Execute
 from zcluster.errors import InvalidInput, NoPermission, NotSupported
 
@@ -67,11 +68,11 @@ class Outbox:
             )
 
     def _identify(self) -> Steps[None]:
-        self._database = yield lambda kv, timeout: kv.backend.call(_read_database, timeout)
+        self._database = yield lambda kv, timeout: _backend(kv).call(_read_database, timeout)
 
     def collect(self) -> Steps[tuple[bool, bool]]:
         """Turn a slice of the rows into keys. Return whether there were any, and whether more may be left."""
-        if (yield lambda kv, timeout: kv.backend.call(self._is_empty, timeout)):
+        if (yield lambda kv, timeout: _backend(kv).call(self._is_empty, timeout)):
             return False, False
         outcome: tuple[bool, bool] = yield _collect
         return outcome
@@ -91,5 +92,11 @@ def _read_database(session: Session) -> str:
     return str(session.open().execute(f"select {_DATABASE}")[0][0])
 
 
-def _collect(kv: Any, timeout: float) -> Any:
-    return kv.backend.wait(kv.backend.link().writes, Request(_COLLECT), timeout)
+def _backend(kv: EitherKV) -> BasePostgresBackend:
+    assert isinstance(kv.backend, BasePostgresBackend)
+    return kv.backend
+
+
+def _collect(kv: EitherKV, timeout: float) -> Any:
+    backend = _backend(kv)
+    return backend.wait(backend.link().writes, Request(_COLLECT), timeout)

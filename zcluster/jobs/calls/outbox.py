@@ -15,7 +15,7 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from zcluster.client.kv.backend import AsyncBackend, BaseBackend
-from zcluster.coordination.steps import Steps
+from zcluster.coordination.steps import EitherKV, Steps
 from zcluster.databases.statements import executor
 from zcluster.errors import LimitReached, NoPermission, NotSupported, StorageError, Timeout, TooLarge, Unknown
 from zcluster.jobs.calls import holders
@@ -77,7 +77,7 @@ def drain_some(*, only_if_new: bool = False) -> Steps[bool]:
     return has_more
 
 
-def _backend(kv: Any, timeout: float) -> Any:
+def _backend(kv: EitherKV, timeout: float) -> Any:
     async def awaited() -> Any:
         return kv.backend
 
@@ -135,14 +135,14 @@ def _try_to_admit(page: dict[str, bytes]) -> Steps[bool]:
     return True
 
 
-def _read_all(keys: list[str], kv: Any, timeout: float) -> Any:
+def _read_all(keys: list[str], kv: EitherKV, timeout: float) -> Any:
     pipeline = kv.pipeline()
     for key in keys:
         pipeline.get(key)
     return pipeline.execute(timeout)
 
 
-def _commit(writes: list[Write], aliases: dict[str, str], kv: Any, timeout: float) -> Any:
+def _commit(writes: list[Write], aliases: dict[str, str], kv: EitherKV, timeout: float) -> Any:
     transaction = kv.transaction()
     for write in writes:
         add_write(transaction, write)
