@@ -24,7 +24,6 @@ from tests.polling import until
 from zcluster.admin import lifecycle
 from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys, encode
 from zcluster.jobs.model.request import CLOCK
-from zcluster.jobs.runner import loop
 from zcluster.jobs.runner.arrival import list_by_arrival
 from zcluster.jobs.workflow import outages
 from zcluster.system.shared_data import RESTORE_KEY, Addresses
@@ -179,8 +178,7 @@ def test_host_without_its_lease_stops_the_runs_that_another_would_repeat(servers
         while not stopped.exists():
             time.sleep(0.2)
 
-    monkeypatch.setattr(loop, "LEASE_S", 3)
-    with zcluster.connect("a") as client, client.jobs.run(repeatable, once):
+    with zcluster.connect("a") as client, client.jobs.run(repeatable, once, lease=3):
         jobs = [client.jobs.enqueue(repeatable), client.jobs.enqueue(once)]
         until(lambda: began.exists() and began_once.exists())
         servers.etcd.kill(0)

@@ -88,6 +88,7 @@ class OtherSettings(TypedDict, total=False):
     queue_max: int
     queue_order: str
     attempts_max: int
+    job_lease_seconds: int
     worker_memory_bytes: int
     quota_bytes: int
     group: str

@@ -78,6 +78,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     queue_max: int = 100_000  # tasks waiting in the router; then `submit` blocks
     queue_order: str = "turns"  # of programs with equal priority; or "arrival"
     attempts_max: int = 3  # starts of one task whose worker died under it
+    job_lease_seconds: int = 10  # a job runner that is silent for this long is replaced
     worker_memory_bytes: int = 0  # a task that makes its processes need more is ended; 0: no limit
 
 
@@ -145,6 +146,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "stream_segment_bytes": (128, 16 << 20),
     "queue_max": (1, 10_000_000),
     "attempts_max": (1, 100),
+    "job_lease_seconds": (1, 3_600),
     "worker_memory_bytes": (0, 1 << 50),
 }
 _CHOICES: Final[dict[str, tuple[str, ...]]] = {

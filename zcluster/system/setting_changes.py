@@ -49,6 +49,7 @@ BY_RESTART: Final[Mapping[str, tuple[str, ...]]] = {
     "queue_max": ("router",),
     "queue_order": ("router",),
     "attempts_max": ("router", "jobs"),
+    "job_lease_seconds": ("jobs",),
     "worker_memory_bytes": ("worker", "jobs"),
 }
 """Setting -> the kinds of processes that read it at their start. Processes with different values can work together."""

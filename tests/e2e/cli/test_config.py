@@ -49,6 +49,7 @@ BY_RESTART = {
     "queue_max": (100, ["router"]),
     "queue_order": ("arrival", ["router"]),
     "attempts_max": (1, ["router"]),
+    "job_lease_seconds": (60, []),
     "worker_memory_bytes": (1 << 30, ["n1.w1"]),
 }
 BY_SCALING = {"workers": 0, "nodes": 2}

@@ -17,6 +17,7 @@ import pytest
 
 import zcluster
 from tests.depth import SEED
+from tests.e2e.cli.commands import z
 from tests.e2e.jobs import shop
 from tests.e2e.jobs.shop import notes
 from tests.polling import Polling, until
@@ -30,9 +31,8 @@ ROOT = Path(__file__).parents[3]
 WAIT_S = 120
 WATCHED = "tests.e2e.jobs.watched"
 RUNNER = """
-import sys, zcluster, zcluster.jobs.runner.loop
-zcluster.jobs.runner.loop.LEASE_S = float(sys.argv[2])
-zcluster.connect(sys.argv[1]).jobs.run(sys.argv[3]).wait()
+import sys, zcluster
+zcluster.connect(sys.argv[1]).jobs.run(sys.argv[3], lease=float(sys.argv[2])).wait()
 """
 
 pytestmark = pytest.mark.slow
@@ -130,9 +130,26 @@ def test_a_job_without_rerun_starts_at_most_once(client: zcluster.Client, tmp_pa
         assert killed.result(WAIT_S) is None
 
 
-def test_a_job_that_holds_the_interpreter_for_many_leases_runs_once(client, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("zcluster.jobs.runner.loop.LEASE_S", 0.4)
-    with client.jobs.run(shop):
+def test_the_lease_follows_the_setting_unless_a_program_overrides_it(tmp_path: Path) -> None:
+    (tmp_path / "leased.py").write_text("import zcluster\n@zcluster.job(queue='deployed')\ndef work(): ...\n")
+
+    def lease_s(queue: str) -> float:
+        left = [client.kv.ttl(key) or 0 for key in client.kv.list(QueueKeys(queue).runners)]
+        return round(max(left, default=0), -3)
+
+    with zcluster.LocalCluster(nodes=1, workers=1, job_lease_seconds=1000) as cluster, cluster.connect() as client:
+        with client.jobs.run(shop):
+            until(lambda: lease_s("default") == 1000)
+        with client.jobs.run(shop, lease=2000):
+            until(lambda: lease_s("default") == 2000)
+        z("-c", str(cluster.directory), "deploy", "leased", cwd=tmp_path)
+        until(lambda: lease_s("deployed") == 1000)
+        z("-c", str(cluster.directory), "config", "set", "job_lease_seconds", "3000")
+        until(lambda: lease_s("deployed") == 3000)
+
+
+def test_a_job_that_holds_the_interpreter_for_many_leases_runs_once(client, tmp_path: Path) -> None:
+    with client.jobs.run(shop, lease=0.4):
         assert client.jobs.enqueue(shop.hog, tmp_path, 2).wait(WAIT_S).attempt == 1
     assert notes(tmp_path) == ["hog"]
 

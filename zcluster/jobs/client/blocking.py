@@ -497,13 +497,16 @@ class Jobs(BaseJobs["Client"]):
         """Return the stored schedules by name. `queues` also has those that functions declare."""
         return run(self._client.kv, controls.schedules(queue))
 
-    def run(self, *modules: Source, queues: Iterable[str] = (), skip_delays: bool = False) -> JobRunner:
+    def run(
+        self, *modules: Source, queues: Iterable[str] = (), skip_delays: bool = False, lease: float | None = None
+    ) -> JobRunner:
         """Start a job runner in threads of this program, and return it.
 
         Args:
             modules: modules, their names or files, or single job functions. By default, the running script.
             queues: further queues to serve, for jobs that are enqueued with `options(queue=...)`.
             skip_delays: treat every delay, back-off and sleep as over. For tests.
+            lease: seconds that replace the setting `job_lease_seconds`, as on Dask and Ray, which have no settings.
 
         Raises:
             InvalidInput: If a module cannot be imported or has no job function.
@@ -512,7 +515,7 @@ class Jobs(BaseJobs["Client"]):
         """
         from zcluster.jobs.runner.job_runner import JobRunner
 
-        runner = JobRunner(self._client, modules or ("__main__",), queues, skip_delays)
+        runner = JobRunner(self._client, modules or ("__main__",), queues, skip_delays, lease=lease)
         try:
             runner.wait_ready()
         except BaseException:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Literal, Self
 
 from msgspec.structs import replace
 
+from zcluster.client.kv.lease import ttl_ms
 from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, WrongType
 from zcluster.guest.unfaked import read_bytes
@@ -147,6 +148,7 @@ class JobRunner:
         queues: Iterable[str],
         skip_delays: bool,
         fork: Fork | None = None,
+        lease: float | None = None,
     ) -> None:
         if isinstance(queues, str):
             raise WrongType(f"queues must be a list of names, such as [{queues!r}]")
@@ -158,6 +160,8 @@ class JobRunner:
         self._client = client
         self._spec: ClusterSpec | None = client.systems.tasks.spec
         self._store_spec: ClusterSpec | None = client.systems.store.spec
+        self._settings = Settings() if self._spec is None else self._spec.settings
+        self._lease_s = self._settings.job_lease_seconds if lease is None else ttl_ms(lease) / 1000
         self._workers = 1
         if self._spec is not None:
             require_workers(self._spec)
@@ -221,9 +225,6 @@ class JobRunner:
             identity = replace(identity, functions={}, adopts=adopts)
         if self._spec is None:
             specs = {function: _for_adapter(spec) for function, spec in specs.items()}
-            attempts_max = Settings().attempts_max
-        else:
-            attempts_max = self._spec.settings.attempts_max
         scheduler = Scheduler(
             name,
             self.id,
@@ -231,7 +232,7 @@ class JobRunner:
             {spec.name: Deployed.of(spec, name) for spec in specs.values()},
             workers=1,
             operations_max=self._client.kv.backend.operations_max(),
-            attempts_max=attempts_max,
+            attempts_max=self._settings.attempts_max,
             skip_delays=skip_delays,
         )
         reserved = self._launchers.reserved(name)
@@ -239,7 +240,9 @@ class JobRunner:
         if name not in self._queue_launchers:
             self._queue_launchers[name] = self._launchers.for_queue(name, specs, count_workers)
         launchers = self._queue_launchers[name]
-        return QueueLoop(self._client.kv, scheduler, launchers, self._presence, count_workers, self._board)
+        return QueueLoop(
+            self._client.kv, scheduler, launchers, self._presence, count_workers, self._board, self._lease_s
+        )
 
     def _count_workers(self) -> int:
         """Return the number of workers, which `scale` may have changed, or else the last one known."""

@@ -66,8 +66,6 @@ if TYPE_CHECKING:
     from zcluster.client.kv.lease import Lease
     from zcluster.tasks.client.backend import TaskFuture
 
-LEASE_S = 10.0
-"""A job runner that gives no sign of life for this long is replaced, even without proof of its death."""
 SLEEP_MAX_S: Final = 1.0
 """The loop looks at its lease and at the time of day this often."""
 RUNNER_POLL_S: Final = 0.2
@@ -118,6 +116,7 @@ class QueueLoop:
         presence: the job runner's, if the cluster's directory can prove deaths.
         count_workers: returns the current number of workers.
         board: shared by the loops of one job runner.
+        lease_s: a job runner that gives no sign of life for this long is replaced, even without proof of its death.
 
     Attributes:
         registered: set once the loop has been in sync.
@@ -132,6 +131,7 @@ class QueueLoop:
         presence: Presence | None,
         count_workers: Callable[[], int],
         board: Board,
+        lease_s: float,
     ) -> None:
         self.registered = threading.Event()
         self.has_ended = False
@@ -142,6 +142,7 @@ class QueueLoop:
         self._presence = presence
         self._count_workers = count_workers
         self._board = board
+        self._lease_s = lease_s
         self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = timed_queue()
         self._futures: dict[str, TaskFuture[bytes]] = {}
         self._polled: list[Entry] = []  # the jobs among those whose futures have no callback
@@ -321,7 +322,7 @@ class QueueLoop:
             self._watch = InboxWatch(kv, scheduler.keys.prefix, revision, self._post_changes)
             self._watch.ask()
         if self._lease is None or not self._lease.alive:
-            self._lease = kv.lease(LEASE_S)
+            self._lease = kv.lease(self._lease_s)
             self._lease.on_lost(self._stop_if_cut_off)
         self._commits_at_sync = self.commits
         try:
