@@ -11,10 +11,10 @@ from zcluster.platform.queues import timed_queue
 
 OUTLASTED = """
 import signal, time
-from zcluster.client.shield import Doorbell
+from zcluster.client.shield import ThreadWakeup
 signal.signal(signal.SIGALRM, lambda *_: time.sleep(0.2))
 signal.setitimer(signal.ITIMER_REAL, 0.03)
-assert not Doorbell().wait(0.1)
+assert not ThreadWakeup().wait(0.1)
 """
 
 

@@ -281,33 +281,33 @@ def _has_green_threads() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-class Doorbell:
+class ThreadWakeup:
     """An event for one sleeper. Unlike `threading.Event` it has no lock that a signal handler could find taken.
 
     The sleeper calls `clear`, checks its condition, and then calls `wait`. An interrupted wait therefore loses nothing.
     """
 
-    __slots__ = ("_rings",)
+    __slots__ = ("_tokens",)
 
     def __init__(self) -> None:
-        self._rings: queue.SimpleQueue[None] = timed_queue()
+        self._tokens: queue.SimpleQueue[None] = timed_queue()
 
     def is_set(self) -> bool:
-        return not self._rings.empty()
+        return not self._tokens.empty()
 
     def set(self) -> None:
         """End the current or the next wait. For any thread."""
-        self._rings.put(None)
+        self._tokens.put(None)
 
     def clear(self) -> None:
         with suppress(queue.Empty):
             while self.is_set():
-                self._rings.get_nowait()
+                self._tokens.get_nowait()
 
     def wait(self, seconds: float | None = None) -> bool:
-        """Return whether the bell has rung within `seconds`."""
+        """Return whether it was set within `seconds`."""
         try:
-            self._rings.get(timeout=seconds)
+            self._tokens.get(timeout=seconds)
         except queue.Empty:
             return False
         return True

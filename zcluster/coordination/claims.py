@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.kv.operations import checked_revision
 from zcluster.client.requests import text
-from zcluster.client.shield import Doorbell, reentered, shielded
+from zcluster.client.shield import ThreadWakeup, reentered, shielded
 from zcluster.coordination.acquiring import Acquisition, Taken, describe_holders
 from zcluster.coordination.arguments import HasKV, check_blocking, check_callback, check_client, checked_timeout
 from zcluster.coordination.holdings import Holding, Holdings, holdings_of
@@ -210,7 +210,7 @@ class _Claims(Generic[Guarded]):
         pipelines = holdings.pipelines
         if len(value) > MERGED_VALUE_MAX:
             pipelines = holdings.kv
-        wakeup = asyncio.Event() if self._in_loop else Doorbell()
+        wakeup = asyncio.Event() if self._in_loop else ThreadWakeup()
         try:
             claim = yield from Acquisition(pipelines, queue, line, wakeup, deadline).steps(value, self._ttl)
         except Taken:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from zcluster.client.shield import Doorbell, interruptible, shielded
+from zcluster.client.shield import ThreadWakeup, interruptible, shielded
 from zcluster.errors import Busy, Compacted, LimitReached, NoQuorum, Timeout
 from zcluster.platform.clock import monotonic
 
@@ -62,7 +62,7 @@ class Change(NamedTuple):
 
 
 class Sleep(NamedTuple):
-    """Wait for `seconds`, or until `wakeup` is set: a `Doorbell` or an `asyncio.Event`, to suit the driver."""
+    """Wait for `seconds`, or until `wakeup` is set: a `ThreadWakeup` or an `asyncio.Event`, to suit the driver."""
 
     seconds: float
     wakeup: Any = None
@@ -160,7 +160,7 @@ def _wait(kv: KV, step: Change | Sleep) -> None:
         except LimitReached:
             interruptible(time.sleep, min(POLL_S, step.seconds))
     else:
-        wakeup = step.wakeup or Doorbell()
+        wakeup = step.wakeup or ThreadWakeup()
         interruptible(wakeup.wait, max(0.0, min(step.seconds, threading.TIMEOUT_MAX)))
 
 

@@ -22,7 +22,7 @@ from nats.aio.client import Client as NatsClient
 from zcluster.adapters.nats.address import NatsAddress
 from zcluster.adapters.nats.loop import LateGreeting, NatsLoop
 from zcluster.client.session import CLOSED
-from zcluster.client.shield import Doorbell, interruptible, shielded
+from zcluster.client.shield import ThreadWakeup, interruptible, shielded
 from zcluster.errors import Closed, InvalidInput, NotRunning
 from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
@@ -95,7 +95,7 @@ class Connection:
     def run(self, work: Work[T]) -> T:
         """Run a coroutine in the connection's loop, and block until its result. An interrupt cancels it."""
         future = self.submit(work)
-        ended = Doorbell()
+        ended = ThreadWakeup()
         future.add_done_callback(lambda _: ended.set())
         try:
             interruptible(ended.wait)

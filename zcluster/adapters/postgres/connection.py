@@ -17,7 +17,7 @@ from psycopg.adapt import Transformer
 
 from zcluster.adapters.postgres import servers
 from zcluster.adapters.postgres.address import PostgresAddress
-from zcluster.client.shield import Doorbell
+from zcluster.client.shield import ThreadWakeup
 from zcluster.errors import Error, InvalidInput, LimitReached, NoPermission, StorageError, TooLarge
 from zcluster.transport import liveness
 
@@ -39,13 +39,13 @@ _ARRAY: Final = struct.Struct(">5i").pack
 _NULL: Final = _LENGTH(-1)
 
 
-_parked: Final[list[Doorbell]] = []
+_parked: Final[list[ThreadWakeup]] = []
 
 
 def park_if_forked(forks: int) -> None:
     """Never return in a forked child. Under gevent, threads survive a fork, and would use their parent's sockets."""
     if forks != liveness.forks:
-        _parked.append(Doorbell())
+        _parked.append(ThreadWakeup())
         _parked[-1].wait()
 
 

@@ -24,7 +24,7 @@ from zcluster.base.types import SECOND
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.watch import Reader
 from zcluster.client.log import LOGGER
-from zcluster.client.shield import Doorbell
+from zcluster.client.shield import ThreadWakeup
 from zcluster.client.standing import Receiver
 from zcluster.errors import Compacted
 from zcluster.platform.clock import monotonic, monotonic_ns
@@ -80,9 +80,9 @@ class Monitor:
         self._full_search_at = 0.0
         self._expire_at = 0.0  # no request to remove what has expired is made before this time
         self._listening: object = None  # the connection that has run LISTEN
-        self._leases_changed = Doorbell()
-        self._bell, self._ringer = socket.socketpair()
-        self._ringer.setblocking(False)
+        self._leases_changed = ThreadWakeup()
+        self._wakeup, self._waker = socket.socketpair()
+        self._waker.setblocking(False)
         threading.Thread(target=self._run, name="zcluster-postgres-monitor", daemon=True).start()
         threading.Thread(target=self._end_late_leases, name="zcluster-postgres-leases", daemon=True).start()
 
@@ -90,7 +90,7 @@ class Monitor:
         with self._lock:
             self._leases[lease] = self._session.history.losses
         self._leases_changed.set()
-        self._ring()
+        self._wake()
 
     def watch(self, reader: Reader, asked: Asked) -> None:
         with self._lock:
@@ -112,20 +112,20 @@ class Monitor:
         """Poll soon, because there may be news."""
         if not self._has_news and (self._watches or self._tails):
             self._has_news = True
-            self._ring()
+            self._wake()
 
     def stop(self) -> None:
         self._is_stopped = True
         self._leases_changed.set()
-        self._ring()
+        self._wake()
 
     def _poll_now(self) -> None:
         self._has_news, self._rest_until, self._empty_polls = True, 0, 0
-        self._ring()
+        self._wake()
 
-    def _ring(self) -> None:
+    def _wake(self) -> None:
         with suppress(OSError):
-            self._ringer.send(b"!")
+            self._waker.send(b"!")
 
     # -- the loop -----------------------------------------------------------------------------------------------------
     def _run(self) -> None:
@@ -144,10 +144,10 @@ class Monitor:
                     LOGGER.warning(text, self._session.address.shown, error)
                     is_reported = True
                 self._poll_at = 0
-                Doorbell().wait(min(PAUSE_S_MAX, PAUSE_S_MIN + monotonic() - failing_since))
+                ThreadWakeup().wait(min(PAUSE_S_MAX, PAUSE_S_MIN + monotonic() - failing_since))
         self._session.close()
-        self._bell.close()
-        self._ringer.close()
+        self._wakeup.close()
+        self._waker.close()
 
     def _turn(self) -> None:
         self._renew()
@@ -176,13 +176,13 @@ class Monitor:
             self._session.close()
 
     def _sleep(self, seconds: float, *sockets: int) -> bool:
-        """Wait for the bell or these sockets, and return whether the bell has rung."""
+        """Wait for a wake-up or these sockets, and return whether it was woken."""
         poller = select.poll()
-        for descriptor in (self._bell.fileno(), *sockets):
+        for descriptor in (self._wakeup.fileno(), *sockets):
             poller.register(descriptor, select.POLLIN)
         ready = dict(poller.poll(max(0, seconds) * 1000))
         park_if_forked(self._session.forks)
-        return self._bell.fileno() in ready and bool(self._bell.recv(4096))
+        return self._wakeup.fileno() in ready and bool(self._wakeup.recv(4096))
 
     # -- leases -------------------------------------------------------------------------------------------------------
     def _renew(self) -> None:

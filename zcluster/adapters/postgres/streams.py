@@ -9,7 +9,7 @@ from typing import Any
 
 from zcluster.adapters.postgres.backend import AsyncPostgresBackend, PostgresBackend
 from zcluster.adapters.postgres.requests import read_page
-from zcluster.client.shield import Doorbell
+from zcluster.client.shield import ThreadWakeup
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Steps
 from zcluster.streams.backend import StreamBackend, call
@@ -42,13 +42,13 @@ class PostgresStreams(ClusterStreams):
 
 class _Notice:
     def __init__(self) -> None:
-        self._bell = Doorbell()
+        self._wakeup = ThreadWakeup()
 
     def receive(self, answer: Any) -> None:
-        self._bell.set()
+        self._wakeup.set()
 
     def wait(self, seconds: float) -> bool:
-        return self._bell.wait(seconds)
+        return self._wakeup.wait(seconds)
 
 
 class _AsyncNotice:

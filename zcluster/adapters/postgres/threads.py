@@ -30,7 +30,7 @@ from zcluster.adapters.postgres.writer import Writer
 from zcluster.base.raising import copy_error
 from zcluster.client.log import LOGGER
 from zcluster.client.requests import Ops
-from zcluster.client.shield import Doorbell
+from zcluster.client.shield import ThreadWakeup
 from zcluster.errors import Error, LimitReached
 from zcluster.platform.clock import monotonic
 from zcluster.platform.queues import timed_queue
@@ -63,7 +63,7 @@ class ConnectionThread:
         self._arrivals: queue.SimpleQueue[Request | None] = timed_queue()
         self._waiting: deque[Request] = deque()
         self._is_stopped = False
-        self._stopping = Doorbell()
+        self._stopping = ThreadWakeup()
         self._pause_s = 0.0
         self._contended_until = 0.0
         self._tidy_at: float | None = None

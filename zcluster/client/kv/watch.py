@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from zcluster.base.internals import HidesInternals
 from zcluster.base.raising import copy_error
 from zcluster.client.requests import TIMEOUT_S_MAX
-from zcluster.client.shield import Doorbell, interruptible, shielded, shielded_with_undo
+from zcluster.client.shield import ThreadWakeup, interruptible, shielded, shielded_with_undo
 from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
@@ -154,7 +154,7 @@ class Watch(Reader):
     def __init__(self, feed: Feed, prefix: str, revision: int, previous: bool = False) -> None:
         super().__init__(feed, prefix, revision, previous)
         self._answers: deque[Any] = deque()
-        self._arrived = Doorbell()
+        self._arrived = ThreadWakeup()
         self._ask()
 
     def receive(self, answer: Any) -> None:

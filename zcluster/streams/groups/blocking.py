@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from zcluster.client.kv.transaction import Transaction
-from zcluster.client.shield import Doorbell, reentered, shielded, shielded_with_undo
+from zcluster.client.shield import ThreadWakeup, reentered, shielded, shielded_with_undo
 from zcluster.coordination.arguments import checked_timeout
 from zcluster.coordination.steps import Steps, run
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
@@ -89,7 +89,7 @@ class Group(BaseGroup):
     One thread at a time may consume; any thread may call `stop` or `close`. A pickled or forked copy is a new member.
     """
 
-    _wakeup_type = Doorbell
+    _wakeup_type = ThreadWakeup
 
     def _reset(self) -> None:
         super()._reset()

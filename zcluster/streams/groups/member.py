@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.log import LOGGER
-from zcluster.client.shield import Doorbell
+from zcluster.client.shield import ThreadWakeup
 from zcluster.coordination.claims import holder_name
 from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, current_revision, is_outage
 from zcluster.errors import (
@@ -157,7 +157,7 @@ class Member:
         host: Host | None = None,
         wakeup: AnyWakeup | None = None,
     ) -> None:
-        self.wakeup: AnyWakeup = wakeup or Doorbell()
+        self.wakeup: AnyWakeup = wakeup or ThreadWakeup()
         self.rests = 0
         self.on_warnings: Callable[[list[str]], None] = lambda warnings: None
         self._client = client

@@ -18,7 +18,7 @@ from zcluster.client.kv.watch import Feed, Reader
 
 
 class AnyWakeup(Protocol):
-    """A `Doorbell` or a `LoopWakeup`, for one sleeper. Unlike an event, it is safe to set in a signal handler."""
+    """A `ThreadWakeup` or a `LoopWakeup`, for one sleeper. Unlike an event, it is safe to set in a signal handler."""
 
     def set(self) -> None:
         """End the current or the next sleep. For any thread."""

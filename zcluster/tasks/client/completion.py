@@ -13,7 +13,7 @@ from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION, 
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
-from zcluster.client.shield import Doorbell, interruptible, shielded
+from zcluster.client.shield import ThreadWakeup, interruptible, shielded
 from zcluster.errors import InvalidInput
 from zcluster.platform.clock import monotonic
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED
@@ -35,7 +35,7 @@ class _Waiter:
         self.has_failure = False
         self.timeout = timeout
         self._needed = 1
-        self._wakeup = Doorbell()
+        self._wakeup = ThreadWakeup()
         self._deadline = None
         if timeout is not None:
             self._deadline = monotonic() + timeout
