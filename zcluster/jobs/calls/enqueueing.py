@@ -15,7 +15,7 @@ from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
 from zcluster.client.kv.transaction import pending_put
 from zcluster.client.shield import run_users_code
-from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, is_outage
+from zcluster.coordination.steps import CALL_S, POLL_S, EitherKV, Sleep, Steps, is_outage
 from zcluster.errors import (
     Conflict,
     Error,
@@ -89,7 +89,7 @@ def template_for(function: Function | str, chosen: Options, value_bytes_max: int
     return template_of(function, chosen, value_bytes_max)
 
 
-def store(job: NewJob, kv: Any, timeout: float = CALL_S) -> Any:
+def store(job: NewJob, kv: EitherKV, timeout: float = CALL_S) -> Any:
     """Store a job unless one with its id exists. This is one step, which the facades make directly, for speed.
 
     The result is true if the job was stored. With an async `kv`, it must be awaited.
@@ -307,7 +307,7 @@ def _batches(jobs: Iterable[NewJob], operations_max: int) -> Iterator[list[NewJo
         yield batch
 
 
-def _store_batch(batch: list[NewJob], kv: Any, timeout: float) -> Any:
+def _store_batch(batch: list[NewJob], kv: EitherKV, timeout: float) -> Any:
     transaction = kv.transaction()
     transaction.compare(batch[0].write.key, None)  # the ids are new, so this only guards against a repetition
     for job in batch:

@@ -6,7 +6,7 @@ from collections.abc import Container
 from functools import partial
 from typing import Any, Final
 
-from zcluster.coordination.steps import Steps
+from zcluster.coordination.steps import EitherKV, Steps
 from zcluster.errors import Busy, TooLarge
 from zcluster.jobs.calls.overview import listing, read
 from zcluster.jobs.model import records, retention
@@ -53,12 +53,12 @@ def delete(keys: QueueKeys, refs: list[str]) -> Steps[None]:
                 yield partial(_delete_alone, prefix)
 
 
-def _delete_together(prefixes: list[str], kv: Any, timeout: float) -> Any:
+def _delete_together(prefixes: list[str], kv: EitherKV, timeout: float) -> Any:
     transaction = kv.transaction()
     for prefix in prefixes:
         transaction.delete_prefix(prefix)
     return transaction.commit(timeout)
 
 
-def _delete_alone(prefix: str, kv: Any, timeout: float) -> Any:
+def _delete_alone(prefix: str, kv: EitherKV, timeout: float) -> Any:
     return kv.delete_prefix(prefix, timeout=timeout)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from zcluster.coordination.steps import Steps
+from zcluster.coordination.steps import EitherKV, Steps
 from zcluster.errors import Busy, Error, LimitReached, TooLarge
 from zcluster.jobs.calls import leftovers
 from zcluster.jobs.calls.overview import listing, queue_names, read
@@ -224,7 +224,7 @@ def _commit(writes: list[Write]) -> Steps[bool]:
         return False
 
 
-def transact(writes: list[Write], kv: Any, timeout: float) -> Any:
+def transact(writes: list[Write], kv: EitherKV, timeout: float) -> Any:
     """Commit writes in one transaction. With `writes` bound, this is a step for a blocking or an async store."""
     transaction = kv.transaction()
     for write in writes:
