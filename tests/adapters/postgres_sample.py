@@ -77,12 +77,16 @@ def fill(client: zcluster.Client) -> None:
 
 
 def main() -> None:
+    import psycopg
+
     from zcluster.adapters.postgres.schema import VERSION
 
     with PostgreSQL() as server, tempfile.TemporaryDirectory() as home:
         os.environ["ZCLUSTER_HOME"] = home
         with host_client(server.address(SCHEMA)) as client:
             fill(client)
+            with psycopg.connect(server.url) as connection:
+                client.jobs.options(id="undrained", connection=connection).enqueue(double, 4)
         options = ["--inserts", "--no-owner", "--no-privileges", f"--schema={SCHEMA}"]
         dump = subprocess.run([PROGRAMS / "pg_dump", *options, server.url], capture_output=True, text=True, check=True)
     lines = [line for line in dump.stdout.splitlines() if line and not line.startswith(("--", "\\"))]

@@ -11,7 +11,7 @@ from tests.adapters.postgres_server import new_schema
 from zcluster.objects import Replicated
 
 pytestmark = pytest.mark.slow
-VERSIONS = [1]
+VERSIONS = [1, 2]
 
 
 def test_the_present_version_has_a_sample(postgres):
@@ -43,4 +43,6 @@ def test_a_stored_schema_opens_whole_and_goes_on(postgres, version):
 
         with client.jobs.run(postgres_sample, skip_delays=True):
             assert [client.jobs.get(job).result(60) for job in ("double", "trial")] == [42, "paid"]
+            if version >= 2:
+                assert client.jobs.get("undrained").result(60) == 8
         assert client.kv.get("trials") == b"1"
