@@ -34,6 +34,7 @@ CHOSEN = {
         "e2e/store/test_shared_state.py::test_watches_tell_every_change_once_while_leaders_die",
         "e2e/interruptions/test_timers.py::test_timers_disturb_no_other_call_thread_lease_or_watch",
         "e2e/interruptions/test_timers.py::test_an_exception_that_cannot_be_deferred_applies_no_write_twice_and_swaps_no_answer",
+        "e2e/interruptions/test_timers.py::test_such_an_exception_leaves_no_lock_held_while_a_lane_is_opened",
     ],
     "coordination.md": [
         "e2e/coordination/test_coordination.py::test_holder_that_hangs_loses_its_turn_and_can_do_no_harm"

@@ -185,7 +185,11 @@ class Lanes:
             return None
         lane = self._opening.pop(replica, None)
         if lane is None:
-            self._connect(replica)
+            try:
+                self._connect(replica)
+            except BaseException:
+                self._channel.release_leaked_lock()
+                raise
         elif lane.is_accepted():
             return lane
         elif lane.has_ended:  # the node has as many lanes as it may

@@ -172,6 +172,19 @@ def test_an_exception_that_cannot_be_deferred_applies_no_write_twice_and_swaps_n
     assert any(lease in getattr(source, "all_leases", list)() for source in keeper_of_lease)
 
 
+@socket_may_be_dropped
+def test_such_an_exception_leaves_no_lock_held_while_a_lane_is_opened(directory):
+    for step in itertools.count(1):
+        with zcluster.connect(directory) as client:
+            connection = client.kv.backend._connected()
+            client.kv.put("lane", b"", timeout=WAIT_S)  # the second call connects a lane
+            assert raise_at(step, lambda: client.kv.put("lane", b"", timeout=WAIT_S))
+            assert not connection.channel.is_entered(), step
+            if connection._lanes._opening:
+                break
+    assert step > 10
+
+
 def test_a_watch_says_so_if_such_an_exception_may_have_cost_it_changes(client, monkeypatch):
     def fail(*arguments):
         raise MemoryError
