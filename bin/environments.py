@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+CONSTRAINTS = ROOT / "constraints.txt"
 
 
 @contextmanager
@@ -24,16 +25,25 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 def make_environment(
-    directory: Path, requirements: Sequence[str], python: str = sys.executable, without_dependencies: Sequence[str] = ()
+    directory: Path,
+    requirements: Sequence[str],
+    python: str = sys.executable,
+    without_dependencies: Sequence[str] = (),
+    *,
+    pinned: bool = False,
 ) -> Path:
     """Create an environment with `requirements`, unless it exists, and return its interpreter.
 
-    The packages in `without_dependencies` are added whatever versions they ask for.
+    The packages in `without_dependencies` are added whatever versions they ask for. With `pinned`, the versions are
+    those of constraints.txt.
 
     Raises: CalledProcessError.
     """
     interpreter, stamp = directory / "bin" / "python", directory / "stamp"
     wanted = repr((os.path.realpath(python), directory, requirements, without_dependencies))
+    if pinned:
+        wanted += CONSTRAINTS.read_text()
+        requirements = [f"--constraint={CONSTRAINTS.name}", *requirements]  # uv would split a full path at its spaces
     with locked(directory):
         if not (interpreter.exists() and stamp.exists() and stamp.read_text() == wanted):
             _install(directory, requirements, python, without_dependencies)
@@ -42,7 +52,7 @@ def make_environment(
 
 
 def _install(directory: Path, requirements: Sequence[str], python: str, without_dependencies: Sequence[str]) -> None:
-    interpreter = directory / "bin" / "python"
+    interpreter = directory.absolute() / "bin" / "python"
     print(f"installing packages in {directory}", flush=True)
     uv = shutil.which("uv", path=f"{ROOT / '.venv' / 'bin'}:{os.environ.get('PATH', '')}")
     if uv:  # ten times as fast as pip
@@ -52,7 +62,7 @@ def _install(directory: Path, requirements: Sequence[str], python: str, without_
         subprocess.run([python, "-m", "venv", "--clear", directory], check=True)
         install = [interpreter, "-m", "pip", "install", "-qq", "--disable-pip-version-check", "--no-input"]
         install.append("--no-compile")
-    subprocess.run([*install, *requirements], check=True)
+    subprocess.run([*install, *requirements], cwd=ROOT, check=True)
     if without_dependencies:
         subprocess.run([*install, "--no-deps", *without_dependencies], check=True)
 

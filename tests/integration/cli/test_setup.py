@@ -35,6 +35,7 @@ class Setup:
         root.mkdir()
         self.pyproject = root / "pyproject.toml"
         self.pyproject.write_text("one")
+        (root / "constraints.txt").write_text("one")
         self.stamp = root / ".venv" / ".zcluster-setup"
         self.unfinished = root / ".venv" / ".zcluster-unfinished"
         self.steps: list[str] = []
@@ -65,6 +66,7 @@ class Setup:
             return
         installer = command[command.index("-m") + 1]
         extra = command[-1].removeprefix(str(self.root))
+        assert ("constraints.txt" in command) == bool(extra)
         self.steps.append(f"{installer} {extra}".strip())
         if installer == "uv" and not self.uv_works:
             raise self.module.SetupFailed("no index")
@@ -98,6 +100,14 @@ def test_a_changed_pyproject_is_installed_anew_into_what_is_there(setup: Setup) 
     assert setup() == (0, ["uv [dev]"])
     assert setup.said[-3] == "pyproject.toml has changed"
     assert setup() == (0, [])
+
+
+def test_changed_constraints_are_installed_for_the_tests_only(setup: Setup) -> None:
+    setup("--test")
+    (setup.root / "constraints.txt").write_text("two")
+    assert setup() == (0, [])
+    assert setup("--test") == (0, ["pip [test]"])
+    assert setup("--test") == (0, [])
 
 
 def test_the_distribution_of_the_old_name_goes_before_the_new_one_comes(setup: Setup) -> None:
