@@ -28,6 +28,8 @@ def pytest_unconfigure(config):
 def seconds_max(config) -> float:
     if seconds := os.environ.get("ZCLUSTER_TEST_SECONDS"):
         return float(seconds)
+    if os.environ.get("ZCLUSTER_TEST_POINTS") == "all":  # one test then repeats its work for each file operation
+        return 10 * SECONDS_MAX
     return QUICK_SECONDS_MAX if config.getoption("quick", False) else SECONDS_MAX
 
 

@@ -2,7 +2,8 @@
 
 `--quick` keeps the unit tests that are not marked `slow` or listed in NEED_NUMPY, and the tests in CHOSEN. All of them
 must pass with only the `test` extra of pyproject.toml installed.
-`--passed FILE` leaves out the tests that the file lists, and adds each test that passes to it.
+`--passed FILE` leaves out the tests that the file lists, and adds each test that passes to it. If another Python has
+written the file, add `--repeat-unit`: the unit tests then run again, except for those of PURE_CORES.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ import pytest
 from zcluster import platform
 
 UNIT = "tests/unit/"
+PURE_CORES = tuple(f"{UNIT}{name}/" for name in ("checker", "consensus", "machines", "node", "storage"))
+"""One Python is enough for these tests, because the simulations run the same code on another."""
 NEED_NUMPY = {
     "tests/unit/jobs/test_results.py",
     "tests/unit/mapreduce/test_keys.py",
@@ -107,6 +110,7 @@ _outcomes: dict[str, bool] = {}
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="only fast unit tests, and a few others for each feature")
     parser.addoption("--passed", metavar="FILE", help="leave out the tests listed in FILE, and add those that pass")
+    parser.addoption("--repeat-unit", action="store_true", help="despite --passed, except for the pure cores")
 
 
 def _chosen_ids() -> set[str]:
@@ -144,10 +148,18 @@ def _left_out_of_quick_run(items) -> set[str]:
     return left_out
 
 
+def _already_passed(option) -> list[str]:
+    if not option.passed or not Path(option.passed).exists():
+        return []
+    tests = Path(option.passed).read_text().splitlines()
+    if option.repeat_unit:
+        return [test for test in tests if test.startswith(PURE_CORES) or not test.startswith(UNIT)]
+    return tests
+
+
 def pytest_collection_modifyitems(config, items):
     left_out = _left_out_of_quick_run(items) if config.option.quick else set()
-    if (passed := config.option.passed) and Path(passed).exists():
-        left_out.update(Path(passed).read_text().splitlines())
+    left_out.update(_already_passed(config.option))
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid in left_out])
     items[:] = [item for item in items if item.nodeid not in left_out]
 

@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -106,39 +107,66 @@ def test_help_of_the_tests_needs_no_set_up_and_lists_every_setting(tmp_path: Pat
     assert settings <= set(re.findall(r"^    (ZCLUSTER_TEST_[A-Z]+)=", done.stdout, re.MULTILINE))
 
 
-CI_STEPS = ("test", "check-packages", "docs", "differential", "released-programs", "test--all")
+CI_STAGES = {
+    "newcomer": "newcomer --passed=*",
+    "portable": "test --portable hidden",
+    "downloads": "test --libraries --collect-only*",
+    "static": "check --no-tests",
+    "bytecode": "test --collect-only*",
+    "docs": "docs",
+    "libraries": "test --libraries fail",
+    "newest": "check-packages wheel git uv",
+    "computing": "test tests/sim tests/crash tests/unit * --repeat-unit fail",
+    "differential": "differential --quick --conda",
+    "released": "released-programs --quick",
+    "rest": "test --ignore=tests/sim --ignore=tests/crash --ignore=tests/unit * fail",
+}
+"""A pattern for each stage's call, as the stand-ins of `run_ci` note it."""
+STAND_IN = """
+call=$(echo "${0##*/}" "$@" $HIDDEN $ZCLUSTER_TEST_SKIPS)
+echo "$call" >>calls
+case $call in $FAILING) echo "1 failed in 1s"; exit 3 ;; esac
+echo "1 passed in 1s"
+"""
 
 
-@pytest.mark.parametrize("failing", [(), *((step,) for step in CI_STEPS), CI_STEPS], ids=" ".join)
-def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Path, failing: tuple[str, ...]) -> None:
-    for name in (".ci", "bin"):
-        (tmp_path / name).mkdir()
-    shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci" / "run")
-    stand_ins = {
-        "install": "echo /bin/sh",  # the real one changes the machine. The shell stands in for Python
-        "newcomer": 'exec .ci/without-optional /bin/sh bin/test "$@"',
-        "without-optional": 'echo hidden; exec "$@"',
+def run_ci(root: Path, *arguments: str, failing: str = "") -> tuple[int, list[str], list[str]]:
+    """Run .ci/run with stand-ins for all that it calls. Returns its exit code, its lines, and the calls."""
+    scripts = {
+        ".ci/install": "echo /bin/sh",  # the real one changes the machine. The shell stands in for Python
+        ".ci/without-optional": 'HIDDEN=hidden exec "$@"',
+        ".ci/newcomer": STAND_IN,
     }
-    for name, text in stand_ins.items():
-        (tmp_path / ".ci" / name).write_text(f"#!/bin/sh\n{text}\n")
-        (tmp_path / ".ci" / name).chmod(0o755)
-    for step in CI_STEPS[:-1]:
-        (tmp_path / "bin" / step).write_text(
-            f'echo {step} "$@" $ZCLUSTER_TEST_SKIPS\n'
-            f'[ "$1" = --all ] && exit {3 if "test--all" in failing else 0}\n'
-            f"exit {3 if step in failing else 0}\n"
-        )
-    done = subprocess.run([str(tmp_path / ".ci" / "run")], capture_output=True, text=True, check=False)
-    hidden, first, *others, last = done.stdout.splitlines()
-    passed = first.removeprefix("test ")
-    assert (hidden, passed.partition("=")[0], last) == ("hidden", "--passed", f"test --all {passed} fail")
-    tests = ["released-programs --quick", f"test --computing {passed} fail", "test --libraries fail", "test --portable"]
-    assert sorted(others) == ["check-packages wheel git uv", "differential --quick --conda", "docs", "hidden", *tests]
-    assert done.returncode == (3 if "test--all" in failing else int(bool(failing)))
-    assert ("bin/check-packages" in done.stderr) == ("check-packages" in failing)
-    assert ("bin/test --computing" in done.stderr) == ("test" in failing)
-    done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (3 if "test" in failing else 0, "test -k x fail\n")
+    for name in ("test", "check", "check-packages", "docs", "differential", "released-programs"):
+        scripts[f"bin/{name}"] = STAND_IN
+    for name, text in scripts.items():
+        (root / name).parent.mkdir(exist_ok=True)
+        (root / name).write_text(f"#!/bin/sh\n{text}\n")
+        (root / name).chmod(0o755)
+    command = [shutil.copy(ROOT / ".ci" / "run", root / ".ci"), *arguments]
+    done = subprocess.run(command, env=os.environ | {"FAILING": failing}, capture_output=True, text=True, check=False)
+    assert done.stderr == ""
+    return done.returncode, done.stdout.splitlines(), (root / "calls").read_text().splitlines()
+
+
+@pytest.mark.parametrize("failing", ["none", *CI_STAGES])
+def test_ci_runs_and_times_every_stage_and_fails_with_any(tmp_path: Path, failing: str) -> None:
+    code, lines, calls = run_ci(tmp_path, failing=CI_STAGES.get(failing, ""))
+    order = [name for call in calls for name, pattern in CI_STAGES.items() if fnmatch(call, pattern)]
+    assert sorted(order) == sorted(CI_STAGES) == sorted(re.findall(r"stage_(\w+)\(", (ROOT / ".ci/run").read_text()))
+    assert order.index("newcomer") < order.index("computing") < order.index("rest")
+    verdicts = dict(re.findall(r"^(\w+) +(ok|FAILED) +\d+ s", "\n".join(lines), re.MULTILINE))
+    assert verdicts == {name: "FAILED" if name == failing else "ok" for name in CI_STAGES}
+    endings = {"none": (0, "1 passed in 1s"), "rest": (3, "1 failed in 1s")}
+    assert (code, lines[-1]) == endings.get(failing, (1, f".ci/run: failed: {failing}; see the lines above"))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "call"),
+    [("docs", "docs"), ("libraries -k x", "test --libraries -k x fail"), ("-k x", "test -k x fail")],
+)
+def test_ci_runs_one_stage_or_chosen_tests(tmp_path: Path, arguments: str, call: str) -> None:
+    assert run_ci(tmp_path, *arguments.split(), failing="*") == (3, ["1 failed in 1s"], [call])
 
 
 def test_ci_installs_system_packages_in_one_script_only() -> None:
