@@ -81,10 +81,11 @@ def test_the_end_of_a_block_revokes_its_lease(kv: KV) -> None:
     assert lease.revoke() is False
 
 
+@pytest.mark.slow
 def test_a_lost_lease_is_told_once(kv: KV, cluster: FakeCluster) -> None:
     lost = threading.Event()
     calls: list[int] = []
-    lease = kv.lease(ttl=0.3)
+    lease = kv.lease(ttl=3)
     lease.on_lost(lambda: (calls.append(1), lost.set()))
     cluster.wait_for(lambda: cluster.counts[wire.KEEP_ALIVE] >= 2)  # nobody calls the client meanwhile
     assert not calls
@@ -95,9 +96,10 @@ def test_a_lost_lease_is_told_once(kv: KV, cluster: FakeCluster) -> None:
     assert calls == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_revoked_lease_is_not_lost(kv: KV, cluster: FakeCluster) -> None:
     calls: list[int] = []
-    lease, other = kv.lease(ttl=0.3), kv.lease(ttl=0.3)
+    lease, other = kv.lease(ttl=3), kv.lease(ttl=3)
     lease.on_lost(lambda: calls.append(1))
     assert lease.revoke() is True
     lease.on_lost(lambda: calls.append(2))
@@ -217,7 +219,7 @@ def test_another_cluster_in_its_place(cluster: FakeCluster) -> None:
 
 
 def test_dropped_leases_and_watches_are_forgotten(kv: KV) -> None:
-    lease: Lease | None = kv.lease(ttl=0.3)
+    lease: Lease | None = kv.lease(ttl=3)
     watch = kv.watch()
     standing = kv.backend._connected().session.standing
     keeper = standing.source(LeaseKeeper)

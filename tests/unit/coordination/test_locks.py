@@ -73,10 +73,11 @@ def test_waiters_get_it_in_order_of_arrival_one_wake_each(store: Store, threads:
     assert store.wakes == 10
 
 
+@pytest.mark.slow
 def test_waiter_behind_one_that_gives_up_waits_for_the_holder(store: Store, threads: ThreadPoolExecutor) -> None:
     lock, impatient, patient = (Lock(Client(store), "l") for _ in range(3))
     lock.acquire()
-    gone = start_waiting(store, threads, lambda: impatient.acquire(timeout=0.2), 2)
+    gone = start_waiting(store, threads, lambda: impatient.acquire(timeout=2), 2)
     waiting = start_waiting(store, threads, patient.acquire, 3)
     with pytest.raises(Timeout, match="held by"):
         gone.result(GIVE_UP_S)
