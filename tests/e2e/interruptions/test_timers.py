@@ -180,7 +180,7 @@ def test_such_an_exception_leaves_no_lock_held_while_a_lane_is_opened(directory)
             client.kv.put("lane", b"", timeout=WAIT_S)  # the second call connects a lane
             assert raise_at(step, lambda: client.kv.put("lane", b"", timeout=WAIT_S))
             assert not connection.channel.is_entered(), step
-            if connection._lanes._opening:
+            if connection._lanes._opening or connection._lanes._calls_without > 0:  # portable mode gets no lane
                 break
     assert step > 10
 
