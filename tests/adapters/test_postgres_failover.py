@@ -185,6 +185,29 @@ def test_a_repeated_enqueue_is_not_acknowledged_before_the_standby_has_the_job(s
     assert [repeat.result() for repeat in repeats] == ["repeated"] * 2
 
 
+def test_calls_that_find_their_work_done_do_it_again_if_a_promotion_loses_it(stack):
+    standby = stack.enter_context(replicated())
+    schema = new_schema()
+    address = with_first_host(standby.primary.port, standby.address(schema))
+    first, second, third = (stack.enter_context(zcluster.connect(f"{address}&application_name={n}")) for n in range(3))
+    threads = stack.enter_context(ThreadPoolExecutor())
+    stack.enter_context(mock.patch.object(steps, "CALL_S", WAIT_S))
+    first.jobs.options(id="unwanted").enqueue("shop:order", 0)
+    standby.cut_off()
+    with zcluster.connect(f"{address}&options=-c%20synchronous_commit%3Dlocal") as unconfirmed:
+        lost = unconfirmed.jobs.options(unique="text").enqueue("shop:order", 1)
+        unconfirmed.jobs.get("unwanted").cancel()
+    enqueue = threads.submit(second.jobs.options(unique="text").enqueue, "shop:order", 1)
+    cancel = threads.submit(third.jobs.get("unwanted").cancel)
+    assert not wait([enqueue, cancel], CHANCE_S).done
+    standby.primary.abort()
+    standby.promote()
+    assert enqueue.result().id != lost.id
+    assert enqueue.result().info().state == "waiting"
+    assert cancel.result()
+    assert first.jobs.get("unwanted").info().state == "cancelled"
+
+
 @pytest.mark.deep
 def test_a_client_goes_on_after_a_promotion_has_lost_its_migration(stack):
     standby = stack.enter_context(replicated())

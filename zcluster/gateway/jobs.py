@@ -27,8 +27,8 @@ from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.receipts import ReceiptSlot
 from zcluster.gateway.tokens import Rights
 from zcluster.gateway.values import Arguments, Input, check_plain, jsonable
-from zcluster.jobs.calls import enqueueing, holders, quota, single_job
-from zcluster.jobs.calls.overview import read
+from zcluster.jobs.calls import enqueueing, holders, outbox, quota, single_job
+from zcluster.jobs.calls.overview import confirm_read, read
 from zcluster.jobs.calls.single_job import Handle
 from zcluster.jobs.model import django_tasks, records
 from zcluster.jobs.model.info import JobInfo
@@ -144,7 +144,7 @@ def _store(caller: Caller, job: NewJob, queue: str, chosen: Options) -> Steps[di
             return {"id": job.id, "queue": queue}
         holder = holder or job.id
         function = yield from _function_of(queue, holder)
-        if function is None:
+        if function is None or not (yield from confirm_read(keys.jobs + holder)):
             continue
         if not caller.readable.allows(f"jobs/{function}"):
             raise Conflict("a job of another function has this `id` or `unique` text; choose another")
@@ -167,6 +167,7 @@ async def _find(exchange: Exchange, rights: Rights, action: str) -> Handle:
         raise forbidden(action, "jobs/")
     kv = exchange.client.kv
     queue = await run_async(kv, single_job.find(job_id, exchange.query.queue))
+    job_id, _ = await run_async(kv, outbox.read_job(QueueKeys(queue), job_id))
     function = await run_async(kv, _function_of(queue, job_id))
     if function is None:
         raise UnknownJob(f"the job {job_id!r} is no longer kept")

@@ -247,7 +247,7 @@ async def replay_or(decide: Callable[[ReceiptSlot | None], Awaitable[Any]], slot
     """Return the answer of an existing receipt, or else call `decide`. The job may be gone when a request repeats."""
     if slot is not None:
         stored = await slot.caller.kv.get(slot.key)
-        if stored is not None:
+        if stored is not None and await slot.caller.kv.backend.confirm_read(slot.key, stored, CALL_S):
             return slot.answer_in(stored)
     return await decide(slot)
 

@@ -150,6 +150,13 @@ class BasePostgresBackend(BaseBackend):
         """Run a function that only reads."""
         return self.wait(self.link().reads, Request(read), timeout)
 
+    def confirm_read(self, key: str, value: bytes | None, timeout: float) -> Any:
+        if not self.link().reads.session.has_standby:
+            return super().confirm_read(key, value, timeout)
+        request = Request(partial(requests.confirm_read, key.encode(), value))
+        request.is_sent = True  # an earlier call's write is in doubt
+        return self.wait(self.link().writes, request, timeout)
+
     def _submit(self, thread: ConnectionThread, request: Request) -> None:
         self._pending.add(request)
         if self._is_closed:

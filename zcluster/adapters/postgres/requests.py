@@ -92,6 +92,12 @@ def read_alone(op: Op, session: Session) -> Any:
     return [page, False] if code == wire.OP_LIST else [page, None, state.revision, NO_REPLICA]
 
 
+def confirm_read(key: bytes, value: bytes | None, session: Session) -> bool:
+    state, rows = session.read("list_keys", key, key + b"\0", 1)
+    session.confirm(state)
+    return bool(rows) and value in (None, rows[0][1])
+
+
 class StoredValue(NamedTuple):
     value: bytes
     create_revision: int

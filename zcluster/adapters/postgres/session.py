@@ -126,6 +126,7 @@ class Session:
     """A connection for one thread, which is replaced after a failure.
 
     Attributes:
+        has_standby: At the latest read, commits waited for a standby.
         has_written: There may be something to prune. Its thread resets this.
         cutoff_ms: The present read began before this time of the server, so it may return what has expired since.
         problem: The reason of the latest failure, until a request succeeds.
@@ -137,6 +138,7 @@ class Session:
         self.history = history
         self.forks = liveness.forks
         self.connection: Connection | None = None
+        self.has_standby = False
         self.has_written = False
         self.problem = ""
         self.cutoff_ms = math.inf
@@ -239,6 +241,7 @@ class Session:
         rows = self._query(statement, (*parameters, due_from_ms) if version > 1 else parameters)
         size = len(State._fields)
         state = State._make(rows[0][:size])
+        self.has_standby = state.has_standby
         if self._has_lost(before, state):
             return self.read(function, *parameters, due_from_ms=due_from_ms, with_due=with_due)
         if not any(column is not None for column in rows[0][size:]):

@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 _NO_LEADER = "only a zcluster cluster answers this request"
 
 
+async def _true() -> bool:
+    return True
+
+
 class BaseBackend(ABC):
     """The members that never wait, and so are the same for threads and event loops.
 
@@ -49,6 +53,14 @@ class BaseBackend(ABC):
     queued_waiters_max: int | None = None
     shares_revisions: bool = False
     outbox: Outbox | None = None
+
+    def confirm_read(self, key: str, value: bytes | None, timeout: float) -> Any:
+        """Return whether a key that was read still has this value (None: any), and keeps it through a failover.
+
+        Call this before a read's result stands for a successful write. Only a store whose reads can be ahead of its
+        standby asks again. An async backend returns an awaitable.
+        """
+        return _true() if isinstance(self, AsyncBackend) else True
 
     def operations_max(self) -> int:
         """Return how many comparisons and operations are sure to fit into a transaction.

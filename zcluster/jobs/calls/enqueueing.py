@@ -28,7 +28,7 @@ from zcluster.errors import (
 from zcluster.jobs import options
 from zcluster.jobs.calls import declarations, outbox, quota
 from zcluster.jobs.calls.holders import named_writes, taken_warning, unique_holder
-from zcluster.jobs.calls.overview import read
+from zcluster.jobs.calls.overview import confirm_read, read
 from zcluster.jobs.calls.single_job import Handle, named_queues
 from zcluster.jobs.model import definition, records
 from zcluster.jobs.model.definition import DEFAULT_QUEUE, Function, JobSpec
@@ -147,7 +147,9 @@ def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enq
     while True:
         holder, writes = yield from named_writes(job, keys, chosen.unique)
         if holder and chosen.transaction is None:
-            return Enqueued(holder)
+            if (yield from confirm_read(keys.jobs + holder)):
+                return Enqueued(holder)
+            continue
         if chosen.transaction is not None:
             earlier = holder_in_transaction(chosen, keys, holder)
             if earlier is not None:

@@ -60,6 +60,11 @@ def read(key: str) -> Steps[bytes | None]:
     return value
 
 
+def confirm_read(key: str, value: bytes | None = None) -> Steps[bool]:
+    """See `BaseBackend.confirm_read`."""
+    return bool((yield lambda kv, timeout: kv.backend.confirm_read(key, value, timeout)))
+
+
 def listing(prefix: str, after: str | None = None, limit: int | None = None) -> Steps[dict[str, bytes]]:
     """Return up to `limit` keys with this prefix and their values, in order, from behind the key `after`."""
     pairs: dict[str, bytes] = yield lambda kv, timeout: kv.list(prefix, after=after, limit=limit, timeout=timeout)

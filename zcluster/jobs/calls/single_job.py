@@ -27,6 +27,7 @@ from zcluster.errors import (
 from zcluster.jobs import options
 from zcluster.jobs.calls import declarations, messages, outbox, quota
 from zcluster.jobs.calls.overview import (
+    confirm_read,
     has_compensations,
     listing,
     live_runners,
@@ -383,10 +384,12 @@ def _update(job: Handle, decide: Callable[[StoredJob], Steps[Write | bool]]) -> 
         True once the write is committed, or else the answer of `decide`.
     """
     while True:
-        write = yield from decide((yield from load(job)))
+        stored = yield from load(job)
+        write = yield from decide(stored)
         if isinstance(write, bool):
-            return write
-        if (yield partial(quota.transact, [write])):
+            if not write or (yield from confirm_read(QueueKeys(job.queue).jobs + stored.id, stored.value)):
+                return write
+        elif (yield partial(quota.transact, [write])):
             return True
 
 
