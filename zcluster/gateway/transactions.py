@@ -201,7 +201,8 @@ async def _attempt(
     """Return the answer if this attempt has decided, the receipt if another has, and None to try again."""
     snapshot = await _read(client, plan, slot, is_first=attempt == 0)
     if slot is not None and slot.key in snapshot.keys and snapshot.keys[slot.key].value is not None:
-        return snapshot.keys[slot.key]
+        is_confirmed = await client.kv.backend.confirm_read(slot.key, None, CALL_S)
+        return snapshot.keys[slot.key] if is_confirmed else None
     failed = [condition for condition in plan.conditions if not condition.holds(snapshot.keys[condition.key])]
     succeeded = not failed
     operations = plan.otherwise
