@@ -31,7 +31,7 @@ ONE_ON_ETCD, TWO_ON_ETCD = "zcluster-host", "zcluster-hosts"
 EMPTY_JOBS, NAPS_PER_HOST, RECORDS = 10_000, 60, 20
 NAP_S = 0.1
 SLOW_COMMIT_MS, WRITERS = 80, 16
-SLOW_BACKLOG = 20_000
+SLOW_BACKLOG = 50_000
 
 BACKLOG = "empty jobs per second from a backlog"
 NAPS = f"jobs per second that each sleep {NAP_S * 1000:.0f} ms"

@@ -18,5 +18,7 @@ batch, and takes the turn before it loads. So a client normally holds no lock wh
     servers             the order in which the servers of an address are tried
     schema              creates, checks and upgrades the schema of the .sql files
     loading, dumping    fill and read a whole schema in one transaction, for a restore and a backup
+    outbox              jobs from an application's own transaction
+    capacity            the server's limit of connections, for `doctor`
     address             the postgresql:// address
 """

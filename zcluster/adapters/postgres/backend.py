@@ -150,6 +150,9 @@ class BasePostgresBackend(BaseBackend):
         """Run a function that only reads."""
         return self.wait(self.link().reads, Request(read), timeout)
 
+    def commit_seconds(self) -> float:
+        return self.link().writes.session.commit_s or 0.0
+
     def confirm_read(self, key: str, value: bytes | None, timeout: float) -> Any:
         if not self.link().reads.session.has_standby:
             return super().confirm_read(key, value, timeout)

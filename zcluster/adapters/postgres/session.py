@@ -126,6 +126,7 @@ class Session:
     """A connection for one thread, which is replaced after a failure.
 
     Attributes:
+        commit_s: The time of the quickest of its last commits.
         has_standby: At the latest read, commits waited for a standby.
         has_written: There may be something to prune. Its thread resets this.
         cutoff_ms: The present read began before this time of the server, so it may return what has expired since.
@@ -138,6 +139,7 @@ class Session:
         self.history = history
         self.forks = liveness.forks
         self.connection: Connection | None = None
+        self.commit_s: float | None = None
         self.has_standby = False
         self.has_written = False
         self.problem = ""
@@ -273,7 +275,7 @@ class Session:
 
     def shares_commits(self) -> bool:
         """Return whether the schema lets writers share a commit, and no recent commit was too fast for that to pay."""
-        return self.open().version > 1 and min(self._commit_times, default=math.inf) >= SLOW_COMMIT_S
+        return self.open().version > 1 and (self.commit_s is None or self.commit_s >= SLOW_COMMIT_S)
 
     def write(self, function: str, *parameters: Parameter) -> list[int] | None:
         """Call a function that returns a `reply`, and commit. Return the outcome, or None for a posted batch."""
@@ -285,6 +287,7 @@ class Session:
             return None
         if reply.has_written:
             self._commit_times.append(monotonic() - began - reply.server_s)
+            self.commit_s = min(self._commit_times)
             self._confirmed = reply.era, reply.commits
         try:
             self._has_lost(before, reply)

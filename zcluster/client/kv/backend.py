@@ -54,6 +54,10 @@ class BaseBackend(ABC):
     shares_revisions: bool = False
     outbox: Outbox | None = None
 
+    def commit_seconds(self) -> float:
+        """Return the time that even the smallest commit has recently needed, or 0 if that is not measured."""
+        return 0.0
+
     def confirm_read(self, key: str, value: bytes | None, timeout: float) -> Any:
         """Return whether a key that was read still has this value (None: any), and keeps it through a failover.
 

@@ -143,6 +143,7 @@ class QueueLoop:
         self._count_workers = count_workers
         self._board = board
         self._lease_s = lease_s
+        self._gather_until = 0.0
         self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = timed_queue()
         self._futures: dict[str, TaskFuture[bytes]] = {}
         self._polled: list[Entry] = []  # the jobs among those whose futures have no callback
@@ -266,11 +267,16 @@ class QueueLoop:
         self._act()
         poll_s = self._observe()
         self.registered.set()
+        gather_s = self._gather_until - monotonic()
+        if gather_s > 0 and scheduler.workload.has_short_runs():  # a slow commit would store only the first of them
+            return gather_s
         batch = scheduler.plan(time.time_ns())
         if batch is not None:
             self._commit(batch)
             if self._lease is not None and self._lease.alive:  # after a long pause, the claims may have been taken back
                 self._act()
+            commit_ns = int(self._kv.backend.commit_seconds() * SECOND)
+            self._gather_until = monotonic() + scheduler.workload.adapt_to_commit(commit_ns) / SECOND
             self._maybe_publish()
             return 0.0
         if self._maybe_publish():  # a neighbour may have changed before it could know that this queue waits

@@ -18,6 +18,8 @@ from zcluster.jobs.model.transitions import FRESH_CLAIM, NotStarted, Outcome, Po
 
 SLOT: Final = 8 * MS
 """The work that is claimed for each worker. A job counts as its function's measured duration, at most as this."""
+AHEAD_MAX: Final = 80 * MS
+"""Where a commit takes longer than SLOT, short jobs are claimed for the time of a commit, up to this."""
 WEIGHT_MIN: Final = SLOT // 256
 STUCK: Final = 250 * MS
 """Jobs that were claimed ahead as short ones, and are still there after this long, are given back."""
@@ -98,6 +100,7 @@ class Workload:
         self.touched: dict[str, None] = {}
         self.pools = {name: name if policy.overlap > 1 else SHARED for name, policy in policies.items()}
         self._loads = dict.fromkeys(self.pools.values(), 0)
+        self._ahead = SLOT
         self._runner_id = runner_id
         self._policies = policies
         self._never_ahead = {
@@ -117,7 +120,16 @@ class Workload:
         duration = self._durations.get(function, SLOT)
         if duration >= SLOT or function in self._never_ahead:
             return SLOT
-        return duration if duration > WEIGHT_MIN else WEIGHT_MIN
+        weight = duration * SLOT // self._ahead
+        return weight if weight > WEIGHT_MIN else WEIGHT_MIN
+
+    def adapt_to_commit(self, duration: int) -> int:
+        """Take the time that a commit of the store needs, and return how long the next may wait for short runs."""
+        self._ahead = min(max(duration, SLOT), AHEAD_MAX)
+        return self._ahead - SLOT
+
+    def has_short_runs(self) -> bool:
+        return self._stuck_at() != NEVER
 
     def room(self, workers: int) -> dict[str, int]:
         """Return the weight that each pool can still take."""
