@@ -124,6 +124,15 @@ def test_cancelled_writer_whose_copy_is_taken_gets_its_outcome(place):
     assert client.stream("log").info().end == 1
 
 
+def test_writer_of_a_hot_key_waits_only_briefly_for_its_like(place):
+    import psycopg
+
+    place.connect()
+    with psycopg.connect(place.server.url) as other:
+        other.execute(f"select pg_advisory_xact_lock(2053336181, '{place.name}.upkeep'::regclass::int4)")
+        assert place.sql("select true from $.take_long_turn()") == [(True,)]
+
+
 def write_at_random(client, name):
     """Return what each write was told: the revision of its key, None if it was refused, or "unknown"."""
     chance = random.Random(name)
@@ -263,6 +272,17 @@ def test_writers_remove_expired_keys_that_nobody_reads(place, monkeypatch):
     client = place.connect()
     client.kv.put("brief", b"", ttl=0.2)
     until(lambda: client.kv.put("a", b"") and place.sql("select start from $.keys") == [(b"a",)])
+
+
+def test_one_commit_removes_what_has_expired_and_takes_waiting_writers_along(place):
+    with place.connect() as writer:
+        fill(writer)
+    reader, writer = place.connect(), place.connect()
+    place.sql("update $.keys set expires_ms = 1 where ttl_ms > 0; alter table $.changes add transaction int8")
+    place.sql("alter table $.changes alter transaction set default txid_current()")
+    get, put = place.queue_up([lambda: reader.kv.get("brief/ttl", timeout=60), put_later(writer, "a")])
+    assert (get.result(), put.result()) == (None, 5)
+    assert place.sql("select count(transaction), count(distinct transaction) from $.changes") == [(2, 1)]
 
 
 # -- connections ------------------------------------------------------------------------------------------------------

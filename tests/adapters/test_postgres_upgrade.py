@@ -201,3 +201,16 @@ def test_a_released_host_starts_on_a_schema_that_this_release_has_created(server
         load.add_writers(old, 1)
         load.advance()
         assert [one for one in load.check() if one.error] == []
+
+
+def test_an_older_dump_that_is_restored_over_the_upgraded_schema_is_noticed(server, monkeypatch):
+    monkeypatch.setattr("zcluster.adapters.postgres.threads.TIDY_S", 3_600)
+    schema = load_schema_1(server)
+    dump = subprocess.check_output([PROGRAMS / "pg_dump", "--format=custom", f"--schema={schema}", server.url])
+    with zcluster.connect(server.address(schema)) as client:
+        for _ in range(2):  # the second write follows the pruning, whose locks the restore must not meet
+            client.kv.increment("lost", timeout=WAIT_S)
+        restore = [PROGRAMS / "pg_restore", "--clean", "--dbname", server.url]
+        subprocess.run(restore, input=dump, capture_output=True, check=False)  # it cannot drop the schema itself
+        assert client.kv.increment("lost", timeout=WAIT_S) == 1
+        assert client.kv.backend.health(WAIT_S).went_back_at is not None

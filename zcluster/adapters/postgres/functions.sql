@@ -582,6 +582,10 @@ declare
     room int8 := 2 << 20;
     whole constant int8 := room;
 begin
+    if not exists(select from read_state(from_ms) s where s.due_ms <= expire_between.due_ms) then
+        return false;
+    end if;
+    due_ms := greatest(due_ms, now_ms());  -- the clients that wait to do the same will then need no commit
     for r in
         select l.id, k.places, k.size_bytes from leases l, lateral (
             select array_agg(ctid) as places, coalesce(sum(1024 + length(value)), 0) as size_bytes
@@ -603,6 +607,7 @@ begin
     perform retain(name, 0) from streams where expires_ms between from_ms and due_ms;
     if found or room < whole then
         perform end_turn(delete_keys(h, places), null);
+        perform share_commit(0);
     end if;
     return room <= 0;
 end $$;
@@ -695,7 +700,7 @@ begin
             and p.proname not in (
                 'read_head', 'commit_durably', 'earlier_outcome', 'remember', 'end_turn', 'delete_keys', 'open_stream',
                 'discard_blocks', 'delete_blocks', 'is_unchanged', 'write_keys', 'write_streams', 'configure_functions',
-                'apply_batch', 'apply_posted'
+                'apply_batch', 'apply_posted', 'share_commit'
             )
     loop
         execute format(

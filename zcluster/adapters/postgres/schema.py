@@ -118,6 +118,6 @@ def upgrade(connection: Connection, address: PostgresAddress) -> bool:
         if isinstance(error, Unavailable) and not error.sqlstate:
             raise
         connection.execute("rollback")
-        LOGGER.info("the schema %s stays at version 1, because its upgrade has failed: %s", address.schema, error)
+        LOGGER.warning("the schema %s stays at version 1, because its upgrade has failed: %s", address.schema, error)
         return isinstance(error, Unavailable)
     return True

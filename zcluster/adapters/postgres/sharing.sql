@@ -44,22 +44,26 @@ begin
     return found;
 end $$;
 
--- Wait for the turn, and write a batch. If that needs a commit, add the posted ones. While more keep coming, pause up
--- to five times, because the writers of the previous commit would otherwise just miss this one.
+-- Add the posted batches to this commit. While more keep coming, pause up to five times, because the writers of the
+-- previous commit would otherwise just miss this one.
+create function share_commit(pause_ms int8) returns void language plpgsql as $$
+begin
+    perform apply_posted();
+    for i in 1 .. 5 loop
+        exit when pause_ms = 0;
+        perform pg_sleep(pause_ms / 1000.0);
+        exit when not apply_posted();
+    end loop;
+exception when others then  -- the copies stay, and each owner meets its own error
+end $$;
+
+-- Wait for the turn, and write a batch. If that needs a commit, share it.
 create function write_group(pause_ms int8, own batch) returns reply language plpgsql as $$
 declare
     r reply := apply_batch(own);
 begin
     if pg_current_xact_id_if_assigned() is not null then
-        begin
-            perform apply_posted();
-            for i in 1 .. 5 loop
-                exit when pause_ms = 0;
-                perform pg_sleep(pause_ms / 1000.0);
-                exit when not apply_posted();
-            end loop;
-        exception when others then  -- the copies stay, and each owner meets its own error
-        end;
+        perform share_commit(pause_ms);
     end if;
     return r;
 end $$;
@@ -85,9 +89,14 @@ begin
 end $$;
 
 -- Each client that loads during its turn needs a commit of its own. They first queue among themselves, so that the
--- other writers wait for only one of them.
-create function take_long_turn() returns head language plpgsql as $$
+-- other writers wait for only one of them. After a second they go on, or writers that share no commit would starve them.
+-- No function of version 2 returns `head`, which `pg_restore --clean` of an older dump could then not drop.
+create function take_long_turn() returns void language plpgsql as $$
 begin
-    perform pg_advisory_xact_lock(2053336181, 'upkeep'::regclass::int4);
-    return take_turn();
+    begin
+        set local lock_timeout = 1000;
+        perform pg_advisory_xact_lock(2053336181, 'upkeep'::regclass::int4);
+    exception when lock_not_available then
+    end;
+    perform take_turn();
 end $$;
