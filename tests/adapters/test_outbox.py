@@ -422,3 +422,26 @@ def test_jobs_match_the_rows_of_their_transactions(postgres, client, schema, see
         assert own == sorted(own)
     assert all(names[handles[number].info().args[0]] == name for number, name, _ in rows if name)
     assert client.kv.count(records.OUTBOX) == 0
+
+
+@pytest.mark.parametrize("call", ["one", "many", "async"])
+def test_a_plain_job_follows_the_clients_committed_job_of_its_key(client, connection, jobs, call):
+    async def enqueue():
+        return await client.aio.jobs.options(key="ada").enqueue(ship, 2)
+
+    first = jobs.options(key="ada").enqueue(ship, 1)
+    connection.commit()
+    plain = client.jobs.options(key="ada")
+    second = {
+        "one": lambda: plain.enqueue(ship, 2),
+        "many": lambda: plain.enqueue_many(ship, [(2,)])[0],
+        "async": lambda: asyncio.run(enqueue()),
+    }[call]()
+    first.info()
+    assert client.kv.get(JOBS + first.id, meta=True).revision < client.kv.get(JOBS + second.id, meta=True).revision
+
+
+def test_queues_show_the_outbox_while_no_job_runner_is_up(client, connection, jobs):
+    jobs.enqueue_many(ship, zip(range(3)))
+    connection.commit()
+    assert [queue.counts["waiting"] for queue in client.jobs.queues()] == [3]

@@ -75,6 +75,32 @@ def test_async_sqlalchemy(postgresql, client, begin):
     assert orders(client) == [1, 2]
 
 
+def test_a_session_flushes_first_and_uses_its_connection_for_writes(postgresql, client):
+    writer = sqlalchemy.create_engine(postgresql.url.replace(":", "+psycopg:", 1), poolclass=sqlalchemy.NullPool)
+    reader = writer.execution_options(isolation_level="AUTOCOMMIT")
+
+    class Routing(orm.Session):
+        def get_bind(self, mapper=None, clause=None, **_):
+            return writer if mapper or isinstance(clause, sqlalchemy.Insert) else reader
+
+    class Parcel(orm.declarative_base()):
+        __tablename__ = "outbox_parcels"
+        id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+
+    Parcel.metadata.create_all(writer)
+    with Routing() as session:
+        jobs = client.jobs.options(connection=session)
+        sqlalchemy.event.listen(session, "after_flush", lambda *_: jobs.enqueue("ship", 1))
+        for end in (session.rollback, session.commit):
+            session.add(Parcel())
+            jobs.enqueue("ship", 2)
+            assert not session.new
+            end()
+    with writer.execution_options(yield_per=5).begin() as streaming:
+        client.jobs.options(connection=streaming).enqueue("ship", 3)
+    assert sorted(orders(client)) == [1, 2, 3]
+
+
 def test_an_engine_and_another_kind_of_database_are_refused(client):
     engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
     with pytest.raises(zcluster.WrongType, match="Engine"):

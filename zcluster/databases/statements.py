@@ -92,13 +92,21 @@ def _on_django(connection: Any, statement: str, blobs: Blobs) -> Any:
 
 
 def _on_sqlalchemy(target: Any, statement: str, blobs: Blobs) -> Any:
-    from sqlalchemy import text
+    from sqlalchemy import insert, table, text
 
-    connection = target if hasattr(target, "dialect") else target.connection()
+    connection = _unscoped(target)
+    if not hasattr(connection, "dialect"):  # a session
+        # The locks on its changed rows put concurrent jobs in order. Unlike `flush`, this may run in a flush's hook.
+        connection._autoflush()
+        connection = connection.connection(bind_arguments={"clause": insert(table("outbox"))})  # that for its writes
     _require_postgresql(connection.dialect.name)
-    return connection.execute(text(statement), {"blobs": blobs}).first()
+    without_cursor = {"stream_results": False, "yield_per": None}
+    return connection.execute(text(statement), {"blobs": blobs}, execution_options=without_cursor).first()
 
 
 async def _on_async_sqlalchemy(target: Any, statement: str, blobs: Blobs) -> Any:
-    connection = target if hasattr(target, "dialect") else await target.connection()
-    return await connection.run_sync(_on_sqlalchemy, statement, blobs)
+    return await _unscoped(target).run_sync(_on_sqlalchemy, statement, blobs)
+
+
+def _unscoped(target: Any) -> Any:
+    return target() if callable(target) else target

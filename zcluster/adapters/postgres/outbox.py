@@ -31,6 +31,10 @@ class Outbox:
         self._table = f'"{address.schema}".outbox'
         self._database = ""
 
+    def is_used(self) -> bool:
+        """Return whether this client has enqueued over a connection."""
+        return bool(self._database)
+
     def add(self, execute: Execute, values: list[bytes]) -> Steps[None]:
         """Insert rows, with one statement."""
         yield from self._check(execute)

@@ -203,6 +203,8 @@ def enqueue_many(
     template = yield from template_for(function, chosen, settings.value_bytes_max)
     made = (_make(template, args) for args in arguments)
     jobs: Iterator[NewJob] = iter(partial(run_users_code, next, made, None), None)
+    if outbox.may_overtake(chosen, backend):
+        yield from outbox.drain()
     if chosen.connection is not None:
         part = _take(jobs, HELD_BYTES_MAX)
         if next(jobs, None) is not None:

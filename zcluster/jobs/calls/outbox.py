@@ -18,11 +18,12 @@ from zcluster.client.kv.backend import AsyncBackend, BaseBackend
 from zcluster.coordination.steps import EitherKV, Steps
 from zcluster.databases.statements import executor
 from zcluster.errors import LimitReached, NoPermission, NotSupported, StorageError, Timeout, TooLarge, Unknown
-from zcluster.jobs.calls import holders
+from zcluster.jobs.calls import holders, overview
 from zcluster.jobs.calls.overview import listing, read
 from zcluster.jobs.model import records
+from zcluster.jobs.model.info import QueueInfo
 from zcluster.jobs.model.records import FORMAT, OUTBOX, OutboxRecord, QueueKeys
-from zcluster.jobs.model.request import NewJob
+from zcluster.jobs.model.request import NewJob, Options
 from zcluster.jobs.model.transitions import Write, add_write
 
 LOGGER: Final = logging.getLogger("zcluster.jobs")
@@ -53,6 +54,25 @@ def drain() -> Steps[None]:
     with suppress(NoPermission, LimitReached):
         while (yield from drain_some()):
             pass
+
+
+def may_overtake(chosen: Options, backend: BaseBackend) -> bool:
+    """Return whether a plain enqueue must `drain` first, so that it follows this client's earlier jobs of its key."""
+    return bool(chosen.key) and chosen.connection is None and backend.outbox is not None and backend.outbox.is_used()
+
+
+def queues(directory: str) -> Steps[list[QueueInfo]]:
+    """Describe the queues. If no job runner drains the outbox, drain a slice, so that its jobs show as waiting."""
+    found = yield from overview.queues(directory)
+    backend: BaseBackend = yield _backend
+    if backend.outbox is None or any(queue.runners for queue in found):
+        return found
+    with suppress(NoPermission, LimitReached):
+        has_new, _ = yield from backend.outbox.collect()
+        if has_new:
+            yield from drain_some()
+            return (yield from overview.queues(directory))
+    return found
 
 
 def drain_some(*, only_if_new: bool = False) -> Steps[bool]:

@@ -104,6 +104,8 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
             template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
         job = template.make(args, kwargs)
         job_id = job.id
+        if outbox.may_overtake(chosen, kv.backend):
+            await run_async(kv, outbox.drain())
         if chosen.connection is not None:
             await run_async(kv, outbox.add([job], template.queue, chosen.connection, kv.backend))
         elif chosen.id or chosen.unique:
@@ -210,7 +212,7 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
 
     async def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
         """See Jobs.queues."""
-        return await run_async(self._client.kv, overview.queues(self._directory), monotonic() + timeout)
+        return await run_async(self._client.kv, outbox.queues(self._directory), monotonic() + timeout)
 
     async def pause(self, queue: str | None = None) -> bool:
         """See Jobs.pause."""

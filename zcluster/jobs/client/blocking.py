@@ -258,6 +258,8 @@ class Jobs(BaseJobs["Client"]):
             template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
         job = template.make(args, kwargs)
         job_id = job.id
+        if outbox.may_overtake(chosen, kv.backend):
+            run(kv, outbox.drain())
         if chosen.connection is not None:
             run(kv, outbox.add([job], template.queue, chosen.connection, kv.backend))
         elif chosen.id or chosen.unique:
@@ -389,7 +391,7 @@ class Jobs(BaseJobs["Client"]):
 
     def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
         """Return the counts, job runners, schedules and problems of each queue. Large queues are not listed for it."""
-        return run(self._client.kv, overview.queues(self._directory), monotonic() + timeout)
+        return run(self._client.kv, outbox.queues(self._directory), monotonic() + timeout)
 
     def pause(self, queue: str | None = None) -> bool:
         """Start no further job of a queue, by default "default", until `resume`. Running jobs finish.

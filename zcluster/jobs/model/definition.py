@@ -367,7 +367,8 @@ def required_spec(function: object) -> JobSpec:
         return spec
     if django_tasks.is_task(function):
         raise WrongType(
-            "this is a Django task, not a job function; call its enqueue(), or give its name as module:task"
+            "this is a Django task, not a job function; give its name as module:task, "
+            "or call its enqueue(), which takes no part in a transaction"
         )
     if inspect.ismethod(function):
         raise WrongType(f"{function.__qualname__} is a method, and its object cannot be stored; use a function")
