@@ -208,6 +208,23 @@ def test_calls_that_find_their_work_done_do_it_again_if_a_promotion_loses_it(sta
     assert first.jobs.get("unwanted").info().state == "cancelled"
 
 
+def test_writes_that_change_nothing_leave_few_sessions_behind_while_the_standby_is_away(standby, stack):
+    def sessions(*events: str) -> int:
+        return len(standby.primary.execute("select from pg_stat_activity where wait_event = any(%s)", list(events)))
+
+    address = standby.primary.address()
+    clients = [stack.enter_context(zcluster.connect(f"{address}&application_name={n}")) for n in range(8)]
+    threads = stack.enter_context(ThreadPoolExecutor(8))
+    standby.cut_off()
+    try:
+        deletes = [threads.submit(client.kv.delete, "missing", timeout=WAIT_S) for client in clients]
+        until(lambda: sessions("SyncRep", "advisory") >= 8)
+        assert sessions("SyncRep") <= 4
+    finally:
+        standby.join()
+    assert not any(delete.result() for delete in deletes)
+
+
 @pytest.mark.deep
 def test_a_client_goes_on_after_a_promotion_has_lost_its_migration(stack):
     standby = stack.enter_context(replicated())

@@ -288,6 +288,7 @@ def test_one_commit_removes_what_has_expired_and_takes_waiting_writers_along(pla
 # -- connections ------------------------------------------------------------------------------------------------------
 def test_one_call_at_a_time_needs_one_connection_and_an_idle_process_none(place, monkeypatch):
     monkeypatch.setattr("zcluster.adapters.postgres.pool.IDLE_S", 1)
+    monkeypatch.setattr("zcluster.adapters.postgres.pool.LAST_IDLE_S", 2)
     monkeypatch.setattr("zcluster.adapters.postgres.threads.TIDY_S", 3_600)
     client = place.connect()
     until(lambda: client.kv.put("a", b"1") and client.kv.get("a") and len(place.sessions()) == 1)

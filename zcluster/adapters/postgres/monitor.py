@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from zcluster.adapters.postgres.connection import Unavailable, blobs, numbers, park_if_forked
-from zcluster.adapters.postgres.pool import IDLE_S
+from zcluster.adapters.postgres.pool import IDLE_S, LAST_IDLE_S
 from zcluster.adapters.postgres.requests import Request
 from zcluster.adapters.postgres.session import EXPIRY_SLACK_MS, Row, Session, State
 from zcluster.adapters.postgres.threads import PAUSE_S_MAX, PAUSE_S_MIN
@@ -44,8 +44,6 @@ EXPIRY_S: Final = 0.1
 EXPIRY_RETRY_S: Final = 5.0
 FULL_SEARCH_S: Final = 10.0
 """Polls search only for recent expiries. This often, one searches for all, as after a step of the server's clock."""
-RENEWAL_GAP_S: Final = 20.0
-"""The connection stays open for a renewal that is due within this time."""
 PREFIXES_MAX: Final = 16
 PAGE_REVISIONS: Final = 10_000
 PAGE_BYTES: Final = 4 << 20
@@ -172,7 +170,7 @@ class Monitor:
                 connection.execute("unlisten *")
                 connection.take_notifications()
                 self._listening = None
-        elif not self._sleep(min(seconds, IDLE_S)) and seconds > RENEWAL_GAP_S:
+        elif not self._sleep(min(seconds, IDLE_S)) and seconds > LAST_IDLE_S:
             self._session.close()
 
     def _sleep(self, seconds: float, *sockets: int) -> bool:

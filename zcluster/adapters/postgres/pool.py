@@ -11,6 +11,8 @@ from zcluster.platform.clock import monotonic
 
 IDLE_S: Final = 5.0
 """A connection that is unused this long is closed."""
+LAST_IDLE_S: Final = 20.0
+"""The last one stays longer, because the first call on a new connection takes many times as long."""
 
 
 class Pool:
@@ -20,7 +22,7 @@ class Pool:
 
     def put(self, connection: Connection) -> None:
         with self._lock:
-            self._idle.append((monotonic() + IDLE_S, connection))
+            self._idle.append((monotonic(), connection))
 
     def take(self) -> Connection | None:
         """Return the latest connection. Drop those that the server has ended, on which a write would stay in doubt."""
@@ -38,6 +40,11 @@ class Pool:
     def close_unused(self, now: float) -> float | None:
         """Close the connections whose time is over, and return the seconds until the next one's is."""
         with self._lock:
-            while self._idle and self._idle[0][0] <= now:
-                self._idle.popleft()[1].close()
-            return self._idle[0][0] - now if self._idle else None
+            while self._idle:
+                used_at, connection = self._idle[0]
+                left_s = used_at + (IDLE_S if len(self._idle) > 1 else LAST_IDLE_S) - now
+                if left_s > 0:
+                    return left_s
+                self._idle.popleft()
+                connection.close()
+        return None

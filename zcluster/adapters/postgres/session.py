@@ -34,6 +34,8 @@ FROZEN_S: Final = 3
 """A client that has the turn loses it after being silent this long."""
 SLOW_COMMIT_S: Final = 0.002
 """From here on, sharing a commit saves more than its further request costs."""
+CONFIRMATIONS_MAX: Final = 4
+"""This many writes that have found nothing to change may wait for the standby at once, in a whole database."""
 VERSION_S: Final = 2.0
 """A connection to an older schema asks this often whether another user has upgraded it."""
 EXPIRY_SLACK_MS: Final = 2_000
@@ -301,15 +303,19 @@ class Session:
         """Wait until the synchronous standby has all that an answer has shown.
 
         A commit whose wait for the standby was ended is visible without it. Any later commit waits for both. This one
-        needs no turn. Its own lock keeps attempts from piling up on the server while the standby is away.
+        needs no turn, but a lock: while the standby is away, each attempt would otherwise leave a session behind. Only
+        the writers of one commit can have a `Reply` then, so each has a lock of its own.
         """
         if not seen.has_standby or (seen.era, seen.commits) == self._confirmed:
             return
         self._confirmations += 1
+        lock = str(self._confirmation_id)
+        if isinstance(seen, State):
+            lock = f"{schema.LOCK_CLASS}, {1 + self._confirmation_id % CONFIRMATIONS_MAX}"
         ((has_kept, *_),) = self.open().execute(
             "set transaction isolation level read committed; set local lock_timeout = 3000; "
             f'set local search_path = "{self.address.schema}", pg_temp; set local enable_seqscan = off; '
-            f"select pg_advisory_xact_lock({self._confirmation_id}), {statements.SHOW_WARNINGS}; "
+            f"select pg_advisory_xact_lock({lock}), {statements.SHOW_WARNINGS}; "
             f"select has_kept({seen.era}, {seen.commits}), commit_durably(), "
             f"remember({self._confirmation_id}, {self._confirmations}, '{{}}')"
         )
