@@ -55,7 +55,9 @@ def session_of(address: str):
 
 
 # -- a write applies once ---------------------------------------------------------------------------------------------
-def test_write_whose_answer_is_lost_applies_once(postgres, schema, client, monkeypatch):
+@pytest.mark.parametrize("slow_commit_s", [-1, 3_600], ids=["shared", "alone"])
+def test_write_whose_answer_is_lost_applies_once(postgres, schema, client, monkeypatch, slow_commit_s):
+    monkeypatch.setattr("zcluster.adapters.postgres.session.SLOW_COMMIT_S", slow_commit_s)  # it chooses the statement
     monkeypatch.setattr("zcluster.adapters.postgres.threads.TIDY_S", 3_600)  # its answer would be the one that is lost
     with Relay(postgres.port) as relay, zcluster.connect(through(relay, postgres, schema)) as far:
         assert far.stream("log").append(b"first") == 0
@@ -186,7 +188,7 @@ def test_older_copy_is_noticed_even_after_it_has_caught_up(own_server, schema):
         watch = client.kv.watch()
         assert client.kv.backend.health().went_back_at is None
         relay.passing.clear()
-        own_server.stop()
+        own_server.crash()  # a clean stop would wait for a new connection whose greeting the relay holds back
         shutil.rmtree(own_server.data_directory)
         old.rename(own_server.data_directory)
         own_server.start()
