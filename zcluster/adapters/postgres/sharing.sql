@@ -19,6 +19,7 @@ create unlogged table inbox (
     session int8, serial int8, posted_ms int8 not null, batch batch not null, primary key (session, serial)
 ) with (vacuum_truncate = off);
 create index on inbox (posted_ms);
+alter table inbox alter batch set storage external;  -- compression would take longer than the write
 
 create function apply_batch(b batch) returns reply language plpgsql as $$
 begin

@@ -21,7 +21,7 @@ from zcluster.platform.clock import monotonic
 
 REPEAT_S_MAX: Final = 3_600.0
 """A write is repeated at most this long. The server keeps its outcome for at least a day."""
-POSTED_BYTES_MAX: Final = 256 << 10
+POSTED_BYTES_MAX: Final = 1 << 20
 """A larger batch is not posted, because it would be sent twice and lengthen another writer's turn."""
 PAUSE_SHARE: Final = 0.05
 """A writer that has recently met others pauses for them, for this share of the time of its quickest recent write."""
