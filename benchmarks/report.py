@@ -231,7 +231,13 @@ def named_by(sources: Sequence[str]) -> list[str]:
 
 
 def merged(names: Iterable[str], results: Results) -> Measured:
-    return {title: row for name in names if name in results for title, row in results[name].measured.items()}
+    """Return the figures of several experiments, which may use one title for different systems."""
+    measured: Measured = {}
+    for name in names:
+        if name in results:
+            for title, row in results[name].measured.items():
+                measured.setdefault(title, {}).update(row)
+    return measured
 
 
 def markdown(rows: Rows, notes: Sequence[str]) -> str:

@@ -174,6 +174,7 @@ def test_pages_show_the_stored_results() -> None:
 def test_headlines_begin_with_processes_and_name_a_faster_peer(results: Results) -> None:
     rates = {OWN: [3_333.0], ONE_NODE: [7_000.0], REDIS: [10_900.0]}
     results["store.processes"] = Outcome(RUN, {store.PROCESS_PUTS[16]: rates})
+    results["hosts.slow_commits"] = Outcome(RUN, {store.PROCESS_PUTS[16]: {hosts.ONE_ON_POSTGRES: [150.0]}})
     assert report.summary(results).splitlines()[2:4] == [
         "| writes per second, 16 processes, three nodes | 3,300 |  |",
         "| the same on one node | 7,000 | Redis (redis-py) 11,000 |",
