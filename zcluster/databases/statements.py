@@ -92,12 +92,12 @@ def _on_django(connection: Any, statement: str, blobs: Blobs) -> Any:
 
 
 def _on_sqlalchemy(target: Any, statement: str, blobs: Blobs) -> Any:
-    from sqlalchemy import insert, table, text
+    from sqlalchemy import insert, table, text, true
 
     connection = _unscoped(target)
     if not hasattr(connection, "dialect"):  # a session
-        # The locks on its changed rows put concurrent jobs in order. Unlike `flush`, this may run in a flush's hook.
-        connection._autoflush()
+        if connection.new or connection.dirty or connection.deleted:  # their row locks put concurrent jobs in order
+            connection.query(true()).scalar()  # it autoflushes, and unlike `flush` may run in a flush's hook
         connection = connection.connection(bind_arguments={"clause": insert(table("outbox"))})  # that for its writes
     _require_postgresql(connection.dialect.name)
     without_cursor = {"stream_results": False, "yield_per": None}
