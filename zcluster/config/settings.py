@@ -1,4 +1,4 @@
-"""What a user may choose for a cluster: the settings, their validation and their stored form."""
+"""The settings of a cluster, their validation and their stored form."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ class Sleep(NamedTuple):
 
 
 EitherKV: TypeAlias = "KV | AsyncKV"
-"""What a step takes: the driver's store. The step returns a call's result untouched, since it may be an awaitable."""
+"""The store that a driver gives to a step. The step returns a result untouched, since it may be an awaitable."""
 Step = Callable[[EitherKV, float], Any] | Change | Sleep
 Steps = Generator[Step, Any, T]
 

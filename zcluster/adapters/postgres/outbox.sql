@@ -1,6 +1,6 @@
 -- Version 2 of the schema: the jobs that applications enqueue in their own transactions. See outbox.py.
 
--- An application only inserts. It takes no turn, reads no row and sends no NOTIFY, so it holds up nobody.
+-- An application only inserts. It takes no turn, reads no row and sends no NOTIFY, so it delays no other writer.
 create table outbox (
     added timestamptz default statement_timestamp(),
     backend int4 default pg_backend_pid(),

@@ -181,7 +181,7 @@ class ConnectionThread:
         try:
             ((has_more,),) = self.session.call("tidy", SETTINGS.history_changes, HISTORY_BYTES, int(TIDY_S * 1000))
             state, _ = self.session.read("state", due_from_ms=0)
-            if state.due_ms is not None and state.due_ms < state.now_ms - TIDY_S * 1000:  # nobody reads or watches it
+            if state.due_ms is not None and state.due_ms < state.now_ms - TIDY_S * 1000:  # no reader has removed it
                 has_more |= self.session.expire_some(state.due_ms, state.now_ms)
             if has_more:
                 self._tidy_at = monotonic() + 2 * (monotonic() - began)  # callers get most of the time

@@ -2,7 +2,7 @@
 
     add --> a row of PostgreSQL's outbox --collect--> a key under OUTBOX --admit--> a job
 
-Each move is a transaction that also deletes its source, so it happens once, whoever tries it. Job runners do, and so
+Each move is a transaction that also deletes its source, so it happens once. Job runners make the moves, and so
 does a client that misses a job. A backup has the rows as keys, which are admitted on any backend.
 """
 
