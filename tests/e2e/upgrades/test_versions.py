@@ -6,6 +6,9 @@ continues that sample. Version 8 adds a stream with one setback of the clock in 
 
 `tests/data/buffered.tar.gz`: three stopped Paxos nodes of release 0.8.0 with their witnesses. Their logs have several
 segments of buffered writes, and marks that name the highest earlier index.
+
+`tests/data/salvaged.tar.gz`: a killed node of release 0.8.0, whose log begins with a filler in place of damaged frames.
+Its last ten keys are in that log alone.
 """
 
 from __future__ import annotations
@@ -96,6 +99,19 @@ def test_stored_buffered_cluster_opens_whole_and_keeps_its_settings(private_home
             assert cluster.verify()["equal"]
         finally:
             down("buffered")
+
+
+def test_stored_salvaged_log_opens_whole(private_home: Path) -> None:
+    unpack("salvaged", private_home)
+    damaged_files = set(private_home.rglob("*.damaged"))
+    cluster, _ = up("salvaged", {}, 120)
+    try:
+        with cluster.connect() as client:
+            assert client.kv.list("") == {f"k{i:02}": b"value %02d" % i for i in range(20)}
+            assert client.kv.increment("n") == 1
+    finally:
+        down("salvaged")
+    assert set(private_home.rglob("*.damaged")) == damaged_files, "the filler was taken for damage"
 
 
 def check_stored_streams(client: zcluster.Client) -> None:
