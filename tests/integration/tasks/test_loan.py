@@ -258,6 +258,19 @@ def test_a_small_map_needs_neither_router_nor_worker_and_each_call_fails_alone(p
             next(results)
 
 
+def test_earlier_quick_maps_do_not_make_a_result_wait_for_the_next_call(shared, tmp_path):
+    with TaskPool(shared.spec) as pool:
+        for _ in range(30):
+            list(pool.map(act, ["quick"] * 6, [""] * 6))
+        notes = [str(tmp_path / str(number)) for number in range(6)]
+        results = pool.map(act, ["quick", "wait", *["quick"] * 4], notes, timeout=TIMEOUT_S / 2)
+        try:
+            assert psutil.pid_exists(next(results))
+        finally:
+            Path(f"{notes[1]}.go").touch()
+        assert len(list(results)) == 5
+
+
 def test_data_of_medium_size_needs_neither_router_nor_worker(processes, pool, patient):
     borrow_for(pool, 1, lambda: all(pool.submit(copy, 1).result(TIMEOUT_S) for _ in range(20)))
     text = os.urandom(100_000).hex()

@@ -19,7 +19,6 @@ from zcluster.shipping import payload
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.backend import MapRequest
-from zcluster.tasks.client.chunks import MapHistory
 from zcluster.tasks.client.map import CHUNKS_PER_WORKER, UNREAD, Chunk, Map
 from zcluster.tasks.protocol import RETURNED
 from zcluster.transport import liveness
@@ -32,7 +31,6 @@ class QuickLink:
     closed = False
     forks = liveness.forks
     files = None
-    maps = MapHistory()
     channel = SimpleNamespace(
         lock=threading.RLock(), wait=lambda done, timeout_s: done(), postpones=lambda *call: False, is_entered=bool
     )

@@ -38,28 +38,12 @@ def duration_in(result: bytes) -> int | None:
     return int.from_bytes(head[1 : 1 + size], "little")
 
 
-class MapHistory:
-    """The time per item in the latest maps of each function. A short map is over before it has measured its own."""
+def is_small_map(length: int, workers: int, fixed: int | None) -> bool:
+    """Return whether each worker gets at most one chunk.
 
-    MAPS: Final = 4
-    FUNCTIONS_MAX: Final = 256
-
-    def __init__(self) -> None:
-        self._item_ns: dict[bytes, tuple[float, ...]] = {}
-
-    def add(self, function: bytes, item_ns: float) -> None:
-        if len(self._item_ns) > self.FUNCTIONS_MAX:
-            self._item_ns.clear()
-        self._item_ns[function] = (item_ns, *self._item_ns.get(function, ()))[: self.MAPS]
-
-    def share(self, function: bytes, length: int, workers: int, fixed: int | None) -> int:
-        """Return the chunk size that gives each worker at most one chunk, or 0 if the map is too long for that."""
-        size = -(-length // workers)
-        if fixed is not None:
-            return fixed if fixed >= size else 0
-        latest = self._item_ns.get(function, ())
-        is_quick = len(latest) == self.MAPS and size <= GROWTH and size * max(latest) < CHUNK_NS
-        return size if size == 1 or is_quick else 0
+    Earlier maps of the function do not count: these calls may be slow, or wait for each other.
+    """
+    return length <= workers * (fixed or 1)
 
 
 class Chunker:
@@ -71,7 +55,6 @@ class Chunker:
 
     Attributes:
         item_ns: the smoothed time per item, once it has been measured.
-        slowest_ns: the greatest time per item of any chunk.
         left: the number of unread items, if it is known.
         largest: the greatest size that `read` was asked for.
         failure: the exception that ended the input.
@@ -80,7 +63,6 @@ class Chunker:
     def __init__(self, items: Iterator[Any], fixed: int | None, length: int | None = None) -> None:
         self.fixed = fixed
         self.item_ns: float | None = None
-        self.slowest_ns = 0.0
         self.largest = 1
         self.failure: Exception | None = None
         self._items = items
@@ -95,7 +77,6 @@ class Chunker:
         """Note how long the calls of a chunk took."""
         if items:
             each = max(1.0, nanoseconds / items)
-            self.slowest_ns = max(self.slowest_ns, each)
             self.item_ns = each if self.item_ns is None else (self.item_ns + each) / 2
 
     def next_size(self, workers: int, buffersize: int | None) -> int:

@@ -35,7 +35,6 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.cancellation import Cancellations
-from zcluster.tasks.client.chunks import MapHistory
 from zcluster.tasks.client.output import OutputQueue, ShowOutput
 from zcluster.tasks.client.sender import ROUTER, Sender
 from zcluster.tasks.client.session import Session
@@ -70,7 +69,6 @@ class Link:
         self._table = CallTable()
         self.calls, self.outbox = self._table.unfinished, self._table.outbox
         self.waiting = WaitingCalls()
-        self.maps = MapHistory()
         self._last_number = 0
         self._bye_confirmed = False
         prepare_client(spec.path, ["router"])

@@ -29,7 +29,7 @@ from zcluster.shipping.program import Compared, Program
 from zcluster.shipping.together import Nameless, join_arguments
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
-from zcluster.tasks.client.chunks import CHUNK_NS, Chunker, duration_in
+from zcluster.tasks.client.chunks import Chunker, duration_in, is_small_map
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import cancel_calls, wait_for
@@ -233,9 +233,9 @@ class Map:
         self._eager = plain and on_chunk_done is None and buffersize is None  # it submits in the background
         length = min(map(len, iterables)) if plain else None  # type: ignore[arg-type]
         self.chunker = Chunker(items, request.chunksize if self.batched else 1, length)
-        self._share = 0  # the size of the chunks of a small map
+        self._is_small = False
         if length and buffersize is None:
-            self._share = link.maps.share(self.prepared.function.key, length, link.sender.workers, self.chunker.fixed)
+            self._is_small = is_small_map(length, link.sender.workers, self.chunker.fixed)
         self._exhausted = False
         self._chunks: deque[Chunk] = deque()
         self._unread = 0  # the number of items in `_chunks`
@@ -303,7 +303,7 @@ class Map:
                     flush_at = monotonic() + FLUSH_S
                 if self._in_flight and self._link.is_loaded():
                     break
-                size = self._share or self.chunker.next_size(self._link.sender.workers, self._buffersize)
+                size = self.chunker.next_size(self._link.sender.workers, self._buffersize)
                 if self._buffersize is not None:
                     size = min(size, self._buffersize - self._unread)
                 if size <= 0 or (not self._eager and len(self._chunks) >= UNREAD * target):
@@ -335,7 +335,7 @@ class Map:
             with self._link.channel.lock:
                 if not self._exhausted:  # not cancelled meanwhile
                     self._put(chunks)
-                    self._exhausted = self._share > 0 and self.chunker.left == 0
+                    self._exhausted = self._is_small and self.chunker.left == 0
         except Exception as error:  # a closed pool
             self._failure = error
             self._exhausted = True
@@ -347,7 +347,7 @@ class Map:
                 if chunk.inputs:
                     put_dependant(self._link, self.program, chunk, chunk.inputs, gather=True)
                 else:
-                    self._link.put(chunk, gather=not self._share)
+                    self._link.put(chunk, gather=not self._is_small)
                 self._in_flight += 1
             self._chunks.append(chunk)
             self._unread += chunk.count
@@ -442,7 +442,6 @@ class Map:
     def end(self, running: bool = False) -> None:
         """Cancel the remaining chunks. With `running`, also stop those that have started."""
         self._exhausted = True
-        self._link.maps.add(self.prepared.function.key, self.chunker.slowest_ns or CHUNK_NS)
         if self._chunks and self._link.channel.postpones(self.end, running):  # the collector closes a dropped map
             return
         if running and self._chunks and not self._link.closed:
