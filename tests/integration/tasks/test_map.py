@@ -63,6 +63,13 @@ def test_an_endless_input_is_read_a_little_ahead_of_a_slow_consumer() -> None:
     assert next(inputs) <= 1001 + UNREAD * CHUNKS_PER_WORKER
 
 
+def test_each_call_of_a_short_list_is_sent_alone_and_at_once() -> None:
+    link: Any = QuickLink()
+    link.flush = lambda: None
+    Map(link, Program.current(), MapRequest(abs, (range(16),)))
+    assert [chunk.count for chunk in link.outbox] == [1] * 16
+
+
 def test_large_items_end_a_chunk_early_and_none_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.tasks.client.map.FIXED_CHUNK_BYTES", 2500)
     link: Any = QuickLink()

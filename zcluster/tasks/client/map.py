@@ -233,9 +233,12 @@ class Map:
         self._eager = plain and on_chunk_done is None and buffersize is None  # it submits in the background
         length = min(map(len, iterables)) if plain else None  # type: ignore[arg-type]
         self.chunker = Chunker(items, request.chunksize if self.batched else 1, length)
+        self._chunks_per_worker = CHUNKS_PER_WORKER if self.batched else SINGLE_PER_WORKER
         self._is_small = False
         if length and buffersize is None:
             self._is_small = is_small_map(length, link.sender.workers, self.chunker.fixed)
+            if self.chunker.fixed is None and length <= SINGLE_PER_WORKER * link.sender.workers:
+                self._chunks_per_worker = SINGLE_PER_WORKER  # one message is faster than measuring a few calls first
         self._exhausted = False
         self._chunks: deque[Chunk] = deque()
         self._unread = 0  # the number of items in `_chunks`
@@ -269,7 +272,7 @@ class Map:
 
     def _in_flight_target(self) -> int:
         """Return how many chunks should be in flight."""
-        each = CHUNKS_PER_WORKER if self.batched else SINGLE_PER_WORKER
+        each = self._chunks_per_worker
         if self.chunker.fixed is not None and self.chunker.item_ns is not None:
             chunk_ns = self.chunker.item_ns * self.chunker.fixed + CHUNK_COST_NS
             each = max(each, min(int(AHEAD_NS / chunk_ns), CHUNKS_PER_WORKER_MAX))
