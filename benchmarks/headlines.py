@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from benchmarks import failover, hosts, jobs, store, tasks
+from benchmarks import failover, jobs, store, tasks
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, REDIS, Measured, cell, middle, more_is_better
 
 
@@ -46,8 +46,8 @@ HEADLINES = (
     Headline(
         "durable jobs per second",
         ["jobs.backlog"],
-        [jobs.BACKLOG, hosts.BACKLOG],
-        {jobs.CELERY: "Celery (Redis)", jobs.HUEY: "huey (SQLite)"},
+        [jobs.BACKLOG],
+        {jobs.CELERY_SOLO: "Celery (Redis, `solo` workers)", jobs.HUEY: "huey (SQLite)"},
     ),
 )
 

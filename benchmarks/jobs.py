@@ -24,7 +24,8 @@ from benchmarks.peers import queues, redis
 from benchmarks.scorecard import HEADLINE_ROUNDS, ONE_NODE, OWN, REDIS, Experiment, Figures, beside, limits, measure_one
 
 HUEY, CELERY, ARQ, PROCRASTINATE = "huey", "Celery", "arq", "procrastinate"
-BACKLOGS = {OWN: 15_000, ONE_NODE: 20_000, HUEY: 4_000, CELERY: 1_200, PROCRASTINATE: 1_500}
+CELERY_SOLO = "Celery-solo"
+BACKLOGS = {OWN: 15_000, ONE_NODE: 20_000, HUEY: 4_000, CELERY: 1_200, CELERY_SOLO: 2_400, PROCRASTINATE: 1_500}
 """Enough jobs for about two seconds."""
 CROWD, OVERLAPPING, PURGED = 200_000, 3_000, 20_000
 ITERATIONS = 100
@@ -207,9 +208,9 @@ EXPERIMENTS = {
     "many": Experiment(many_callers, QUEUES, targets=[beside(MANY_CALLERS, HUEY, 8)]),
     "backlog": Experiment(
         backlog,
-        QUEUES,
+        (*QUEUES, CELERY_SOLO),
         rounds=HEADLINE_ROUNDS,
-        minor=(ONE_NODE,),
+        minor=(ONE_NODE, CELERY),
         targets=[beside(BACKLOG, HUEY, 2), beside(BACKLOG, CELERY, 8)],
     ),
     "crowded": Experiment(crowded, (OWN,)),

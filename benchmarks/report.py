@@ -120,7 +120,14 @@ TABLES = {
     "gateway": Table(["gateway"], OURS | {gateway.ETCD_JSON: "etcd", gateway.RAY_PROXY: "Ray Serve"}),
     "jobs": Table(
         ["jobs"],
-        NODES | {jobs.HUEY: "huey", jobs.CELERY: "Celery", jobs.ARQ: "arq", REDIS: "Redis"},
+        NODES
+        | {
+            jobs.HUEY: "huey",
+            jobs.CELERY: "Celery",
+            jobs.CELERY_SOLO: "Celery, `solo`",
+            jobs.ARQ: "arq",
+            REDIS: "Redis",
+        },
     ),
     "streams": Table(["streams"], NODES | {REDIS: "Redis", streams.JETSTREAM: "JetStream"}),
     "adapters": Table(["adapters.calls"], dict.fromkeys(adapters.SYSTEMS, ""), pivot="calls"),

@@ -28,7 +28,7 @@ def missing(systems: Collection[str]) -> list[str]:
     """Return the Debian packages that these systems need, and that are not installed."""
     has_hosts = not {"zcluster-host", "zcluster-hosts"}.isdisjoint(systems)
     packages = etcd.missing() if "etcd" in systems or "zcluster-etcd" in systems else []
-    if {"Redis", "Celery", "arq"}.intersection(systems) and not all(map(shutil.which, redis.PROGRAMS)):
+    if {"Redis", "Celery", "Celery-solo", "arq"}.intersection(systems) and not all(map(shutil.which, redis.PROGRAMS)):
         packages.append("redis-server")
     if ("JetStream" in systems or has_hosts) and not shutil.which(nats.PROGRAM):
         packages.append("nats-server")

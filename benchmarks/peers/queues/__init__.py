@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -40,14 +41,25 @@ def huey_application(database: str) -> Application:
     return Application(task, lambda: application.create_consumer(workers=WORKERS, worker_type="process").run())
 
 
-def celery_application(socket: str) -> Application:
+def celery_application(socket: str, solo: bool = False) -> Application:
+    """With `solo`, each worker fetches its own jobs. That is faster, but nothing replaces a worker that dies."""
     from celery import Celery
 
     application = Celery(broker=f"redis+socket://{socket}")
     application.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, task_ignore_result=True)
     task = application.task(probe, shared=False)
-    command = ["--quiet", "worker", f"--concurrency={WORKERS}", "--loglevel=error"]
-    return Application(task.delay, lambda: application.worker_main(command))
+    command = ["--quiet", "worker", "--loglevel=error"]
+
+    def work_in_pool() -> None:
+        application.worker_main([*command, f"--concurrency={WORKERS}"])
+
+    def work_solo() -> None:
+        fork = multiprocessing.get_context("fork")
+        for number in range(WORKERS):
+            arguments = [*command, "--pool=solo", "--prefetch-multiplier=64", f"--hostname=worker{number}"]
+            fork.Process(target=application.worker_main, args=[arguments]).start()
+
+    return Application(task.delay, work_solo if solo else work_in_pool)
 
 
 def procrastinate_application(url: str) -> Application:
@@ -75,7 +87,12 @@ def procrastinate_application(url: str) -> Application:
     return Application(enqueue, work)
 
 
-APPLICATIONS = {"huey": huey_application, "Celery": celery_application, "procrastinate": procrastinate_application}
+APPLICATIONS = {
+    "huey": huey_application,
+    "Celery": celery_application,
+    "Celery-solo": partial(celery_application, solo=True),
+    "procrastinate": procrastinate_application,
+}
 
 
 class PeerQueue:
