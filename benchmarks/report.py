@@ -138,7 +138,6 @@ TABLES = {
             hosts.TWO_ON_POSTGRES: "two hosts",
             hosts.ONE_ON_ETCD: "etcd and NATS, one host",
             hosts.TWO_ON_ETCD: "two hosts",
-            jobs.CELERY: "Celery",
             jobs.PROCRASTINATE: "procrastinate",
         },
     ),
