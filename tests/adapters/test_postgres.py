@@ -87,8 +87,10 @@ def test_late_copy_of_a_write_changes_nothing(postgres, schema, client):
         session.close()
 
 
-def test_errors_say_whether_a_write_may_have_been_applied(own_server):
+def test_errors_say_whether_a_write_may_have_been_applied(own_server, monkeypatch):
+    monkeypatch.setattr("zcluster.adapters.postgres.threads.TIDY_S", 3_600)  # a write would wait behind it, unsent
     with zcluster.connect(own_server.address()) as client:
+        client.kv.put("a", b"0")  # a client tidies once after its first write
         client.kv.put("a", b"1")
         own_server.pause()
         with pytest.raises(zcluster.Unknown):
