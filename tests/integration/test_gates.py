@@ -154,7 +154,7 @@ def test_ci_runs_and_times_every_stage_and_fails_with_any(tmp_path: Path, failin
     code, lines, calls = run_ci(tmp_path, failing=CI_STAGES.get(failing, ""))
     order = [name for call in calls for name, pattern in CI_STAGES.items() if fnmatch(call, pattern)]
     assert sorted(order) == sorted(CI_STAGES) == sorted(re.findall(r"stage_(\w+)\(", (ROOT / ".ci/run").read_text()))
-    assert order.index("newcomer") < min(order.index("computing"), order.index("rest"))
+    assert order.index("newcomer") < order.index("computing") < order.index("rest")
     verdicts = dict(re.findall(r"^(\w+) +(ok|FAILED) +\d+ s", "\n".join(lines), re.MULTILINE))
     assert verdicts == {name: "FAILED" if name == failing else "ok" for name in CI_STAGES}
     endings = {"none": (0, "1 passed in 1s"), "rest": (3, "1 failed in 1s")}
