@@ -6,7 +6,7 @@ from html import escape
 
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, REDIS, Measured, middle
 from benchmarks.store import CALLERS, GETS, PUTS
-from zcluster.bench.svg import Scale, ticks
+from zcluster.text.svg import Scale, ticks
 
 WIDTH, HEIGHT, LEFT, TOP, BOTTOM, EACH = 760, 330, 60, 40, 280, 280
 CURVES = {

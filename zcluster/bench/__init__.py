@@ -23,7 +23,6 @@
     sweep         a throughput-latency curve, step by step, and its saturation
     plot          sweeps as SVG, or in characters
     pictures      variants and timelines as SVG
-    svg, labels   the parts of a picture, and the room that its text takes
 
 Not here: the peers and the scenarios (benchmarks/).
 

@@ -9,9 +9,9 @@ from typing import Final
 
 from zcluster.bench.report import ms_text, rate_text
 from zcluster.bench.rounds import Measured
-from zcluster.bench.svg import FONTS, LEFT, LINE_HEIGHT, MARGIN, RIGHT, WIDTH, Picture, Place, Scale, linear_ticks
 from zcluster.bench.timeline import Mark, Point, Timeline
 from zcluster.bench.verdicts import sentences, throughputs, unit_of
+from zcluster.text.svg import FONTS, LEFT, LINE_HEIGHT, MARGIN, RIGHT, WIDTH, Picture, Place, Scale, linear_ticks
 
 COLOURS: Final = {"kill": 4, "pause": 4, "election": 2, "checkpoint": 3, "slow sync": 5}
 GREY: Final = 5

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from zcluster.bench.loops import Result
 from zcluster.bench.placement import ROUTED, steps_path
-from zcluster.bench.svg import LEFT, LEGEND_LEFT, RIGHT, Picture, Scale, ticks
 from zcluster.bench.sweep import Curve, find_knee, find_saturation, saturation_text, successful
+from zcluster.text.svg import LEFT, LEGEND_LEFT, RIGHT, Picture, Scale, ticks
 
 PANELS: Final = {"throughput": "throughput, operations/s", "p50": "median latency, ms", "p99": "p99 latency, ms"}
 ROOM_BELOW: Final = 0.8

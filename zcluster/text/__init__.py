@@ -5,6 +5,7 @@ log_records   the same for the messages and tracebacks in a log
 formatting    tables, sizes, counts and durations
 engine_words  Raft's and Paxos's own terms
 notebook      HTML views for notebooks
+svg, labels   the parts of a picture, and the room that its text takes
 addresses     addresses without their passwords
 notices       a line on the standard error of a user's program
 """

@@ -11,10 +11,10 @@ from tests.unit.bench.results import CURVE, step
 from zcluster.bench.loops import Load, Result
 from zcluster.bench.plot import to_svg, to_text
 from zcluster.bench.report import PROMISED
-from zcluster.bench.svg import Scale, ticks
 from zcluster.bench.sweep import Curve, curve_to_json, find_knee, run_steps, run_sweep, summary_lines
 from zcluster.bench.variants import OwnTasks, Work
 from zcluster.bench.workload import KvWork
+from zcluster.text.svg import Scale, ticks
 
 SVG = "{http://www.w3.org/2000/svg}"
 PANELS = ("throughput", "p50", "p99")

@@ -11,9 +11,9 @@ from html import escape as escape_markup
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from zcluster.bench.labels import Font
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import shorten
+from zcluster.text.labels import Font
 
 WIDTH: Final = 760
 MARGIN: Final = 16
