@@ -29,6 +29,8 @@ from zcluster.supervisor.restart import (
     EXIT_DATA_REFUSED,
     FULL_AGAIN_MS,
     IMPORT_AGAIN_MS,
+    OOM_FORGOTTEN_MS,
+    OOM_PAUSES_MS,
     QUICK_DEATH_MS,
     ROOM_MS,
     asks_again,
@@ -85,11 +87,13 @@ class Child:
         "exit_text",
         "failure",
         "is_exit_requested",
+        "is_overdue",
         "kill_at",
         "kind",
         "log_bytes",
         "name",
         "node",
+        "oom_kills",
         "paused_at",
         "process",
         "quick_deaths",
@@ -110,8 +114,10 @@ class Child:
         self.log_bytes = 0  # the size of its log when it was started
         self.restarts = 0  # after crashes
         self.quick_deaths = 0
+        self.oom_kills = 0  # in a row
         self.restart_at: int | None = None  # monotonic ns
         self.kill_at: int | None = None  # monotonic ns; set while it has been asked to stop
+        self.is_overdue = False  # it has had the SIGKILL of `kill_at`, and may take a while to die
         self.asked_to_die = False
         self.is_exit_requested = False  # its exit is no crash. `kill` stands for a crash, and does not set this
         self.drained_at = 0  # monotonic ns; see `drain`
@@ -125,7 +131,18 @@ class Child:
     def forget_failure(self) -> None:
         """Allow an immediate start, whatever ended the process."""
         self.failure = self.restart_at = None
+        self.oom_kills = 0
         self.disk_full = False
+
+    def maybe_retry_after_oom_kill(self, now: int) -> bool:
+        """Count a kill for memory, and schedule a restart unless there have been too many in a row."""
+        if now - self.started >= OOM_FORGOTTEN_MS * MS:
+            self.oom_kills = 0
+        if self.oom_kills == len(OOM_PAUSES_MS):
+            return False
+        self.restart_at = now + OOM_PAUSES_MS[self.oom_kills] * MS
+        self.oom_kills += 1
+        return True
 
 
 def _has_failed_to_start(child: Child) -> bool:
@@ -469,6 +486,7 @@ class Fleet:
         was_asked_to_stop = child.kill_at is not None or is_retiring
         child.process = None
         child.kill_at = None
+        child.is_overdue = False
         if not self.displaced:
             run_files.remove_run_file(self.spec.path, child.name)
         child.exit_code = code
@@ -492,8 +510,9 @@ class Fleet:
         elif child.report is not None and child.report.error:
             delay = IMPORT_AGAIN_MS
         elif child.kind == "replica" and (failure := memory_failure(code, self._last_words(child), evidence)):
-            child.failure = failure
-            child.restart_at = None
+            if not (evidence.blames_oom_killer(code) and child.maybe_retry_after_oom_kill(now)):
+                child.failure = failure
+                child.restart_at = None
             child.exit_text = f"out of memory ({child.exit_text})"
             return child.exit_text
         else:
@@ -674,7 +693,7 @@ class Fleet:
 
     def next_deadline(self) -> int | None:
         """Monotonic ns of the next start or SIGKILL that is due."""
-        moments = [c.kill_at for c in self.children.values() if c.kill_at is not None]
+        moments = [c.kill_at for c in self.children.values() if c.kill_at is not None and not c.is_overdue]
         moments += [
             c.restart_at or 0
             for c in self.children.values()

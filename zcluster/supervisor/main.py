@@ -62,6 +62,7 @@ class Supervisor:
         self._lock = lock
         self._creation: Any = None  # ask.Connections, until every replica has been seen up once
         self._creation_check = 0
+        self._failures: dict[str, str] = {}  # event -> the reason that was noted last
         self._signals, self._signal_write = os.pipe()
         self.logs = Logs(spec.path / "logs")
         self.handlers: RequestHandlers | None = None  # once the control socket is open
@@ -242,7 +243,8 @@ class Supervisor:
         self.handlers.requests.answer_due()
         now = time.monotonic_ns()
         for child in self.fleet.living():
-            if child.kill_at is not None and child.kill_at <= now:
+            if child.kill_at is not None and child.kill_at <= now and not child.is_overdue:
+                child.is_overdue = True
                 self.note("stop_overdue", child)
                 self.handlers.kill_on_purpose([child], signal.SIGKILL)
         if not self.fleet.displaced:
@@ -292,13 +294,20 @@ class Supervisor:
         try:
             self.fleet.start_due(now, forker, self._on_start)
         except (Error, OSError) as error:  # out of processes, memory or disk, say: try again soon, never give up
-            self.note("start_failed", None, error=type(error).__name__, reason=str(error))
+            self._note_failure("start_failed", error)
             for child in self.fleet.children.values():
                 if child.process is None and self.fleet.wanted(child):
                     child.restart_at = now + SECOND
                     child.exit_text, child.exit_ms = f"cannot be started: {error}", time.time_ns() // MS
 
+    def _note_failure(self, event: str, error: Exception) -> None:
+        """Note a failure of something that is retried, unless it has failed in the same way since the last start."""
+        if self._failures.get(event) != str(error):
+            self._failures[event] = str(error)
+            self.note(event, None, error=type(error).__name__, reason=str(error))
+
     def _on_start(self, child: Child) -> None:
+        self._failures.clear()
         self.note("started", child)
         if child.kind == "replica" and self.reconciler is not None:
             self.reconciler.wake_if_unsettled()  # it may be the one that a change has given up
@@ -317,7 +326,7 @@ class Supervisor:
                 created = msgspec.structs.replace(load_spec(self.spec.directory), created=True)
                 save_spec(created)
             except (Error, OSError) as error:  # a full disk, a damaged description: try again
-                self.note("write_failed", None, error=type(error).__name__, reason=str(error))
+                self._note_failure("write_failed", error)
                 return
             self.use(created)
             self._creation.close()

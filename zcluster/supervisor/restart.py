@@ -6,7 +6,8 @@ exit 75 of a worker            a user's module has changed: it asks for a fresh 
 exit 73                        a full disk: it starts again when there is room (`has_room`). A worker says so of what
                                keeps it from writing to the run directory; where there is room, that is any other death
 exit 74 / 78 of a replica      its disk failed / its data are refused: it stays down; `start` tries again
-a replica without memory       exit 71, a crash of a library, or the OOM killer: it stays down; `start` tries again
+a replica without memory       exit 71, or a crash of a library: it stays down; `start` tries again
+the OOM killer ends a replica  a task may be to blame: it starts again a few times, with pauses, and then stays down
 a job runner's failed import   it tries again every few seconds: a database that it needs may still be starting
 anything else                  the first one at once; deaths soon after a start wait longer and longer, up to a cap
 """
@@ -47,6 +48,10 @@ DELAY_MS_MAX: Final = {
     "gateway": 1_000,
     "archiver": 5_000,
 }
+OOM_PAUSES_MS: Final = (1_000, 3_000, 10_000)
+"""The pauses before the restarts of a replica that the OOM killer keeps ending."""
+OOM_FORGOTTEN_MS: Final = 300_000
+"""A replica that has lived this long gets all of those restarts again."""
 IMPORT_AGAIN_MS: Final = 5_000
 """The pause before a job runner that could not import its modules, or could not be started, is tried again."""
 
@@ -60,6 +65,9 @@ class Evidence(NamedTuple):
 
     oom_kill: bool = False
     near_limit: bool = False
+
+    def blames_oom_killer(self, code: int | None) -> bool:
+        return self.oom_kill and code in (-signal.SIGKILL, None)
 
 
 def delay_ms(kind: str, quick_deaths: int) -> int:
@@ -115,7 +123,7 @@ def memory_failure(code: int | None, last_words: str, evidence: Evidence) -> str
     >>> memory_failure(-signal.SIGKILL, "", Evidence(near_limit=True)), memory_failure(1, "", Evidence(True, True))
     (None, None)
     """
-    if evidence.oom_kill and code in (-signal.SIGKILL, None):
+    if evidence.blames_oom_killer(code):
         return f"{OUT_OF_MEMORY}: it ran out of memory: the kernel's OOM killer ended it"
     if evidence.near_limit and code == -signal.SIGSEGV:
         return f"{OUT_OF_MEMORY}: it probably ran out of memory: SIGSEGV close to its limit (ulimit -d, -v)"

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from zcluster.admin import directory
 from zcluster.base.problems import Failure
-from zcluster.base.types import NEVER
+from zcluster.base.types import NEVER, SECOND
 from zcluster.config import FRESH, NodeSpec, make_settings
 from zcluster.supervisor.children import GONE, Fleet
+from zcluster.supervisor.main import Supervisor
+from zcluster.supervisor.restart import Evidence
 
 
 @pytest.fixture
@@ -60,6 +65,57 @@ def test_replica_without_error_file(home: Path) -> None:
     die(fleet, "n1", 10)
     assert Failure.parse(fleet.children["n1"].failure or "").code == "StorageError"
     assert not fleet.wanted(fleet.children["n1"])
+
+
+@pytest.fixture
+def short_of_memory(home: Path, monkeypatch: pytest.MonkeyPatch) -> Fleet:
+    """A cluster whose replica the OOM killer seems to end at once."""
+    spec = directory.create("c", make_settings(nodes=1))
+    fleet = Fleet(spec, owner=None, commands={"replica": ("-Sc", "import os; os.kill(os.getpid(), 9)")})
+    monkeypatch.setattr(fleet.memory, "remove", lambda pid, now: Evidence(oom_kill=True))
+    return fleet
+
+
+def test_node_killed_for_memory_is_tried_a_few_times(short_of_memory: Fleet) -> None:
+    fleet = short_of_memory
+    node = fleet.children["n1"]
+    for pause_s in (1, 3, 10):
+        die(fleet, "n1", 0)
+        assert (fleet.wanted(node), node.restart_at) == (True, pause_s * SECOND)
+    die(fleet, "n1", 0)
+    assert not fleet.wanted(node)
+    assert Failure.parse(node.failure or "").code == "OutOfMemory"
+    node.forget_failure()
+    die(fleet, "n1", 0)
+    assert node.restart_at == SECOND
+    assert node.maybe_retry_after_oom_kill(1000 * SECOND)
+    assert node.restart_at == 1001 * SECOND
+
+
+def test_node_killed_by_a_user_stays_down_while_memory_is_short(short_of_memory: Fleet) -> None:
+    short_of_memory.want_down(["n1"], "SIGKILL")
+    die(short_of_memory, "n1", 0)
+    assert not short_of_memory.wanted(short_of_memory.children["n1"])
+
+
+def test_a_late_stop_and_a_failing_start_are_one_event_each(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    spec = directory.create("c", make_settings(nodes=1, workers=0))
+    with open(spec.path / "lock", "w") as lock:
+        supervisor = Supervisor(spec, owner=None, commands={}, lock=lock.fileno())
+        supervisor.handlers = supervisor.reconciler = Mock()
+        supervisor.logs.next_look = NEVER
+        fleet = supervisor.fleet
+        fleet.children["n1"].process = Mock(pid=0, exited=lambda: False)
+        fleet.ask_to_stop(fleet.children["n1"], 1)
+        monkeypatch.setattr(fleet, "start_due", Mock(side_effect=OSError(errno.ENOMEM, "no memory")))
+        for _ in range(3):
+            supervisor.turn({})
+    supervisor.logs.close()
+    os.close(supervisor._signals)
+    os.close(supervisor._signal_write)
+    events = (spec.path / "logs" / "events.jsonl").read_text()
+    assert (events.count("stop_overdue"), events.count("start_failed")) == (1, 1)
+    assert fleet.next_deadline() == fleet.children["router"].restart_at  # the loop sleeps until the next start
 
 
 def test_full_disk_restarts_with_room(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
