@@ -341,7 +341,7 @@ class _Resources:
         if self._pool is None:
             with self._opening:
                 if self._pool is None:
-                    self._cluster = LocalCluster(nodes=1, workers=self._workers)
+                    self._cluster = LocalCluster(nodes=1, workers=self._workers, oom_score_adj=0)
                     self._pool = TaskPool(self._cluster.spec, self._program)
                     _in_use.add(self)
         return self._pool

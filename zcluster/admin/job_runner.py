@@ -30,6 +30,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
+from zcluster import platform
 from zcluster.admin import known_import
 from zcluster.admin.job_environment import JobEnvironment
 from zcluster.admin.job_program import Start, load, log_to_stderr
@@ -221,6 +222,7 @@ def main(arguments: list[str]) -> int:
 
     with ExitStack() as opened:
         try:
+            platform.raise_oom_score(load_spec(directory).settings.oom_score_adj, is_parent=True)
             warnings = _enter(deployment)
             marks.hold(directory)
             known = None if is_deploy else known_import.take(directory, deployment)

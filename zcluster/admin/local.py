@@ -90,6 +90,7 @@ class OtherSettings(TypedDict, total=False):
     attempts_max: int
     job_lease_seconds: int
     worker_memory_bytes: int
+    oom_score_adj: int
     quota_bytes: int
     group: str
 

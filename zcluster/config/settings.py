@@ -80,6 +80,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     attempts_max: int = 3  # starts of one task whose worker died under it
     job_lease_seconds: int = 10  # a job runner that is silent for this long is replaced
     worker_memory_bytes: int = 0  # a task that makes its processes need more is ended; 0: no limit
+    oom_score_adj: int = 1000  # of the processes that run users' code; 0: they keep the cluster's
 
 
 REPLAYED_LIMITS: Final = (
@@ -148,6 +149,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "attempts_max": (1, 100),
     "job_lease_seconds": (1, 3_600),
     "worker_memory_bytes": (0, 1 << 50),
+    "oom_score_adj": (0, 1000),
 }
 _CHOICES: Final[dict[str, tuple[str, ...]]] = {
     "engine": ENGINES,

@@ -39,7 +39,7 @@ from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.custody import Task
 from zcluster.tasks.worker.limits import MEMORY_POLL_NS, over_memory, timed_out
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
-from zcluster.tasks.worker.runners import LEAVE_NS, cluster_environment
+from zcluster.tasks.worker.runners import LEAVE_NS
 from zcluster.transport.reactor import Reactor
 
 NAME: Final = "jobs"
@@ -147,7 +147,7 @@ class _Process:
             record = opened.enter_context(closing(RunningTask.in_memory(NAME)))
             self.runner = opened.enter_context(closing(RunnerProcess(definitions[context.program], record)))
             parent = zygote.connect_fork_server(self.runner.program) or opened.enter_context(zygote.own(spec))
-            self.runner.start(opened.enter_context(parent), cluster_environment(spec), "")
+            self.runner.start(opened.enter_context(parent), spec, "")
             task = p.Assignment(p.TaskId(1, 1), prepared.function.key, context.key, data)
             self.runner.give([Task(task)], {context.key: context}, definitions)
             self.opened = opened.pop_all()

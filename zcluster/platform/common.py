@@ -305,3 +305,16 @@ def trim_heap(*, keep_buffers: bool = False, buffer_bytes: int = 4 << 20) -> Non
         if keep_buffers:
             library.mallopt(mmap_threshold, buffer_bytes)
             library.mallopt(trim_threshold, 4 * buffer_bytes)
+
+
+def raise_oom_score(adjustment: int, *, is_parent: bool = False) -> None:
+    """Offer this process, and its later children, to the OOM killer. Does nothing where the system forbids that.
+
+    Args:
+        is_parent: other runs would die with this process, so it gets half of the adjustment.
+    """
+    wanted = adjustment // 2 if is_parent else adjustment
+    if wanted:
+        with suppress(OSError, ValueError), open("/proc/self/oom_score_adj", "r+b", buffering=0) as file:
+            if int(file.read()) < wanted:
+                os.pwrite(file.fileno(), b"%d" % wanted, 0)

@@ -51,6 +51,7 @@ BY_RESTART: Final[Mapping[str, tuple[str, ...]]] = {
     "attempts_max": ("router", "jobs"),
     "job_lease_seconds": ("jobs",),
     "worker_memory_bytes": ("worker", "jobs"),
+    "oom_score_adj": ("worker", "jobs"),
 }
 """Setting -> the kinds of processes that read it at their start. Processes with different values can work together."""
 

@@ -51,6 +51,7 @@ BY_RESTART = {
     "attempts_max": (1, ["router"]),
     "job_lease_seconds": (60, []),
     "worker_memory_bytes": (1 << 30, ["n1.w1"]),
+    "oom_score_adj": (0, ["n1.w1"]),
 }
 BY_SCALING = {"workers": 0, "nodes": 2}
 WHILE_STOPPED = {"election_timeout_ms": 900, "transport": "tcp", "group": None}

@@ -267,7 +267,7 @@ def test_requests_outlive_their_template(short_directory: str, monkeypatch: pyte
     monkeypatch.setattr(zygote.Zygote, "_fork", lambda self, key, template: forks.append(template.imports))
     with zygote._listen(f"{short_directory}/y") as listener:
         found = zygote.Zygote(listener)
-        template = found._templates[PROGRAM.key] = zygote._TemplateProcess(platform.memory_file("program"))
+        template = found._templates[PROGRAM.key] = zygote._TemplateProcess(platform.memory_file("program"), 0)
         template.zygote_end.send(b"a request")
         for code in (zygote.EXIT_IDLE, 1, zygote.EXIT_IDLE, 1):
             assert PROGRAM.key in found._templates

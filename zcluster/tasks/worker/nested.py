@@ -28,7 +28,7 @@ from zcluster.tasks.worker import startup, zygote
 from zcluster.tasks.worker.custody import Task
 from zcluster.tasks.worker.limits import timed_out
 from zcluster.tasks.worker.runner_process import RunnerProcess, describe_exit
-from zcluster.tasks.worker.runners import LEAVE_NS, cluster_environment
+from zcluster.tasks.worker.runners import LEAVE_NS
 
 _POLL_MS: Final = 10
 
@@ -76,7 +76,7 @@ def _run_in_extra_runner(
             runner = opened.enter_context(closing(RunnerProcess(definitions[context.program], record)))
             path = zygote.socket_path(load_spec(startup.directory), startup.worker_name)
             connection = opened.enter_context(zygote.connect(path))  # the zygote exits with its last connection
-            runner.start(connection, cluster_environment(spec), "")
+            runner.start(connection, spec, "")
             task = p.Assignment(task_id, prepared.function.key, context.key, data, flags, len(buffers or ()))
             runner.give([Task(task, buffers)], {context.key: context}, definitions)
             return _supervise(runner, record, context.options.timeout_ns)

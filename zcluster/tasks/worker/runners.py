@@ -214,7 +214,7 @@ class Runners:
     def _request(self, parent: socket.socket, program: p.Definition, record: RunningTask) -> RunnerProcess:
         runner = RunnerProcess(program, record)
         try:
-            runner.start(parent, cluster_environment(self._spec), self.socket_directory)
+            runner.start(parent, self._spec, self.socket_directory)
         except OSError:
             runner.close()
             raise
@@ -306,8 +306,3 @@ class Runners:
             self._reactor.unwatch(descriptor)
         runner.close()
         self._report_retired()
-
-
-def cluster_environment(spec: ClusterSpec) -> dict[str, str]:
-    """Return the environment variables that tell a runner's tasks which cluster they run on."""
-    return {"ZCLUSTER_DIRECTORY": spec.directory, "ZCLUSTER_NAME": spec.name}

@@ -68,6 +68,7 @@ class Request(msgspec.Struct, array_like=True, frozen=True):
     program: bytes  # its key
     environment: dict[str, str]  # variables that name the cluster
     socket_directory: str  # empty if there are no direct answers
+    oom_score_adj: int = 0
 
 
 class Descriptors(NamedTuple):
@@ -169,8 +170,9 @@ class _TemplateProcess:
     It keeps both ends of the connection, so requests that a template has not read when it exits go to the next one.
     """
 
-    def __init__(self, program: int) -> None:
+    def __init__(self, program: int, oom_score_adj: int) -> None:
         self.program = program  # an in-memory file
+        self.oom_score_adj = oom_score_adj
         self.zygote_end, self.template_end = peers.message_pair()
         self.pid = 0
         self.pidfd = -1
@@ -227,7 +229,8 @@ class Zygote:
         template = self._templates.get(request.program)
         is_new = template is None
         if template is None:
-            template = self._templates[request.program] = _TemplateProcess(os.dup(descriptors.program))
+            template = _TemplateProcess(os.dup(descriptors.program), request.oom_score_adj)
+            self._templates[request.program] = template
         request_runner(template.zygote_end, request, descriptors)
         descriptors.close()
         if is_new:  # fork after closing, or the template would inherit the descriptors of its first runner
@@ -248,6 +251,7 @@ class Zygote:
                 os.close(other.pidfd)
         template.zygote_end.close()
         restore_open_files()  # the worker and the zygote need many: several for each program
+        platform.raise_oom_score(template.oom_score_adj, is_parent=True)
         program = _read_all(template.program)
         os.close(template.program)
         Template(template.template_end, program, template.left_out if template.imports else None).run()
@@ -383,6 +387,7 @@ class Forker(ABC):
 
     def _become(self, request: Request, end: socket.socket, descriptors: Descriptors) -> None:
         """Run the runner, in the child."""
+        platform.raise_oom_score(request.oom_score_adj)
         program = _read_all(descriptors.program)
         os.close(descriptors.program)
         os.dup2(descriptors.stdout, 1)
