@@ -172,6 +172,8 @@ class Core(ABC):
         self.election_at: Nanoseconds = NEVER
 
         self._outbox = Outbox()
+        self._vote_request: AnyMessage | None = None  # a candidate's, until a voter refuses it
+        self._vote_request_until: Nanoseconds = 0
         self._reported_configuration = base
         self._is_drained = False  # `ready` has nothing to return before the next input
 
@@ -367,10 +369,13 @@ class Core(ABC):
         self._observe(now)
         if not self.peers.could_be(replica, incarnation):
             return
+        was_known = self.peers.is_dead(replica, incarnation)
         self.peers.exited(replica, incarnation)
         if self.leadership is not None:
             self.leadership.handle_peer_lost(replica, incarnation, self.now)
             return
+        if was_known:
+            return  # each request of a candidate repeats the certificate, and must not end the wait for that candidate
         if self.leader == replica and self.leader_incarnation <= incarnation:
             self.leader = NO_REPLICA
         loyal_to = self.stickiness
@@ -532,8 +537,30 @@ class Core(ABC):
         elif self.stickiness.binds(self.now):
             self.election_at = self.stickiness.until + self._by_rank()
         else:
-            self.election_timer.attempts += 1
-            self._ask_for_support()
+            self.election_timer.count_attempt(self.now)
+            if self.role == CANDIDATE and self._vote_request is not None and self.now < self._vote_request_until:
+                self._send_vote_request(self._vote_request)
+            else:
+                self._ask_for_support()
+
+    def _request_votes(self, request: AnyMessage) -> None:
+        """Ask all voters, as a new candidate. The requests leave once the term is on disk."""
+        self.election_timer.attempts = max(self.election_timer.attempts, 1)
+        self._vote_request = request
+        self._vote_request_until = self.now + self.settings.election_timeout
+        self._send_vote_request(request)
+
+    def _send_vote_request(self, request: AnyMessage) -> None:
+        self.election_at = self.now + self.election_timer.retry(pre_vote=False)
+        self._broadcast(self._outbox.after_persist, request)
+
+    def _give_way(self, better: ReplicaId) -> None:
+        """Let a better candidate go first: two that campaign together would split the votes."""
+        is_rival = self.role == PRE_CANDIDATE or (self.role == FOLLOWER and self.election_timer.hurried)
+        if is_rival and self.election_timer.yields_to(better):
+            self.role = FOLLOWER
+            self.votes = Votes()
+            self.election_at = max(self.election_at, self.now + self.election_timer.yield_delay(self.now))
 
     def _settle_election_deadline(self) -> None:
         """Start the election timer unless it is running, or stop it if this replica may not campaign."""

@@ -12,6 +12,10 @@ certificate). A restarted replica does not remember its promise, so `hold` refus
 campaign in rank order a few milliseconds apart. They still ask for pre-votes first: that costs one round trip without
 any disk, and keeps a certificate holder from deposing a leader it has not heard of.
 
+**Slow links.** Hurried retries come long before a slow link delivers an answer, so they must cost no term. A candidate
+that no voter has refused repeats its request, and begins no new election before a timeout has passed. A survivor that
+yields to a better one waits the longer, the later that one's request has come.
+
 **Votes.** A voter whose log may have lost its end in a power cut (weak durability) is *suspect*: it may have forgotten
 entries that it once acknowledged, so its vote does not prove that the candidate has them. See `Votes`.
 
@@ -23,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final, Protocol
 
-from zcluster.base.types import MS, NO_REPLICA, Nanoseconds, ReplicaId, Term
+from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId, Term
 from zcluster.consensus import quorum
 from zcluster.consensus.api import Certificate
 from zcluster.consensus.membership import REPLICA_ID_MAX
@@ -157,20 +161,26 @@ class ElectionTimer:
         hurried: the last leader is provably dead, or all replicas may have been restarted.
     """
 
-    __slots__ = ("_rng", "_yielded_to", "attempts", "election_timeout", "hurried")
+    __slots__ = ("_first_attempt_at", "_rng", "_yielded_to", "attempts", "election_timeout", "hurried")
 
     def __init__(self, rng: Uniform, election_timeout: Nanoseconds) -> None:
         self._rng = rng
         self.election_timeout = election_timeout
         self.attempts = 0
         self.hurried = False
+        self._first_attempt_at: Nanoseconds = NEVER
         self._yielded_to: set[ReplicaId] = set()
 
     def settle(self) -> None:
         """Reset the timer, because a leader is known."""
         self.attempts = 0
         self.hurried = False
+        self._first_attempt_at = NEVER
         self._yielded_to.clear()
+
+    def count_attempt(self, now: Nanoseconds) -> None:
+        self.attempts += 1
+        self._first_attempt_at = min(self._first_attempt_at, now)
 
     def timeout(self) -> Nanoseconds:
         """Draw a delay of [1, 1.5) election timeouts. Source: Raft paper §5.2."""
@@ -187,9 +197,15 @@ class ElectionTimer:
         self._yielded_to.add(to)
         return first
 
-    def yield_delay(self) -> Nanoseconds:
-        """Time for another survivor to be elected: two syncs and two round trips on a busy machine."""
-        return self._between(2 * HURRIED_VOTE, 3 * HURRIED_VOTE)
+    def yield_delay(self, now: Nanoseconds) -> Nanoseconds:
+        """Time for another survivor, whose request has just come, to be elected: two syncs and two round trips.
+
+        Hurried survivors begin together, so the request has been on its way since about this replica's first attempt.
+        """
+        if not self.hurried:
+            return self.election_timeout
+        link_delay = max(0, now - self._first_attempt_at)
+        return self._between(2 * HURRIED_VOTE, 3 * HURRIED_VOTE) + min(4 * link_delay, self.election_timeout)
 
     def retry(self, *, pre_vote: bool) -> Nanoseconds:
         """How long to wait for votes. A failed pre-vote costs little and is repeated sooner."""

@@ -282,13 +282,11 @@ class Paxos(Core):
         self.role = CANDIDATE
         self.leader = NO_REPLICA
         self.votes = Votes()
-        self.election_timer.attempts = max(self.election_timer.attempts, 1)
-        self.election_at = self.now + self.election_timer.retry(pre_vote=False)
         certificate = self.stickiness.certificate()
         self.phase1 = Phase1(
             self.term, self.commit_index + 1, self.log, self.now, certificate=certificate, transfer=transfer
         )
-        self._broadcast(self._outbox.after_persist, self.phase1.request())
+        self._request_votes(self.phase1.request())
 
     def _count_trial(self, voter: ReplicaId, granted: bool, suspect: bool) -> None:
         """Begin phase 1 with enough promises, if also enough answered for a write; otherwise it would only be in the
@@ -411,8 +409,9 @@ class Paxos(Core):
             and not removed
             and not self._leaves_behind(sender, message.commit_index + 1)
         )
-        if granted and self.election_timer.hurried:
-            self._yield_to(sender, message)
+        mine = (self.commit_index, self.log.highest, -self.id)
+        if granted and (message.commit_index, message.last_index, -sender) > mine:
+            self._give_way(sender)
         suspect = granted and self._is_suspect()
         self._outbox.messages.append((sender, TrialPromise(message.term, granted, self.term, suspect, removed)))
 
@@ -439,14 +438,6 @@ class Paxos(Core):
         if held and log.highest_stored_ballot(message.first) <= message.held_ballot:
             return log.stored_index + 1
         return message.first
-
-    def _yield_to(self, sender: ReplicaId, message: TrialPrepare) -> None:
-        """Let a more complete candidate go first, or the lower id: two survivors would outbid each other."""
-        mine = (self.commit_index, self.log.highest, -self.id)
-        better = (message.commit_index, message.last_index, -sender) > mine
-        if self.role != CANDIDATE and better and self.election_timer.yields_to(sender):
-            self.role, self.votes = FOLLOWER, Votes()
-            self.election_at = max(self.election_at, self.now + self.election_timer.yield_delay())
 
     def _handle_prepare(self, sender: ReplicaId, message: Prepare) -> None:
         """Promise a ballot and report the accepted values, or refuse (phase 1b). The reply waits for the disk."""
@@ -604,6 +595,7 @@ class Paxos(Core):
         if not message.granted:
             self.heard_of = max(self.heard_of, message.promised)
             if self.leadership is None:
+                self._vote_request = None
                 phase1.votes.count(sender, False, False)
             elif message.more_from > phase1.first:
                 self._become_follower(self.term)  # others know of later slots that are chosen, and of later members

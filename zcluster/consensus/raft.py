@@ -177,11 +177,9 @@ class Raft(Core):
         self.leader = NO_REPLICA
         self.matched_index = 0
         self.votes = Votes()
-        self.election_timer.attempts = max(self.election_timer.attempts, 1)
-        self.election_at = self.now + self.election_timer.retry(pre_vote=False)
         certificate = self.stickiness.certificate()
         request = VoteRequest(self.term, self.log.last_index, self.log.last_term, certificate, transfer)
-        self._broadcast(self._outbox.after_persist, request)
+        self._request_votes(request)
 
     def _count_vote(self, voter: ReplicaId, granted: bool, suspect: bool) -> None:
         """Count a vote or a pre-vote, and change the role if that decides the election."""
@@ -224,20 +222,12 @@ class Raft(Core):
     def _handle_pre_vote_request(self, sender: ReplicaId, message: PreVoteRequest) -> None:
         """Tell the sender whether it would get this replica's vote. The term and the vote do not change."""
         granted = message.term > self.term and not self.repair and not self._is_loyal() and self._is_up_to_date(message)
-        if granted and self.election_timer.hurried:
-            self._yield_to(sender, message)
+        mine = (self.log.last_term, self.log.last_index, -self.id)
+        if granted and (message.last_term, message.last_index, -sender) > mine:
+            self._give_way(sender)
         suspect = granted and message.last_term <= self.suspect_after
         reply_term = message.term if granted else self.term
         self._outbox.messages.append((sender, PreVoteReply(reply_term, granted, suspect)))
-
-    def _yield_to(self, sender: ReplicaId, message: PreVoteRequest) -> None:
-        """Let a better candidate go first: two survivors with the same certificate would split the votes."""
-        mine = (self.log.last_term, self.log.last_index, -self.id)
-        better = (message.last_term, message.last_index, -sender) > mine
-        if self.role != CANDIDATE and better and self.election_timer.yields_to(sender):
-            self.role = FOLLOWER
-            self.votes = Votes()
-            self.election_at = max(self.election_at, self.now + self.election_timer.yield_delay())
 
     def _handle_pre_vote_reply(self, sender: ReplicaId, message: PreVoteReply) -> None:
         if not message.granted and message.term > self.term:
@@ -274,6 +264,8 @@ class Raft(Core):
         if message.term > self.term:
             self._become_follower(message.term)
         elif message.term == self.term and self.role == CANDIDATE:
+            if not message.granted:
+                self._vote_request = None
             self._count_vote(sender, message.granted, message.suspect)
 
     # -- the log: follower's side -------------------------------------------------------------------------------------

@@ -8,7 +8,8 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import Solo
-from zcluster.base.types import MS
+from zcluster.base.types import MS, PAXOS
+from zcluster.consensus.quorum import ballot_number
 
 TIMEOUT = 600 * MS
 
@@ -27,6 +28,27 @@ def test_survivors_stand_in_rank_order_within_milliseconds(new_solo: NewSolo) ->
     assert waits[2] == 0
     assert 8 <= waits[3] < 12
     assert 16 <= waits[4] < 20
+
+
+@pytest.mark.parametrize("delay_ms", [0, 10, 25, 100, 200])
+@pytest.mark.parametrize("is_death_proved", [True, False])
+def test_one_election_replaces_the_leader_on_slow_links(new_network, engine, delay_ms, is_death_proved) -> None:
+    count_of = ballot_number if engine == PAXOS else int
+    for seed in range(8):
+        network = new_network(3 + seed % 2 * 2, seed=seed, pidfds=True)
+        leader = network.elect()
+        network.delay = (delay_ms * MS + MS // 5, delay_ms * MS * 11 // 10 + MS // 2)
+        network.run(250 * MS)
+        if seed >= 4:  # the survivor that goes first has the shorter log
+            network.cut = {(leader, 2)}
+            network.commit()
+        term, began = network.core(leader).term, network.now
+        network.crash(leader, tell=is_death_proved)
+        network.run_until(network.leader)
+        if is_death_proved:
+            assert network.now - began < (20 + 5 * delay_ms) * MS, seed
+        network.commit()
+        assert count_of(network.core(network.leader()).term) == count_of(term) + 1, seed
 
 
 def test_requests_carry_certificate(new_solo: NewSolo) -> None:
