@@ -46,6 +46,7 @@ nav: # in the order of docs/README.md
   - Testing and measuring:
       - docs/testing.md
       - docs/faults.md
+      - docs/messages.md
       - docs/checking.md
       - docs/benchmarking.md
   - Reference:

@@ -78,6 +78,7 @@ CHOSEN = {
         "e2e/cli/test_dashboard.py::test_kill_from_the_page",
         "e2e/cli/test_nothing_left.py::test_a_signal_to_a_running_owner_leaves_nothing[script-9]",
     ],
+    "messages.md": ["e2e/consensus/test_messages.py::test_a_buffered_write_is_answered_before_any_sync"],
     "faults.md": ["e2e/faults/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
     "testing.md": ["e2e/testing/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],
     "your-process.md": [

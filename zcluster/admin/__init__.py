@@ -6,6 +6,7 @@ Each file imports only those above it:
     selectors    pure: the words that name processes on the command line
     access       requests to one cluster's supervisor and replicas
     faults       faults in the network among the replicas: the orders for each node
+    messages     record the messages of the nodes, and draw them
     report       build a `status.records.Status` from the replies of the processes
     shared_data  read the parts of a status that are on the servers of `up --kv`
     archive_report

@@ -45,6 +45,7 @@ from zcluster.tasks.queries import PROTOCOL_FIELD
 from zcluster.text.formatting import duration_text
 
 if TYPE_CHECKING:
+    from zcluster.admin.messages.recording import Messages
     from zcluster.api import Client
     from zcluster.text.notebook import Live
 
@@ -146,6 +147,22 @@ class Cluster(Access):
     def events(self, count: int | None = None) -> list[dict[str, Any]]:
         """Return the last `count` events (default: all that are kept), oldest first. See `zcluster.events`."""
         return events.read(self.directory, count)
+
+    def messages(self, *, heartbeats: bool = False, settle: bool = True) -> Messages:
+        """Record the nodes' messages, syncs and commits during a block: `with cluster.messages() as seen:`.
+
+        Args:
+            heartbeats: list and draw each heartbeat. They are counted in any case.
+            settle: after the block, go on until a leader serves, and the other nodes have caught up and synced.
+
+        Raises:
+            NoPermission: On entering the block: this user does not own the cluster.
+            NotRunning: On entering the block: the cluster is stopped.
+            NotSupported: On entering the block: all nodes run a release that cannot record.
+        """
+        from zcluster.admin.messages.recording import Messages
+
+        return Messages(self, heartbeats=heartbeats, settle=settle)
 
     # -- choosing -----------------------------------------------------------------------------------------------------
     def resolve(self, selector: str, *, chooser: random.Random | None = None) -> list[str]:

@@ -47,7 +47,7 @@ older version is in force (`machines.host`)."""
 HELLO: Final = 1  # body: [protocol, cluster_id]; answered by LEADER, and again at every change of leader
 WRITE: Final = 2  # body: a client frame
 READ: Final = 3  # body: [consistency, bound_ms, [op, ...]]
-STATUS: Final = 4  # body: empty, METRICS, or LOG_QUESTION; answered by RESULT with a map
+STATUS: Final = 4  # body: empty, METRICS, MESSAGES or LOG_QUESTION; answered by RESULT with a map
 CHECKPOINT: Final = 5  # body: empty, or [index to cover]; RESULT [index] once a checkpoint that covers it is on disk
 TRANSFER: Final = 6  # body: [replica id]; RESULT [true] when asked for
 MEMBERSHIP: Final = 7  # body: [action, replica id] (node.requests); RESULT [index, voters, learners] once committed
@@ -64,6 +64,8 @@ ENTRIES: Final = 22  # body and RESULT: `EntriesRequest` and `Entries`; older no
 
 METRICS: Final = b"metrics"
 """The body of a STATUS request that also asks for metrics (`node.meter`). Older nodes ignore it."""
+MESSAGES: Final = b"messages"
+"""The body of a STATUS request that has the node look for recordings (`node.tap`). Older nodes ignore it."""
 
 RESULT: Final = 33  # body: see above
 NOT_LEADER: Final = 34  # body: [leader replica id or 0, term]; the request was certainly not applied

@@ -89,6 +89,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "verify": Place("verify", "verify", "Compare the states of all replicas"),
         "logs": Place("logs", "logs", "Show or follow the logs"),
         "events": Place("events", "events", "Show or follow events: elections, faults, restarts"),
+        "messages": Place("messages", "messages", "Draw the messages of Raft or Paxos while a command runs"),
         "doctor": Place("doctor", "doctor", "Check that this machine can run zcluster"),
     },
     "Faults (selectors: n1, leader, followers, random, all, n1.w1, router, jobs)": {
@@ -123,6 +124,7 @@ LONG_RUNNING: Final = frozenset(
         "lock",
         "logs",
         "mapreduce",
+        "messages",
         "metrics",
         "run",
         "shell",

@@ -102,6 +102,7 @@ class _Executor:
         self.completion = Completion(error=wal.failed)
         self.quiet = False  # no notification: the caller of `pump` looks at the completion itself
         self.job: _Job | None = None
+        self.watcher: Callable[[Completion, int], None] | None = None
         self._trims: deque[_Trim] = deque()
         self._wal = wal
         self.notify = notify
@@ -260,7 +261,7 @@ class _Executor:
     def _publish(self, error: StorageError | None = None) -> None:
         """Replace `completion` with the current progress, and notify the event loop."""
         policy = self.policy
-        self.completion = Completion(
+        completion = Completion(
             policy.acknowledged,
             error,
             self._syncs,
@@ -270,6 +271,9 @@ class _Executor:
             policy.unsynced_since,
             policy.unsynced_bytes,
         )
+        if watcher := self.watcher:
+            watcher(completion, policy.durable)
+        self.completion = completion
         if not self.quiet:
             self.notify()
 
@@ -353,6 +357,10 @@ class Writer:
 
     def completed(self) -> Completion:
         return self._executor.completion
+
+    def watch(self, watcher: Callable[[Completion, int], None] | None) -> None:
+        """Show `watcher` each completion before the loop can see it, with the `seq` of the last synced batch."""
+        self._executor.watcher = watcher
 
     def trim(self, clear: Callable[[], Index]) -> None:
         """Let the log forget whole segments below the index that `clear` returns.

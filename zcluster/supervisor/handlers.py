@@ -135,14 +135,14 @@ class RequestHandlers:
         number = signal.Signals[signal_name]
         killed = [c.process for c in children if c.process is not None]
         deadly = signal_name in DEADLY
+        for child in children:  # first, so that the event comes before its consequences
+            self.note("killed" if deadly else "signalled", child, signal=signal_name)
         if deadly:
             self.kill_on_purpose(children, number)
         else:
             for process in killed:
                 process.signal(number)
         names = {c.name for c in children}
-        for child in children:
-            self.note("killed" if deadly else "signalled", child, signal=signal_name)
         if deadly:
             nodes = [c.name for c in children if c.kind == "replica" and c.name not in self.fleet.desired.down]
             if nodes:

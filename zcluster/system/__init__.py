@@ -13,6 +13,8 @@
                  the gateway's counts of requests, and their file
     archive_control
                  the signals, variables and mark by which other processes support the archiver
+    message_notes
+                 what nodes write during a recording of their messages, and its pipe
     ports        where the sockets of a cluster with `--transport tcp` listen
     ask          one question to replicas or the router, answered in bounded time
     control      the supervisor's process: how it is started, and what errors it reports

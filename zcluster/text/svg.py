@@ -24,7 +24,7 @@ PANEL_HEIGHT: Final = 140
 LINE_HEIGHT: Final = 19
 WARNING_CHARACTERS_MAX: Final = 400
 TICK_GAP: Final = 8
-FONTS: Final = {"": Font(12), "title": Font(15, True), "name": Font(12, True), "warning": Font(12)}
+FONTS: Final = {"": Font(12), "title": Font(15, True), "name": Font(12, True), "tinted": Font(12), "warning": Font(12)}
 """By the class of the text, as STYLE sets them."""
 
 Place = tuple[float, float]
@@ -55,6 +55,8 @@ STYLE: Final = f"""
   path {{ fill: currentColor; stroke: currentColor }}
   .band {{ fill: currentColor; opacity: 0.22 }} .faint {{ fill: currentColor; opacity: 0.09 }}
   .solid {{ fill: currentColor }} .ring {{ fill: none; stroke: currentColor; stroke-width: 2 }}
+  polyline.lifeline {{ stroke-width: 1; opacity: 0.45 }} .dashed {{ stroke-dasharray: 3 4 }}
+  text.tinted {{ fill: currentColor }}
   text.name {{ fill: currentColor; font-weight: 600 }}
   text.warning {{ fill: #7d4e00 }} rect.warning {{ fill: #fff8c5; stroke: #d4a72c }}
   {_colour_rules(LIGHT_COLOURS)}

@@ -40,6 +40,7 @@ PROGRAMS = {
     **programs("docs/tasks.md"),
     **programs("docs/pipelines.md"),
     **programs("docs/checking.md"),
+    **programs("docs/messages.md"),
 }
 
 

@@ -71,6 +71,7 @@ stop n2
 start n2 --wipe
 restart n1
 transfer followers
+messages -- PYTHON -m zcluster put a 3
 scale 4
 scale 3
 top
@@ -145,7 +146,7 @@ from zcluster.cli.main import main
 for line in sys.stdin:
     if os.fork() == 0:
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        sys.argv = ["zcluster", "--json", "--yes", *line.split()]
+        sys.argv = ["zcluster", "--json", "--yes", *(word.replace("PYTHON", sys.executable) for word in line.split())]
         sys.exit(main())
     os.wait()
     print("\\0", flush=True)

@@ -1,0 +1,220 @@
+"""Recordings of real clusters: they agree with docs/internals/paxos.md, say what they lack, and leave nothing."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+import zcluster
+from tests.e2e.cli.commands import COMMAND, in_process, z
+from tests.polling import until
+from zcluster.admin.messages import recording
+from zcluster.admin.messages.recording import Messages
+from zcluster.base import wire
+from zcluster.system import guests
+
+pytestmark = pytest.mark.slow
+
+PAGE = Path(__file__).parents[3] / "docs" / "internals" / "paxos.md"
+CALM = {"workers": 0, "election_timeout_ms": 10_000}
+"""A busy machine causes no election, and ends no recording before its time."""
+GATED_SYNCS = """
+import functools, os, pathlib, time
+
+def gated(sync, descriptor):
+    while pathlib.Path(__file__).with_name(f"gate.{os.getpid()}").exists():
+        time.sleep(0.01)
+    sync(descriptor)
+
+for name in {"fsync", "fdatasync"}.intersection(dir(os)):
+    setattr(os, name, functools.partial(gated, getattr(os, name)))
+"""
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[zcluster.LocalCluster]:
+    with zcluster.LocalCluster(nodes=1, transport="tcp", **CALM) as cluster:
+        yield cluster
+
+
+def documented(row: str, engine: str) -> tuple[list[str], int, int]:
+    """Return the messages that a cell of the page's table names, its hops and its syncs."""
+    line = next(line for line in PAGE.read_text().splitlines() if line.startswith(f"| {row}"))
+    cell = line.split("|")[2 if engine == "raft" else 3]
+    hops, syncs = re.findall(r"(\d) (?:hop|sync)", cell)
+    return re.findall(r"[A-Z]\w+", cell), int(hops), int(syncs)
+
+
+def pipes(cluster: zcluster.LocalCluster) -> list[Path]:
+    return list(cluster.directory.glob("run/messages.*"))
+
+
+def settle(cluster: zcluster.LocalCluster) -> None:
+    with cluster.messages():
+        pass
+
+
+def syncs_before_the_result(seen: Messages) -> int:
+    result = next(message for message in seen.messages if message.kind == "Result")
+    return sum(mark.kind == "sync" and mark.at_ms <= result.at_ms for mark in seen.marks)
+
+
+def check_failover(seen: Messages, engine: str) -> None:
+    """Compare the winning term with the page. A busy machine may add attempts before it, and repeat messages."""
+    commit = next(mark for mark in reversed(seen.marks) if mark.kind == "commit" and mark.detail == "leader")
+    arrived = [one for one in seen.messages if one.term == commit.term and one.fate == "arrived"]
+    hops = list(dict.fromkeys(one.kind for one in arrived if one.detail != "refused" and one.at_ms < commit.at_ms))
+    row = "from the first request" if "TrialPrepare" in hops else "from a proven death"
+    requests, hop_count, sync_count = documented(row, engine)
+    assert (hops[::2], len(hops)) == (requests, hop_count), str(seen)
+    syncs = [mark for mark in seen.marks if mark.kind == "sync" and mark.term == commit.term]
+    assert len({mark.node if mark.detail == "vote" else "no-op" for mark in syncs}) == sync_count, str(seen)
+    assert commit.disks == 2
+
+
+@pytest.mark.parametrize("engine", ["raft", "paxos"])
+def test_a_write_and_a_failover_take_the_documented_messages_and_syncs(engine: str) -> None:
+    with zcluster.LocalCluster(engine=engine, heartbeat_ms=500, **CALM) as cluster, cluster.connect() as client:
+        client.kv.put("first", b"")
+        settle(cluster)
+        with cluster.messages() as both:
+            with cluster.messages() as write:
+                client.kv.put("secret", b"secret")
+            (killed,) = cluster.kill("leader")
+        assert pipes(cluster) == []
+
+    (request, reply), _, syncs = documented("one write", engine)
+    links = {(one.kind, one.sender, one.receiver) for one in write.messages}  # a slow disk causes repetitions
+    assert Counter(kind for kind, *_ in links) == {"Write": 1, request: 2, reply: 2, "Result": 1}
+    assert write.syncs == dict.fromkeys(["n1", "n2", "n3"], syncs)
+    assert syncs_before_the_result(write) >= 2
+
+    check_failover(both, engine)
+    assert request in {one.kind for one in both.messages if one.sender == killed and one.sent_ms is not None}
+    assert [one.fate for one in both.messages if one.receiver == killed][-1] == "lost"
+    assert both.warnings == []
+    assert max(map(len, str(both).splitlines())) <= 80
+    assert "secret" not in json.dumps(both.to_json())
+
+
+def test_a_buffered_write_is_answered_before_any_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(GATED_SYNCS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with zcluster.LocalCluster(nodes=1, durability="buffered:300ms", **CALM) as cluster, cluster.connect() as client:
+        client.kv.put("first", b"")
+        settle(cluster)
+        gate = tmp_path / f"gate.{cluster.nodes['n1'].pid}"
+        with cluster.messages() as seen:
+            gate.touch()
+            client.kv.put("key", b"")
+            gate.unlink()
+    assert [(mark.kind, mark.disks) for mark in seen.marks] == [("buffer", None), ("commit", 0), ("sync", None)]
+    assert syncs_before_the_result(seen) == 0
+    assert "on NO disk" in seen._repr_svg_()
+
+
+def test_paused_restarted_stalled_and_cut_nodes_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(GATED_SYNCS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with zcluster.LocalCluster(**CALM) as cluster, cluster.connect() as client:
+        paused, restarted = cluster.resolve("followers")
+        cluster.pause(paused)
+        cluster.kill(restarted)
+        with cluster.messages(heartbeats=True) as seen:
+            cluster.resume(paused)
+            client.kv.put("key", b"")
+            cluster.start(restarted, wait=True)
+            gate = tmp_path / f"gate.{cluster.nodes[paused].pid}"
+            gate.touch()
+            with cluster.messages(heartbeats=True, settle=False) as stalled:
+                for _ in range(3):
+                    client.kv.put("key", b"")
+                    cluster.ask_status([paused])  # the watchdog's thread answers
+            gate.unlink()
+            cluster.checkpoint()
+            cluster.isolate(restarted)
+    assert [one for one in stalled.messages if one.receiver == paused and one.detail == "" and one.received_ms]
+    for node in (paused, restarted):
+        assert all(one.sent_ms is not None for one in seen.messages if one.sender == node and one.index)
+    marks = {mark.kind: mark for mark in seen.marks}
+    assert {"resumed", "replica_started", "checkpoint", "partition"} <= marks.keys()
+    before_the_cut = [one for one in seen.messages if one.at_ms < marks["checkpoint"].at_ms]
+    assert {one.fate for one in before_the_cut if one.receiver == paused} == {"arrived"}
+    assert [one.fate for one in seen.messages if one.receiver == restarted][-1] == "lost"
+
+
+def test_quick_turns_are_recorded(single: zcluster.LocalCluster) -> None:
+    with single.connect() as client:
+        client.kv.put("first", b"")
+        with single.messages() as seen:
+            for _ in range(50):
+                client.kv.put("key", b"")
+    assert min(seen.counts["Write"], seen.counts["Result"], seen.syncs["n1"]) >= 50
+
+
+def test_a_full_recording_says_so(single: zcluster.LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recording, "NOTES_MAX", 20)
+    with single.connect() as client, single.messages() as seen:
+        until(lambda: client.kv.put("key", b"") and not pipes(single))
+    assert "are left out: the recording was full" in seen.warnings[0]
+
+
+def test_a_node_does_not_wait_for_its_reader(single: zcluster.LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recording, "READ_EVERY_S", 3600)
+    monkeypatch.setattr(recording, "PIPE_BYTES", 1 << 16)
+    with single.connect() as client, single.messages() as seen:
+        until(lambda: [client.kv.get("key") for _ in range(200)] and not pipes(single))
+    assert seen.counts["Read"] and "faster than this process could read" in seen.warnings[0]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_a_recording_ends_with_its_reader(single: zcluster.LocalCluster, number: int) -> None:
+    child = [
+        sys.executable,
+        "-c",
+        "import signal, time; signal.signal(2, signal.SIG_DFL); print(flush=True); time.sleep(600)",
+    ]
+    command = [*COMMAND, "-c", str(single.directory), "messages", "--", *child]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as reader:
+        assert reader.stdout is not None
+        reader.stdout.readline()
+        os.killpg(reader.pid, number)
+        printed = reader.stdout.read()
+    if number == signal.SIGINT:
+        assert reader.returncode == 130 and "syncs:" in printed
+    with single.connect() as client:
+        client.kv.put("key", b"")
+    assert pipes(single) == []
+
+
+def test_the_command_passes_on_the_output_and_the_exit_code(single: zcluster.LocalCluster, tmp_path: Path) -> None:
+    options = ("-c", str(single.directory), "messages", "--json", "--svg", str(tmp_path / "a.svg"))
+    done = z(*options, "--", *COMMAND, "get", "absent", "--json", code=9)
+    assert '"found": false' in done.stderr
+    first = json.loads(done.stdout)["messages"][0]
+    assert (first["kind"], first["from"], first["to"]) == ("Read", "clients", "n1")
+    assert "Read" in ElementTree.parse(tmp_path / "a.svg").getroot().itertext()
+    assert in_process(*options, "--for", "1ms").returncode == 0
+    for mistake in ([], ["--for", "1s", "true"], [str(tmp_path / "absent")]):
+        assert in_process(*options, *mistake).returncode == 2
+    assert pipes(single) == []
+
+
+def test_guests_and_older_nodes_cannot_record(single: zcluster.LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wire, "MESSAGES", b"ignored, as by an older node")
+    with pytest.raises(zcluster.NotSupported, match="older release"):
+        settle(single)
+    monkeypatch.setattr(guests, "owner_of", lambda directory: os.geteuid() + 1)
+    with pytest.raises(zcluster.NoPermission):
+        settle(single)
+    assert pipes(single) == []

@@ -1,0 +1,63 @@
+"""What a recording consists of. Times are milliseconds since it began, on the clock that all nodes share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+HEARTBEATS: Final = frozenset({"Heartbeat", "HeartbeatReply"})
+
+
+class Message(msgspec.Struct, frozen=True, rename={"sender": "from", "receiver": "to"}):
+    """A message between two nodes, or between a node and a client.
+
+    Attributes:
+        kind: The protocol's name for it, such as "AppendRequest" or "Prepare".
+        sender: A node, or "clients". So is `receiver`.
+        sent_ms: None if the sender did not record. Clients never do.
+        received_ms: When the receiver read it, or None.
+        fate: "arrived", "lost", "duplicate" for a second copy, or "unknown" if the receiver did not record or run.
+        term: The term or ballot.
+        first_index: The first index or slot of a range.
+        index: The last index or slot that it carries, acknowledges or reports.
+        detail: A word such as "granted", "refused" or "no-op", or "".
+    """
+
+    kind: str
+    sender: str
+    receiver: str
+    sent_ms: float | None
+    received_ms: float | None
+    fate: str
+    term: int | None = None
+    first_index: int | None = None
+    index: int | None = None
+    detail: str = ""
+
+    @property
+    def at_ms(self) -> float:
+        """The first of its times that is known."""
+        return self.sent_ms if self.sent_ms is not None else self.received_ms or 0.0
+
+
+class Mark(msgspec.Struct, frozen=True):
+    """Something that happened on a node, or to the network if `node` is None.
+
+    Attributes:
+        kind: "sync", "buffer" for a write without a sync, "commit", "role", or the name of an event such as "killed".
+        at_ms: When it happened. For a sync, that is its end.
+        detail: The node's role for "role" and "commit", "vote" for the sync of a term, vote or promise, or a sentence.
+        took_ms: The duration of a sync.
+        disks: For a leader's commit, the number of nodes that had synced `index` by then, if that is known.
+    """
+
+    kind: str
+    node: str | None
+    at_ms: float
+    term: int | None = None
+    first_index: int | None = None
+    index: int | None = None
+    detail: str = ""
+    took_ms: float | None = None
+    disks: int | None = None

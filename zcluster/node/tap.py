@@ -1,0 +1,205 @@
+"""Notes what enters and leaves a replica's loop, while somebody records its messages (`system.message_notes`).
+
+The tap only observes, and never waits or raises. The server calls it only while `is_on`, except for `look`. A message
+is noted just before it is sent, and when the loop gets it, so injected faults lie between its two notes.
+
+Threads: the event loop's, except that the log's helper thread reports its own syncs.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from zcluster.base import wire
+from zcluster.base.types import KIND_NOOP, Entry, ReplicaId, WriteBatch
+from zcluster.consensus import api
+from zcluster.node.effects import Addressed, NameOf
+from zcluster.node.loop import Inputs
+from zcluster.storage.writer import Completion, Writer
+from zcluster.system.message_notes import PIPES, Note
+
+REQUESTS: Final = {
+    wire.WRITE: "Write",
+    wire.READ: "Read",
+    wire.CHECKPOINT: "Checkpoint",
+    wire.TRANSFER: "Transfer",
+    wire.MEMBERSHIP: "Membership",
+    wire.KEEP_ALIVE: "KeepAlive",
+    wire.WATCH: "Watch",
+    wire.WATCH_PREVIOUS: "Watch",
+    wire.FETCH: "Fetch",
+}
+"""The others greet a node, or inspect it."""
+REPLIES: Final = {wire.RESULT: "Result", wire.NOT_LEADER: "NotLeader", wire.BUSY: "Busy", wire.FAILED: "Failed"}
+REGISTRATION_BYTES_MAX: Final = 32
+
+
+class Tap:
+    """One replica's end of all recordings of its cluster."""
+
+    def __init__(
+        self, directory: Path, node: str, incarnation: int, core: api.Consensus, writer: Writer, name_of: NameOf
+    ) -> None:
+        self.is_on = False
+        self._directory = directory
+        self._node = node
+        self._incarnation = incarnation
+        self._core = core
+        self._writer = writer
+        self._name_of = name_of
+        self._pipes: dict[Path, int] = {}
+        self._lock = threading.Lock()  # no thread may write to a descriptor that another has closed
+        self._must_look = False
+        self._state = core.status()
+        self._completion = writer.completed()
+        self._durable = 0
+
+    def look(self) -> None:
+        """Join the recordings that have begun, and leave those that have ended."""
+        self._must_look = False
+        if not self._pipes:
+            self._state = self._core.status()
+            self._completion = self._writer.completed()
+        with self._lock, suppress(OSError):
+            paths = set(self._directory.glob(PIPES))
+            for path in self._pipes.keys() - paths:
+                self._end(path)
+            for path in paths - self._pipes.keys():
+                self._join(path)
+        self._switch()
+        self._note("present", self._state.role, term=self._state.term, number=self._incarnation)
+
+    def look_soon(self, *_: object) -> None:
+        """Look before the next input. This handles SIGCONT, since a paused node cannot be told of a recording."""
+        self._must_look = self.is_on = True
+
+    def _join(self, path: Path) -> None:
+        status = path.lstat()
+        if stat.S_ISFIFO(status.st_mode) and status.st_uid == os.geteuid():  # members of the group may write here
+            try:
+                self._pipes[path] = os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+            except OSError:
+                self._end(path)
+
+    def _end(self, path: Path) -> None:
+        with suppress(OSError):
+            path.unlink()
+        if path in self._pipes:
+            os.close(self._pipes.pop(path))
+        self._switch()
+
+    def _switch(self) -> None:
+        self.is_on = bool(self._pipes) or self._must_look
+        self._writer.watch(self._log_advanced if self._pipes else None)
+
+    def _note(self, what: str, kind: str = "", **fields: Any) -> None:
+        line = msgspec.json.encode(Note(self._node, time.monotonic_ns(), what, kind, **fields)) + b"\n"
+        with self._lock:
+            for path, pipe in list(self._pipes.items()):
+                try:
+                    os.write(pipe, line)  # all or nothing, because it is shorter than PIPE_BUF
+                except OSError:
+                    self._end(path)
+
+    def inputs(self, inputs: Inputs) -> None:
+        if self._must_look:
+            self.look()
+        for origin, message in inputs.peer_messages:
+            self.message("received", origin.sender, message)
+        for client, kind, number, body in inputs.requests:
+            if kind in REQUESTS:
+                detail = "opens a session" if kind == wire.WRITE and _is_registration(body) else ""
+                self._note("request", REQUESTS[kind], number=hash((client, number)), detail=detail)
+
+    def message(self, what: str, peer: ReplicaId, message: api.AnyMessage) -> None:
+        name = self._name_of(peer) or f"replica {peer}"
+        self._note(what, type(message).__name__, term=message.term, peer=name, **_facts_of(message))
+
+    def messages(self, messages: Iterable[Addressed]) -> None:
+        self.state()
+        for to, message in messages:
+            self.message("sent", to, message)
+
+    def replies(self, replies: Iterable[tuple[bytes, bytes, bytes]]) -> None:
+        self.state()
+        for client, head, _ in replies:
+            kind, number = wire.HEAD.unpack(head)
+            if kind in REPLIES:
+                self._note("reply", REPLIES[kind], number=hash((client, number)))
+
+    def batches(self, batches: Iterable[WriteBatch]) -> None:
+        self.state()
+        for batch in batches:
+            kind = "" if batch.hard_state is None else "vote"
+            term = batch.entries[-1].epoch if batch.entries else self._core.term
+            self._note("batch", kind, term=term, number=batch.seq, **_span_of(batch.entries))
+
+    def state(self) -> None:
+        """Note a change of role, and new commits."""
+        before, state = self._state, self._core.status()
+        self._state = state
+        if state.role != before.role or (state.role == "candidate" and state.term != before.term):
+            self._note("role", state.role, term=state.term)
+        if state.commit_index > before.commit_index:
+            self._note("commit", state.role, term=state.term, first=before.commit_index + 1, last=state.commit_index)
+
+    def _log_advanced(self, completion: Completion, durable: int) -> None:
+        before, self._completion = self._completion, completion
+        if completion.syncs != before.syncs:
+            self._note("synced", number=durable, took=completion.last_sync_ns)
+        elif durable != self._durable:  # the log has synced itself, as it does when a segment is full
+            self._note("synced", number=durable)
+        self._durable = durable
+        if completion.seq > max(before.seq, durable):
+            self._note("written", number=completion.seq)
+
+
+def _is_registration(frame: bytes) -> bool:
+    try:
+        return len(frame) <= REGISTRATION_BYTES_MAX and wire.decode_frame(frame).ops == [[wire.OP_REGISTER]]
+    except wire.DecodeError:
+        return False
+
+
+def _span_of(entries: tuple[Entry, ...]) -> dict[str, Any]:
+    if not entries:
+        return {}
+    detail = "no-op" if len(entries) == 1 and entries[0].kind == KIND_NOOP else ""
+    return {"first": entries[0].index, "last": entries[-1].index, "detail": detail}
+
+
+def _facts_of(message: api.AnyMessage) -> dict[str, Any]:
+    """Return the fields of a message's note that depend on its kind."""
+    match message:
+        case api.AppendRequest():
+            return _span_of(message.entries) or {"last": message.prev_index, "detail": "empty"}
+        case api.Accept():
+            return _span_of(message.entries) or {"last": message.first, "detail": "empty"}
+        case api.AppendReply(success=True):
+            return {"last": message.match_index}
+        case api.AppendReply():
+            return {"last": message.prev_index, "detail": "refused"}
+        case api.Accepted():
+            return {"last": message.last or message.through, "detail": "gap" if message.missing else ""}
+        case api.PreVoteRequest() | api.VoteRequest() | api.TrialPrepare():
+            return {"last": message.last_index}
+        case api.PreVoteReply() | api.VoteReply() | api.TrialPromise():
+            return {"detail": "granted" if message.granted else "refused"}
+        case api.Prepare():
+            return {"first": message.first}
+        case api.Promised():
+            return _span_of(message.entries) | {"detail": "granted" if message.granted else "refused"}
+        case api.Heartbeat() | api.HeartbeatReply():
+            return {"number": message.round}
+        case api.InstallSnapshot():
+            return {"last": message.meta.index}
+    return {}
