@@ -31,9 +31,10 @@ class Program:
 
     def wait(self) -> int:
         """Wait for the program, and return its exit code, or 128 plus the number of the signal that ended it."""
-        while True:
-            try:
-                code = self._started[0].wait()
-                return 128 - code if code < 0 else code
-            except KeyboardInterrupt:
-                continue  # the terminal has sent it to the program too: how to end is for the program to say
+        # The terminal sends Ctrl-C to the program too. A KeyboardInterrupt inside `wait` could lose its exit code.
+        before = signal.signal(signal.SIGINT, lambda number, frame: None)
+        try:
+            code = self._started[0].wait()
+        finally:
+            signal.signal(signal.SIGINT, before)
+        return 128 - code if code < 0 else code
