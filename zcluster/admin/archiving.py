@@ -74,6 +74,7 @@ def _make_directory(address: str, cluster_directory: Path | None) -> None:
         if not os.access(address, os.R_OK | os.W_OK | os.X_OK):
             raise InvalidInput(f"cannot write to the archive's directory {address}; fix its permissions")
         if not Path(address, MARKER).exists():
+            config.sync_parents(Path(address))
             Path(address, MARKER).touch(mode=0o600)
             config.sync_directory(Path(address))
     except OSError as error:

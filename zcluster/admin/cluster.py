@@ -525,7 +525,7 @@ class Cluster(Access):
                 advice += f". To give them up: {command} down --purge"
             raise Degraded(f"{incomplete}. The cluster is stopped, and its data is kept. {advice}") from None
         if purge:
-            run_files.remove_traces(self.directory, self.spec.socket_directory, everything=True)
+            run_files.remove_traces(self.directory, self.spec.socket_directory, everything=True, durably=True)
         return ran
 
     def checkpoint(self, timeout: float = 30.0) -> dict[str, int]:

@@ -136,7 +136,7 @@ def remove_unfinished(directory: Path) -> None:
             f"{directory} contains no cluster, but other files ({[*foreign, 'data'][0]}, ...); they were not removed"
         )
     _remove_empty_sockets(directory)
-    run_files.remove_cluster(directory)
+    run_files.remove_cluster(directory, durably=True)
 
 
 def _fill(path: Path, name: str, settings: Settings, *, ephemeral: bool) -> ClusterSpec:
@@ -170,24 +170,9 @@ def _fill(path: Path, name: str, settings: Settings, *, ephemeral: bool) -> Clus
         _make_keys(path / "keys" / "cluster.key")
         spec = msgspec.structs.replace(spec, ports=allocate(spec))
     if not ephemeral:
-        _sync_parents(path)
+        config.sync_parents(path)
     save_spec(spec)
     return spec
-
-
-def _sync_parents(path: Path) -> None:
-    """Make a new directory's name durable, and those of its parents, which may be as new.
-
-    Raises:
-        OSError: A directory cannot be examined or synced.
-    """
-    path = path.resolve()
-    device = path.stat().st_dev
-    for parent in path.parents:
-        if parent.stat().st_dev != device:
-            return
-        if os.access(parent, os.R_OK | os.W_OK):  # this user has created nothing in the others, or cannot sync them
-            config.sync_directory(parent)
 
 
 def _make_keys(path: Path) -> None:

@@ -288,7 +288,7 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
             raise
         ran = _end_undescribed(directory, timeout)
         if purge:
-            run_files.remove_traces(directory, config.socket_directory(directory), everything=True)
+            run_files.remove_traces(directory, config.socket_directory(directory), everything=True, durably=True)
         return ran
 
 

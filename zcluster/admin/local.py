@@ -235,7 +235,7 @@ class LocalCluster(Cluster):
         ran = not self._closed
         self._close(timeout)
         if purge and os.getpid() == self._creator_pid:
-            run_files.remove_cluster(self.directory)
+            run_files.remove_cluster(self.directory, durably=True)
         return ran
 
     def __enter__(self) -> Self:

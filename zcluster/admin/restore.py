@@ -321,7 +321,7 @@ def _take_place(made: Path, directory: Path, aside: Path) -> None:
     If this process dies before renaming the old cluster, the process that removes the staging directory renames it.
     """
     note = Aside(aside.name, config.load_spec(directory).cluster_id)
-    run_files.write_file(made.parent / ASIDE, msgspec.json.encode(note))
+    config.write_durably(made.parent / ASIDE, msgspec.json.encode(note))
     try:
         platform.exchange(made, directory)
     except OSError as error:

@@ -94,6 +94,32 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
+def sync_parents(path: Path) -> None:
+    """Make a new directory's name durable, and those of its parents, which may be as new.
+
+    Raises:
+        OSError: A directory cannot be examined or synced.
+    """
+    path = path.resolve()
+    device = path.stat().st_dev
+    for parent in path.parents:
+        if parent.stat().st_dev != device:
+            return
+        if os.access(parent, os.R_OK | os.W_OK):  # this user has created nothing in the others, or cannot sync them
+            sync_directory(parent)
+
+
+def sync_file(path: Path) -> None:
+    """Make the content and the name of an existing file durable.
+
+    Raises:
+        OSError: The file or its directory cannot be opened or synced.
+    """
+    with open(path, "rb") as file:
+        platform.sync(file.fileno())
+    sync_directory(path.parent)
+
+
 def load_spec(directory: Path | str) -> ClusterSpec:
     """Read `cluster.json`.
 

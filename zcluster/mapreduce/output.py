@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from zcluster import platform
+from zcluster import config
 from zcluster.errors import Conflict
 from zcluster.mapreduce import files
 from zcluster.mapreduce.scratch import Scratch
@@ -47,7 +47,7 @@ class Output:
             for number, part in enumerate(parts):
                 part.rename(whole / f"part-{number:05d}{suffix}")
             (whole / SUCCESS).touch()
-            _sync(whole)
+            config.sync_directory(whole)
             self.path.parent.mkdir(parents=True, exist_ok=True)
             try:
                 whole.rename(self.path)  # replaces nothing but an empty directory
@@ -55,15 +55,7 @@ class Output:
                 if error.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
                     raise self._exists() from None
                 raise
-            _sync(self.path.parent)
+            config.sync_parents(self.path)
 
     def _exists(self) -> Conflict:
         return Conflict(f"the output directory {self.path} already exists; remove it or choose another")
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        platform.sync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -15,6 +15,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
+from zcluster import config
 from zcluster.errors import Error
 from zcluster.metrics.collect import Collector, StatusSource
 
@@ -83,10 +84,12 @@ def read_secret(directory: Path) -> str:
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as file:
             file.write(secrets.token_urlsafe(32) + "\n")
+        config.sync_file(temporary)
         with suppress(FileExistsError):  # another process created it first: use that one
             os.link(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
+    config.sync_directory(directory)
     return path.read_text().strip()
 
 

@@ -526,6 +526,7 @@ class Reconciler:
         if living:
             return
         run_files.remove_tree(fleet.spec.data_directory(node))
+        run_files.sync_removal(fleet.spec.data_directory(node))
         self._save(membership.after(fleet.spec, step))
         self._note("node_removed", fleet.children[node])
         fleet.remove_node(node)

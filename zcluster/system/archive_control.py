@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from zcluster.config import ClusterSpec
+from zcluster.config import ClusterSpec, sync_directory, write_durably
 from zcluster.system import archive_progress
 
 REFUSE_WRITES: Final = signal.SIGUSR1
@@ -24,12 +24,13 @@ def s3_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 def mark_complete(spec: ClusterSpec) -> None:
     with suppress(OSError):  # without the mark, `down` warns
-        (spec.path / COMPLETE_FILE).write_bytes(os.fsencode(spec.settings.archive))
+        write_durably(spec.path / COMPLETE_FILE, os.fsencode(spec.settings.archive))
 
 
 def clear_complete(spec: ClusterSpec) -> None:
     with suppress(OSError):  # on a read-only disk, the cluster takes no writes either
         (spec.path / COMPLETE_FILE).unlink()
+        sync_directory(spec.path)
 
 
 def is_complete(spec: ClusterSpec) -> bool:

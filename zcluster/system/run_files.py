@@ -187,8 +187,18 @@ def remove_tree(path: Path | str) -> None:
     raise StorageError(f"could not remove {path}: {why}")
 
 
-def remove_cluster(directory: Path) -> None:
-    """Remove a cluster's directory.
+def sync_removal(path: Path) -> None:
+    """Keep a power cut from bringing back a removed name, unless its directory is gone or unreadable.
+
+    Raises:
+        OSError: The sync has failed.
+    """
+    with suppress(FileNotFoundError, PermissionError):
+        config.sync_directory(path.parent)
+
+
+def remove_cluster(directory: Path, *, durably: bool = False) -> None:
+    """Remove a cluster's directory. With `durably`, no power cut brings it back; a temporary one needs no such care.
 
     An interruption leaves either a complete cluster or a harmless remnant (`REMNANT`) that can be removed again.
 
@@ -201,11 +211,16 @@ def remove_cluster(directory: Path) -> None:
     try:
         with suppress(FileNotFoundError):
             os.replace(directory / "cluster.json", directory / REMNANT)
+        if durably:
+            sync_removal(directory / "cluster.json")
         remove_remnant(directory)
         place = directory.resolve()
         if directory.is_symlink():  # to another disk, say
             directory.unlink()
         remove_tree(place)
+        if durably:
+            for removed in {directory, place}:
+                sync_removal(removed)
     except OSError as error:
         raise StorageError(f"could not remove {directory}: {error.strerror or error}") from None
     finally:
@@ -226,11 +241,12 @@ def remove_remnant(directory: Path) -> None:
     (directory / REMNANT).unlink(missing_ok=True)
 
 
-def remove_traces(directory: Path, sockets: Path | str, *, everything: bool) -> None:
+def remove_traces(directory: Path, sockets: Path | str, *, everything: bool, durably: bool = False) -> None:
     """Remove the sockets and run files of a stopped cluster, or with `everything` all of its files.
 
     Args:
         sockets: left alone if they are another cluster's: this one is a copy of it, or was set aside (`recover`).
+        durably: see `remove_cluster`.
 
     Raises:
         StorageError: With `everything`, a file cannot be removed. Otherwise it stays, which is harmless.
@@ -241,7 +257,7 @@ def remove_traces(directory: Path, sockets: Path | str, *, everything: bool) -> 
     if everything:
         for place in ours:
             remove_sockets(directory, place)
-        remove_cluster(directory)
+        remove_cluster(directory, durably=durably)
         return
     with suppress(OSError, StorageError):
         for place in ours:

@@ -7,6 +7,7 @@ A cluster whose addresses are lost therefore fails, instead of going back to the
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -75,7 +76,9 @@ def write_addresses(spec: ClusterSpec, addresses: Addresses) -> None:
     path = spec.path / FILE
     if addresses == OWN_DATA:
         config.save_spec(msgspec.structs.replace(spec, format=config.FORMAT))
-        path.unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            path.unlink()
+            config.sync_directory(path.parent)
         return
     config.write_durably(path, msgspec.json.encode(addresses))
     path.chmod(0o640 if spec.settings.group else 0o600)

@@ -6,7 +6,8 @@
 
 A record is replaced atomically, so readers need no lock and no router. The router removes a recipe when no further
 construction can follow, because it holds the creator's environment variables, and keeps the latest records of dead
-actors. All files go when the cluster stops, but see `kept`. Like all run files, they are not synced.
+actors. All files go when the cluster stops, but see `kept`. Like all run files, they are not synced, except for
+the end of a kept actor: its earlier record would bring it back after a power cut.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import msgspec
 
 from zcluster.actors.hosting.records import ActorRecord
 from zcluster.base.permissions import share
+from zcluster.config import write_durably
 from zcluster.guest.unfaked import os, read_bytes, write_bytes
 from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
 
@@ -109,7 +111,8 @@ class ActorFiles:
         """
         from zcluster.system.run_files import write_file  # routers and workers start faster without it
 
-        write_file(self.directory / f"{record.id}.json", msgspec.json.encode(record))
+        write = write_durably if record.is_kept and not record.alive else write_file
+        write(self.directory / f"{record.id}.json", msgspec.json.encode(record))
 
     def remove(self, actor_id: str) -> None:
         """Remove an actor's record, but not its recipe. Errors are ignored."""

@@ -3,8 +3,9 @@
     actors/ID.recipe   a link to the recipe in run/, or a copy of it
            ID.json     `Kept`, the latest record
 
-Stopping the cluster empties run/, but not this directory. The router changes a file here before the one in run/, so an
-actor that has ended never comes back, and no incarnation's number is used twice.
+Stopping the cluster empties run/, but not this directory. The router changes and syncs a file here before it writes
+the one in run/, for which callers wait. So an actor that has ended never comes back, and no incarnation's number is
+used twice.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from zcluster import config
 from zcluster.actors.hosting.files import ActorFiles, link_or_copy, make_directory
 from zcluster.actors.hosting.records import DEAD, RESTARTING, STARTING, ActorRecord
 from zcluster.tasks.protocol import PROTOCOL, PYTHON
@@ -55,20 +57,22 @@ class KeptActors:
         Raises:
             OSError: The record or the recipe cannot be written.
         """
-        from zcluster.system.run_files import write_file  # routers start faster without it
-
         if not record.is_kept:
             return
         if not record.can_be_ended:
             self._remove(record.id)
             return
         make_directory(self._directory)
-        with suppress(FileNotFoundError):  # the construction then fails, and says why
-            link_or_copy(self._files.recipe_path(record.id), self._directory / f"{record.id}.recipe")
         earlier = self.read(record.id)
+        recipe = self._directory / f"{record.id}.recipe"
+        with suppress(FileNotFoundError):  # the construction then fails, and says why
+            link_or_copy(self._files.recipe_path(record.id), recipe)
+            if earlier is None:
+                config.sync_directory(self._directory.parent)
+                config.sync_file(recipe)
         protocol = PROTOCOL if earlier is None else earlier.protocol  # the recipe never changes
         python = earlier.python if earlier is not None and record.dormant else PYTHON
-        write_file(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(python, protocol, record)))
+        config.write_durably(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(python, protocol, record)))
 
     def restore(self, present: list[ActorRecord]) -> list[ActorRecord]:
         """Put back the recipes of kept actors that are dormant or not `present` in run/. Return their next records."""
@@ -105,6 +109,7 @@ class KeptActors:
         return msgspec.structs.replace(record, state=DEAD, cause=cause, dormant=True)
 
     def _remove(self, actor_id: str) -> None:
-        for suffix in (".json", ".recipe"):
+        for suffix in (".json", ".recipe", ".tmp"):
             with suppress(OSError):
                 os.unlink(self._directory / f"{actor_id}{suffix}")
+                config.sync_directory(self._directory)

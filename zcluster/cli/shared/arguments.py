@@ -198,10 +198,15 @@ def write_text(path: Path, text: str) -> None:
     Raises:
         OSError: The file cannot be written.
     """
+    from zcluster.config import sync_file
+
     if path == STREAM:
         click.echo(text, nl=False)
     else:
         path.write_text(text, encoding="utf-8", errors="backslashreplace")
+        if path.is_file():
+            with suppress(OSError):  # a report may go to a place that cannot be synced
+                sync_file(path.resolve())
 
 
 class _NewFile(click.Path):
