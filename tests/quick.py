@@ -79,7 +79,14 @@ CHOSEN = {
         "e2e/cli/test_nothing_left.py::test_a_signal_to_a_running_owner_leaves_nothing[script-9]",
     ],
     "messages.md": ["e2e/consensus/test_messages.py::test_a_buffered_write_is_answered_before_any_sync"],
-    "faults.md": ["e2e/faults/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
+    "faults.md": [
+        "e2e/faults/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves",
+        "e2e/power/test_power_cut.py::test_log_votes_checkpoints_and_streams_survive",
+        "e2e/power/test_power_cut.py::test_buffered_log_loses_only_its_unsynced_end_and_knows_a_power_cut_from_a_kill",
+        "e2e/power/test_power_cut.py::test_settings_secrets_deployments_actors_and_output_survive",
+        "e2e/power/test_power_cut.py::test_backups_archives_restores_and_removals_survive",
+        "e2e/power/test_power_cut.py::test_changes_of_members_and_a_recovery_survive",
+    ],
     "testing.md": ["e2e/testing/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],
     "your-process.md": [
         "e2e/guest/test_changes.py::test_naming_an_error_changes_nothing_and_reads_no_other_sources",
