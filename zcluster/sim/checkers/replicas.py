@@ -10,7 +10,7 @@ answers.
     vote once                hard states handed to the disk, and votes that leave; a vote leaves only when on disk
     leader append-only       `invariants.check_step`
     log matching             (index, term) names one entry and one predecessor, for ever, on all replicas
-    lease                    no leader is elected while another's lease holds
+    lease                    no leader is elected while another's lease holds, and a handover ends the lease
     read without a round     only from the newest commit, on one clock, and within 10 ms of a quorum's answers
     repair                   a damaged replica neither votes nor acknowledges, until it has all that was committed
     suspicion                the vote of a replica that may lack entries counts only if every voter votes
@@ -88,6 +88,7 @@ class Checkers:
         self.leaders: dict[Term, ReplicaId] = {}
         self.elections = 0
         self.answered_at: dict[tuple[ReplicaId, ReplicaId], Nanoseconds] = {}  # a heartbeat, by follower and leader
+        self.handed_over: dict[ReplicaId, tuple[Core, Term]] = {}  # the last leadership that it has offered to another
         self._votes: dict[tuple[ReplicaId, Term], ReplicaId] = {}  # on disk
         self._doubts: dict[tuple[ReplicaId, Term], Term] = {}  # the voter's `suspect_after` when it voted
         self._written: dict[tuple[Index, Term], Written] = {}
@@ -401,7 +402,10 @@ class Checkers:
                 raise Violation("lease", f"{elected} is elected in {term} while {replica} has a lease in {core.term}")
 
     def check_read_index(self, replica: ReplicaId, core: Core, now: Nanoseconds) -> None:
-        """Check the answer that a default read would get at once, at the time `now` of the replica's clock."""
+        """Check the answer that a read would get at once, at the time `now` of the replica's clock."""
+        has_successor = self.handed_over.get(replica) == (core, core.term) and len(core.membership.current.voters) > 1
+        if has_successor and core.read_index(now, lease=True) is not None:
+            raise Violation("lease", f"{replica} would read by lease, but has told another to succeed it")
         index = core.read_index(now)
         if index is None:
             return

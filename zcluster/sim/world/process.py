@@ -25,7 +25,7 @@ from zcluster.base import wire
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term
 from zcluster.config import ClusterSpec
-from zcluster.consensus.api import AnyMessage, CoreSettings, HeartbeatReply, InstallSnapshot, Load
+from zcluster.consensus.api import AnyMessage, CoreSettings, HeartbeatReply, InstallSnapshot, Load, TimeoutNow
 from zcluster.consensus.core import Core
 from zcluster.consensus.raft import Raft
 from zcluster.errors import StorageError
@@ -248,6 +248,8 @@ class _Environment:
                 encoded, body = message, _encode(message)
             if type(message) is HeartbeatReply:
                 driver.checkers.answered_at[me, to] = self._world.now
+            elif type(message) is TimeoutNow:
+                driver.checkers.handed_over[me] = core_of(life), message.term
             driver.checkers.sent(me, to, message)
             driver.network.send(me, to, driver.peer_arrived, to, (me, life.incarnation, body))
 
