@@ -41,6 +41,10 @@ def test_sample_of_all_crash_states_recovers(name: str) -> None:
     assert_good(walk(name, "fsync", NARROW, limit=60, inner=20, onward=10), 30)
 
 
+def test_sample_of_crash_states_during_background_syncs_recovers() -> None:
+    assert_good(walk("group commit", "buffered", NARROW, limit=60, inner=20, onward=10), 30)
+
+
 @pytest.mark.shows(mistake="snapshot and applied index are not atomic")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
@@ -49,9 +53,9 @@ def test_every_crash_state_recovers_to_what_was_acknowledged(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("durability", ["interval:20", "none"])
+@pytest.mark.parametrize("durability", ["buffered", "interval:20", "none"])
 @pytest.mark.parametrize("name", WORKLOADS)
-@pytest.mark.deep(keep=["busy-interval:20", "checkpoints-none", "installs-interval:20", "votes-none"])
+@pytest.mark.deep(keep=["busy-buffered", "busy-interval:20", "checkpoints-none", "installs-interval:20", "votes-none"])
 def test_weak_mode_crash_loses_suffix_but_no_vote(name: str, durability: str) -> None:
     assert_good(walk(name, durability, WIDE, limit=STATES_MAX, inner=25, onward=20), 100)
 

@@ -10,7 +10,7 @@ from tests.depth import deep
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("durability", ["fsync", "none"])
+@pytest.mark.parametrize("durability", ["fsync", "buffered", "none"])
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 @pytest.mark.parametrize("name", STREAM_WORKLOADS)
 @pytest.mark.deep(keep=["sealing-raft-fsync", "trimming-paxos-fsync", "transfer-raft-fsync", "transfer-paxos-fsync"])

@@ -82,6 +82,7 @@ class Life:
         self.history = [Model()]
         self.moments = [(0, Moment())]
         self._position = position
+        self._history_at: dict[tuple[Node, int], int] = {}  # by process and batch
 
     @property
     def moment(self) -> Moment:
@@ -109,6 +110,15 @@ class Life:
         last = len(self.history) - 1
         forced = forced or self.durability == "fsync"
         self.note(acknowledged=last, pending=(), forced=last if forced else self.moment.forced)
+        if self.node.is_buffered:
+            self._note_background_sync()
+
+    def _note_background_sync(self) -> None:
+        """No power cut may undo what the writer takes for synced."""
+        self._history_at.setdefault((self.node, self.node.seq), len(self.history) - 1)
+        synced = self._history_at.get((self.node, self.node.durable_seq), 0)
+        if synced > self.moment.forced:
+            self.note(forced=synced)
 
     def start(self, *, create: bool = False, clean: bool | None = None) -> None:
         if clean is not None:

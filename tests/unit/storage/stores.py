@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.unit.storage.faulty_disk import FaultyDisk
-from zcluster.base.types import Configuration, Entry, HardState, Identity, SnapshotMeta, WriteBatch
+from zcluster.base.types import MS, Configuration, Entry, HardState, Identity, SnapshotMeta, WriteBatch
 from zcluster.storage.disk import Disk
 from zcluster.storage.recover import RecoveredStore, Store, open_store
 from zcluster.storage.writer import InlineWriter
@@ -60,6 +60,7 @@ class Node:
         self.store = open_at(disk, create=create, boot=boot, size=size)
         self.writer = InlineWriter(self.store.wal, durability, lambda: None, lambda: self.now, immediate=False)
         self.seq = 0
+        self.is_buffered = durability.startswith("buffered")
         self.write(incarnation=self.store.recovered.incarnation + 1, hard_state=self.store.recovered.hard_state)
 
     def write(self, **fields: object) -> None:
@@ -72,9 +73,24 @@ class Node:
             self.seq += 1
             self.writer.submit(WriteBatch(seq=self.seq, **fields))  # type: ignore[arg-type]
         self.writer.pump()
+        if self.is_buffered:
+            self._play_helper()
         completion = self.writer.completed()
         if completion.error is not None:
             raise completion.error
+
+    def _play_helper(self) -> None:
+        """Take a background step after every other write, so that writes fall before, into and after each sync."""
+        self.now += 3 * MS
+        if self.now // MS % 2:
+            self.writer.background_step()
+        while self.writer.completed().seq < self.seq and self.writer.has_background_work:
+            self.writer.background_step()
+
+    @property
+    def durable_seq(self) -> int:
+        """The last batch that the writer takes for synced."""
+        return self.writer._executor.policy.durable
 
     def put(self, *indices: int, epoch: int = 1, size: int = 40) -> None:
         """A batch of its own for each entry."""
