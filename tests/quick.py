@@ -81,6 +81,10 @@ CHOSEN = {
     "messages.md": ["e2e/consensus/test_messages.py::test_a_buffered_write_is_answered_before_any_sync"],
     "faults.md": [
         "e2e/faults/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves",
+        "crash/test_crash_points.py::test_sample_of_crash_states_during_background_syncs_recovers",
+        "integration/node/test_death_watch.py::test_only_the_exit_of_that_incarnation_is_a_death",
+        "integration/node/test_death_watch.py::test_process_that_cannot_be_watched_is_not_dead",
+        "integration/transport/test_liveness.py::test_death_is_believed_on_proof_only",
         "e2e/power/test_power_cut.py::test_log_votes_checkpoints_and_streams_survive",
         "e2e/power/test_power_cut.py::test_buffered_log_loses_only_its_unsynced_end_and_knows_a_power_cut_from_a_kill",
         "e2e/power/test_power_cut.py::test_settings_secrets_deployments_actors_and_output_survive",

@@ -14,6 +14,11 @@ from pathlib import Path
 
 import zcluster
 from tests.e2e.cli.commands import in_process
+from tests.polling import Polling
+from zcluster import config
+from zcluster.admin import directory
+from zcluster.cli.shared import arguments
+from zcluster.system.shared_data import OWN_DATA, Addresses
 
 RECORDS = [bytes([number]) * 40_000 for number in range(5)]
 
@@ -22,8 +27,8 @@ def serve():
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     for line in sys.stdin:
-        name, *arguments = json.loads(line)
-        print(json.dumps(globals()[name](*arguments)), file=answers, flush=True)
+        name, *given = json.loads(line)
+        print(json.dumps(globals()[name](*given)), file=answers, flush=True)
 
 
 @cache
@@ -38,7 +43,19 @@ def command(line):
 
 
 def nodes():
-    return json.loads(in_process("status", "--json").stdout)["nodes"]
+    """Return the status of the nodes, once each has answered."""
+    polling = Polling()
+    while True:
+        found = json.loads(in_process("status", "--json").stdout)["nodes"]
+        if all(node.get("incarnation") for node in found):
+            return found
+        polling.pause(found)
+
+
+def place_data(address):
+    """Do to a stopped cluster's files what `up --kv` does, which would need a server."""
+    spec = config.load_spec(config.cluster_directory("default"))
+    directory.place_data(spec, Addresses(address, "") if address else OWN_DATA)
 
 
 def put_side_by_side(prefix, count, timeout):
@@ -81,7 +98,7 @@ def create_actor(name):
 
 
 def actors():
-    """Return the letters in the constructor's argument of each actor."""
+    """Return the number of letters in the constructor's argument of each actor."""
     return {actor.name: client().actors.get(actor.name).total().result() for actor in client().actors.list()}
 
 
@@ -89,8 +106,8 @@ def count_words(output):
     client().map_reduce(lambda word: [(word, 1)], lambda _, ones: sum(ones), ["a", "a"], partitions=1, output=output)
 
 
-def purge_local_cluster(directory):
-    zcluster.LocalCluster(nodes=1, workers=0, data_dir=Path(directory)).down(purge=True)
+def purge_local_cluster(path):
+    zcluster.LocalCluster(nodes=1, workers=0, data_dir=Path(path)).down(purge=True)
 
 
 def modules():
@@ -99,6 +116,4 @@ def modules():
 
 def write_result(path):
     """Do what the option `--output` of a long command does."""
-    from zcluster.cli.shared import arguments
-
     arguments.write_result(Path(path), {"seconds": 1})

@@ -33,14 +33,13 @@ SHOP = "import zcluster\n\n@zcluster.job\ndef send():\n    pass\n"
 def machine(tmp_path):
     with closing(Machine(tmp_path / "disk")) as machine:
         yield machine
-    assert machine.named_too_early == []
 
 
 def acknowledge(machine, function, *arguments):
-    result = machine.call(function, *arguments)
+    machine.call(function, *arguments)
     unsynced = machine.unsynced(DISPENSABLE + IN_THE_BACKGROUND)
     assert unsynced == [], f"{function.__name__}{arguments} has not synced {unsynced}"
-    return result
+    assert machine.named_too_early == []
 
 
 def test_log_votes_checkpoints_and_streams_survive(machine):
@@ -55,6 +54,7 @@ def test_log_votes_checkpoints_and_streams_survive(machine):
     machine.call(program.fill_a_log_segment)
     written = machine.call(program.put_side_by_side, "key/", 40, 60)
     before = machine.call(program.nodes)
+    assert machine.named_too_early == []
     machine.stall()
     written += machine.call(program.put_side_by_side, "key/late", 4, 0.2)
 
@@ -92,7 +92,8 @@ def test_buffered_log_loses_only_its_unsynced_end_and_knows_a_power_cut_from_a_k
     assert state_of_the_log(machine) == "sound"
 
 
-def test_settings_secrets_deployments_actors_and_output_survive(machine):
+@pytest.mark.parametrize("keep_names", [False, pytest.param(True, marks=pytest.mark.deep)])
+def test_settings_secrets_deployments_actors_and_output_survive(machine, keep_names):
     for module in ("shop", "retired"):
         (machine.root / f"{module}.py").write_text(SHOP)
     machine.write_back()
@@ -116,7 +117,7 @@ def test_settings_secrets_deployments_actors_and_output_survive(machine):
     paths += [machine.root / name for name in ("new/words/out/part-00000", "result")]
     contents = [path.read_bytes() for path in paths]
 
-    machine.cut_power()
+    machine.cut_power(keep_names=keep_names)
 
     machine.call(command, "up")
     assert [path.read_bytes() for path in paths] == contents
@@ -155,6 +156,8 @@ def test_changes_of_members_and_a_recovery_survive(machine):
     acknowledge(machine, command, "scale 2")
     acknowledge(machine, command, "scale 1")
     acknowledge(machine, command, "down")
+    acknowledge(machine, program.place_data, "postgresql:///never-opened")
+    acknowledge(machine, program.place_data, "")
     acknowledge(machine, command, "recover --force-new n1")
     acknowledge(machine, command, "scale 2")
 

@@ -95,6 +95,18 @@ def test_batch_that_the_sync_has_missed_is_due_at_once_and_not_answered(quick):
     assert node.loop.next_deadline() == 0
 
 
+@both_turns
+def test_write_that_arrives_during_a_sync_waits_for_the_next(quick):
+    node = Driven(1)
+    assert node.loop.turn(node.inputs(WRITE, quick=quick))
+    node.life.writer.pump()
+    node.loop.turn_during_sync(node.inputs((b"c8", wire.WRITE, 1, wire.encode((8, 0, 0, [(wire.OP_REGISTER,)])))))
+    node.loop.after_sync()
+    assert (node.seen.count("reply"), node.core.commit_index) == (1, node.core.log.last_index - 1)
+    node.sync()
+    assert node.seen.count("reply") == 2
+
+
 def test_buffered_write_of_a_quick_turn_is_synced_in_time():
     node = Driven(1, durability="buffered:1ms")
     assert node.loop.turn(node.inputs(WRITE, quick=True))

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import gc
+import os
 import shutil
 import tempfile
+import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,15 +19,20 @@ import zmq
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, Index, SnapshotMeta, WriteBatch
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings, save_spec
+from zcluster.consensus.api import Heartbeat
 from zcluster.machines.host import ClusterMachine
+from zcluster.node import __main__ as node_main
 from zcluster.node import server as server_module
+from zcluster.node import start
 from zcluster.node.replica import Effects
 from zcluster.node.server import Server
 from zcluster.node.start import new_replica, open_node_store
 from zcluster.platform import Wakeup
+from zcluster.platform.clock_identity import clock_id
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.writer import Completion
 from zcluster.transport.links import Envelope
+from zcluster.transport.liveness import start_ticks
 from zcluster.transport.sockets import make_socket
 
 TURNS_MAX = 1000
@@ -71,9 +80,8 @@ def writer() -> HandWriter:
 
 
 @pytest.fixture
-def server(directory: Path, writer: HandWriter) -> Iterator[Server]:
-    """The only node of a new cluster."""
-    spec = ClusterSpec(
+def spec(directory: Path) -> ClusterSpec:
+    return ClusterSpec(
         format=1,
         name="c",
         cluster_id="c-1",
@@ -82,6 +90,11 @@ def server(directory: Path, writer: HandWriter) -> Iterator[Server]:
         socket_directory=str(directory),
         directory=str(directory),
     )
+
+
+@pytest.fixture
+def server(spec: ClusterSpec, writer: HandWriter) -> Iterator[Server]:
+    """The only node of a new cluster."""
     disk = PosixDisk()
     store = open_node_store(disk, spec, "n1", create=True, boot_id="boot-1")
     machine = ClusterMachine(64, 1024, 16)
@@ -153,6 +166,90 @@ def test_clock_is_read_after_last_message(server: Server, monkeypatch: pytest.Mo
     run_until(server, lambda: bool(judged))
     client.close()
     assert judged[0] >= before + 3_600_000 * MS
+
+
+@pytest.mark.parametrize("turn", ["turn", "turn_during_sync"])
+@pytest.mark.parametrize("overslept", [0, 5000 * MS])
+def test_turn_gets_the_time_after_its_wait_and_the_length_of_a_pause(server, turn, overslept, monkeypatch) -> None:
+    woken, given = [], []
+
+    def poll(due, **_):
+        woken.append(time.monotonic_ns())
+        return [], overslept
+
+    monkeypatch.setattr(server._poller, "poll", poll)
+    monkeypatch.setattr(server._loop, turn, given.append)
+    for _ in range(2):
+        getattr(server, f"_{turn}")()
+        inputs = given.pop()
+        assert woken.pop() <= inputs.now <= server._loop._clock() <= server.now() <= time.monotonic_ns()
+        assert (inputs.overslept, inputs.is_plain) == (overslept, not overslept)
+    assert abs(server.wall_ms() / 1000 - time.time()) < 600
+
+
+def test_loop_goes_on_during_a_stalled_sync_and_counts_nothing_as_durable(server, writer, monkeypatch) -> None:
+    run_until(server, lambda: server.replica.applied.machine.version == wire.VERSION)
+    server._turn(0)
+    committed, has_turned = server.replica.core.commit_index, threading.Event()
+    turn = server._loop.turn_during_sync
+
+    def stall() -> None:
+        server._wakeup.set()
+        assert has_turned.wait(30)
+
+    monkeypatch.setattr(server._loop, "turn_during_sync", lambda inputs: (turn(inputs), has_turned.set()))
+    monkeypatch.setattr(writer, "pump", stall)
+    server.replica.client_message(b"", wire.WRITE, 1, wire.leader_frame([[wire.OP_REGISTER]]), 0)
+    server._turn(0)
+    assert has_turned.is_set()
+    assert server.replica.core.commit_index == committed
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+@pytest.mark.parametrize("shares_clock", [False, True])
+def test_replica_hears_the_truth_about_a_peers_clock_and_death(server, shares_clock, is_dead, monkeypatch) -> None:
+    ticks = start_ticks(os.getpid()) - is_dead  # the dead one had this pid before
+    peer = Envelope(wire.PROTOCOL, "c-1", 2, 5, 1, os.getpid(), ticks, 3, clock=clock_id() if shares_clock else "other")
+    met, lost = [], []
+    monkeypatch.setattr(server._poller, "poll", lambda due, **_: ([server._peers.inbox.fd], 0))
+    monkeypatch.setattr(server._peers, "receive", lambda limit: [(peer, Heartbeat(1, 0, 1))])
+    monkeypatch.setattr(server.replica, "meet_peer", lambda *who, shares_clock: met.append((*who, shares_clock)))
+    monkeypatch.setattr(server.replica, "peer_lost", lambda *facts: lost.append(facts))
+    inputs = server._wait(0)
+    server.feed_events(inputs.now)
+    assert not inputs.is_plain
+    assert met == [(2, 3, shares_clock)]
+    assert lost == [(2, 5, inputs.now)] * is_dead
+    assert server.replica._verify_death(2, 5) == is_dead
+
+
+def test_process_names_itself_and_counts_its_predecessors_promises_from_its_lock(spec, monkeypatch) -> None:
+    moments = []
+    lock, recovered_core = PosixDisk.lock, start.recovered_core
+
+    def note_lock(disk, path):
+        moments.append(time.monotonic_ns())
+        return lock(disk, path)
+
+    def note_end_of_predecessor(recovered, initial, locked_at):
+        moments.append(locked_at)
+        return recovered_core(recovered, initial, locked_at)
+
+    monkeypatch.setattr(PosixDisk, "lock", note_lock)
+    monkeypatch.setattr(start, "recovered_core", note_end_of_predecessor)
+    monkeypatch.setattr(node_main, "_resume_garbage_collection", gc.enable)
+    for name in ("sys.setswitchinterval", "raise_open_files", "marks.hold"):
+        monkeypatch.setattr(f"{node_main.__name__}.{name}", lambda *_: None)
+    for incarnation in (1, 2):
+        server = node_main.prepare(spec, "n1", create=incarnation == 1)
+        server._writer.close(clean=False)
+        server._close()
+        me = server._me
+        assert (me.pid, me.start_ticks, me.clock) == (os.getpid(), start_ticks(os.getpid()), clock_id())
+        assert me.incarnation == server.replica.core.incarnation == incarnation
+        assert not server.replica._verify_death(2, 1)
+    assert len(moments) == 4
+    assert moments == sorted(moments)
 
 
 def test_lone_write_is_synced_and_answered_before_the_upkeep(

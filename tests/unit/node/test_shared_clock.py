@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import time
+
 import msgspec
 import pytest
 
+from zcluster import platform
 from zcluster.base import wire
 from zcluster.node.peers import DeathWatch
+from zcluster.platform import clock
 from zcluster.platform.clock_identity import clock_id
 from zcluster.transport.links import Envelope
 
@@ -26,3 +30,14 @@ def test_faked_clock_is_shared_with_nobody(faked, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(faked, lambda: 1)
         assert not DeathWatch().shares_clock(envelope(0, clock_id()))
+
+
+def test_clock_of_another_boot_has_another_name(monkeypatch):
+    before = clock_id()
+    monkeypatch.setattr(platform, "boot_id", lambda: "another boot")
+    assert clock_id() != before
+
+
+def test_clients_read_the_clock_of_the_nodes():
+    assert time.monotonic_ns() <= clock.monotonic_ns() <= time.monotonic_ns()
+    assert time.monotonic() <= clock.monotonic() <= time.monotonic()

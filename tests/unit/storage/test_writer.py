@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from tests.polling import until
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import entry, indices, new_node, open_at, recover, segments
 from zcluster.base.types import KIND_CONFIG, KIND_NOOP, MS, NEVER, Entry, HardState, WriteBatch
@@ -253,6 +254,26 @@ def test_batches_between_pumps_share_one_sync() -> None:
     assert writer.completed().seq == 29 and writer.next_deadline() == NEVER
     writer.close(clean=False)
     assert indices(recover(disk)) == list(range(1, 30))
+
+
+@pytest.mark.parametrize("durability", ["fsync", "buffered", "interval:20", "none"])
+def test_sync_does_not_acknowledge_what_was_submitted_while_it_ran(durability, monkeypatch) -> None:
+    """The watchdog's turns submit batches during a slow sync, and read the completion at any moment."""
+    wal = open_at(FaultyDisk(), create=True).wal
+    writer = Writer(wal, durability, lambda: None)
+    sync, later, acknowledged = wal.sync_to, [vote(3), vote(2)], []
+
+    def submit_and_sync(point) -> None:
+        if later:
+            writer.submit(later.pop())
+        sync(point)
+        acknowledged.append(writer.completed().seq)
+
+    monkeypatch.setattr(wal, "sync_to", submit_and_sync)
+    writer.submit(vote(1))
+    until(lambda: writer.pump() or writer.completed().seq == 3)
+    writer.close(clean=False)
+    assert acknowledged == [0, 1, 2], "at the end of the syncs of the batches 1, 2 and 3"
 
 
 def test_pump_leaves_writes_to_busy_helper() -> None:
