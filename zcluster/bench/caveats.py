@@ -51,6 +51,14 @@ def caveats_of(result: Result, directory: Path, events: Sequence[Event]) -> Iter
         yield "there are more workers than callers, so some were idle; raise --callers"
     if plain_per_s and plain_per_s * result.settings["duration_s"] < CALLS_MIN:
         yield f"a worker finishes fewer than {CALLS_MIN} calls in one run, so the figures are coarse; raise --duration"
+    elif result.mode == "closed" and result.settings.get("warmup_s") and _has_few_bursts(result):
+        yield "the answers came in a few bursts, so the throughput is coarse; raise --duration"
+
+
+def _has_few_bursts(result: Result) -> bool:
+    """Return whether one batch of answers more or less in the window would change the throughput by a tenth."""
+    is_mostly_silent = 2 * sum(each.count > 0 for each in result.slices) < len(result.slices)
+    return is_mostly_silent and result.latency.p50 / 1e6 > result.seconds / CALLS_MIN
 
 
 def has_kept_up(result: Result) -> bool:

@@ -7,6 +7,8 @@ A run is warm-up, then the measured window. A request belongs to the window if i
 within it; the run waits for the last of these, so one that hangs at the end is measured and not dropped (or counted as
 failed, if it hangs for ANSWER_S).
 
+Throughput counts the requests that have *ended* in the window, whenever they were sent (`RunState._throughput`).
+
 The percentiles are those of the window's successful requests. So that no stall is hidden, the maximum also covers every
 other request that was under way in the window: begun in the warm-up, failed, or never answered. A failure counts if it
 happens after the warm-up.
@@ -28,7 +30,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from zcluster.bench.recorder import Recorder, Summary
-from zcluster.bench.series import Series, Slice
+from zcluster.bench.series import Series, Slice, rate_of
 from zcluster.errors import Error, InvalidInput
 
 CALLERS_MAX: Final = 100_000
@@ -81,7 +83,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
             count in `latency` with the time that they had waited at the end.
         generator_cpu: The share of a core that the processes generating the load used.
         gaps: The (begin, end) of each stretch of at least `Load.gap_ms` without a success, in monotonic nanoseconds.
-        per_s: The throughput, where that is not `operations / seconds`: a median of runs, or that of an open loop.
+        per_s: The throughput, or the median of several runs. 0 stands for `operations / seconds`.
         held_at: The limit of requests under way, if that has held back an open loop; otherwise 0.
         parts: The latencies of "read" and "write", if the load has reads.
         rates: Further figures per second, by their names in JSON.
@@ -221,6 +223,7 @@ class RunState:
         self.processor_s = time.process_time()
         self._reported = self.begin
         self._reported_count = 0
+        self._reported_successes = 0
         self._notable_gap_ns = min(self.gap_ns, STALL_NS)
         self._longest_wait_ns = 0  # of the requests that `latency` does not have
         self._unreported_wait_ns = 0
@@ -268,12 +271,14 @@ class RunState:
         seconds = max(1, now - self._reported) / 1e9
         self._reported = now
         self._reported_count = len(self.latency)
+        successes = self.series.successes() - self._reported_successes
+        self._reported_successes += successes
         longest_ns = max(max(recent, default=0), self._unreported_wait_ns)
         self._unreported_wait_ns = 0
         return Progress(
             elapsed_s=(now - self.begin) / 1e9,
             operations=len(self.latency),
-            throughput_per_s=count / seconds,
+            throughput_per_s=successes / seconds,
             p50_us=sample[len(sample) // 2] / 1000,
             p99_us=sample[int(len(sample) * 0.99)] / 1000,
             max_us=longest_ns / 1000,
@@ -311,11 +316,21 @@ class RunState:
             histogram=self.latency.histogram(),
             slices=self.series.until(now),
         )
-        if self.load.rate is not None and operations:
-            completed = sum(each.count for each in result.slices)  # with the backlog that the warm-up has left
-            offered_per_s = (operations + unsent) * 1e9 / max(1, self.end - self.begin)
-            result = msgspec.structs.replace(result, per_s=min(completed / seconds, offered_per_s))
+        if operations:
+            result = msgspec.structs.replace(result, per_s=self._throughput(result))
         return result if self.answers is None else self.answers.added_to(result)
+
+    def _throughput(self, result: Result) -> float:
+        """Return the rate at which requests have succeeded in the window.
+
+        That misses work which was half done at its end, such as one long task on each worker. So the rate up to the
+        last answer is a lower bound. An open loop gets no more than it has offered.
+        """
+        in_window = rate_of([each for each in result.slices if each.end_ns <= self.end])
+        if self.load.rate is None:
+            return max(in_window, result.operations / result.seconds)
+        offered = (result.operations + result.unsent) * 1e9 / max(1, self.end - self.begin)
+        return min(max(in_window, rate_of(result.slices)), offered)
 
     def slot_time(self, slot: int) -> int:
         """Return the time at which an open loop should send its request number `slot`."""

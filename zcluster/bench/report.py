@@ -196,7 +196,9 @@ def progress_line(progress: Progress) -> str:
     if progress.preparing:
         return progress.preparing
     latency = "no request completed"
-    if progress.throughput_per_s:
+    if progress.throughput_per_s and not progress.operations:
+        latency = "only requests of the warm-up completed"
+    elif progress.throughput_per_s:
         latency = f"p50 {ms_text(progress.p50_us)}  p99 {ms_text(progress.p99_us)}  max {ms_text(progress.max_us)} ms"
     return f"{progress.elapsed_s:5.1f}s {progress.throughput_per_s:9,.0f}/s  {latency}  errors {progress.errors}"
 

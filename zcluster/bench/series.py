@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -26,6 +27,13 @@ class Slice(msgspec.Struct):
         self.errors += other.errors
         self.total_ns += other.total_ns
         self.max_ns = max(self.max_ns, other.max_ns)
+
+
+def rate_of(slices: Sequence[Slice]) -> float:
+    """Return the successes per second of adjacent slices."""
+    if not slices:
+        return 0.0
+    return sum(each.count for each in slices) * 1e9 / (slices[-1].end_ns - slices[0].begin_ns)
 
 
 class Series:
@@ -57,6 +65,9 @@ class Series:
         """Add the requests of another process of the same run."""
         for index, part in other._slices.items():
             self._slices[index].include(part)
+
+    def successes(self) -> int:
+        return sum(each.count for each in self._slices.values())
 
     def until(self, end_ns: int) -> tuple[Slice, ...]:
         """Return every slice, empty ones too. The last takes in the remainder, which alone would be too short."""

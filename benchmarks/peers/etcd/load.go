@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"flag"
 	"fmt"
+	"math"
 	"math/rand"
 	"os"
 	"runtime"
@@ -131,12 +132,14 @@ func (s *service) acknowledged(now int64) {
 	}
 }
 
-func caller(s settings, client *clientv3.Client, seed int64, begin, end time.Time, value string, track *service, errors *int64) []int64 {
+func caller(s settings, client *clientv3.Client, seed int64, begin, end time.Time, value string, track *service, errors, completed *int64) []int64 {
 	generator := rand.New(rand.NewSource(seed))
 	latencies := make([]int64, 0, 1<<14)
+	var inWindow int64
 	for {
 		start := time.Now()
 		if !start.Before(end) {
+			atomic.AddInt64(completed, inWindow)
 			return latencies
 		}
 		key := fmt.Sprintf("bench/%08d", generator.Intn(s.keySpace))
@@ -157,6 +160,9 @@ func caller(s settings, client *clientv3.Client, seed int64, begin, end time.Tim
 		}
 		if s.gap > 0 {
 			track.acknowledged(done.UnixNano())
+		}
+		if !done.Before(begin) && done.Before(end) {
+			inWindow++
 		}
 		if !start.Before(begin) {
 			latencies = append(latencies, int64(done.Sub(start)))
@@ -205,12 +211,13 @@ func main() {
 	results := make([][]int64, s.callers)
 	begin := time.Now().Add(s.warmup)
 	end := begin.Add(s.seconds)
+	var completed int64
 	var group sync.WaitGroup
 	for i := 0; i < s.callers; i++ {
 		group.Add(1)
 		go func(i int) {
 			defer group.Done()
-			results[i] = caller(s, clients[i%len(clients)], s.seed+int64(i), begin, end, value, track, &errors)
+			results[i] = caller(s, clients[i%len(clients)], s.seed+int64(i), begin, end, value, track, &errors, &completed)
 		}(i)
 	}
 	time.Sleep(time.Until(begin))
@@ -225,8 +232,10 @@ func main() {
 	for _, part := range results {
 		all = append(all, part...)
 	}
+	// The same rule as in zcluster/bench/loops.py.
+	throughput := math.Max(float64(completed)/s.seconds.Seconds(), float64(len(all))/elapsed)
 	out := report{
-		Operations: len(all), Errors: errors, Seconds: elapsed, Throughput: float64(len(all)) / elapsed,
+		Operations: len(all), Errors: errors, Seconds: elapsed, Throughput: throughput,
 		Latency: percentiles(all), CPU: cpu / elapsed, Gaps: track.gaps, Go: runtime.Version(),
 	}
 	if err := json.NewEncoder(os.Stdout).Encode(out); err != nil {
