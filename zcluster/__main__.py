@@ -27,4 +27,6 @@ def main() -> None:
 
 
 if __name__ == "__main__" and not wrote_version():
+    if not sys.flags.safe_path and os.path.dirname(zcluster.__path__[0]) != sys.path[0]:
+        sys.path.append(sys.path.pop(0))  # the current directory, whose queue.py would replace the standard module
     main()

@@ -17,12 +17,12 @@ from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
 from zcluster.base.problems import ChangeStep
 from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
-from zcluster.jobs.model.definition import locate_module
 from zcluster.platform.clock import monotonic
 from zcluster.system import deployments, guests, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.env_file import read_env_file
 from zcluster.system.process import read_environment
+from zcluster.system.user_modules import locate_module
 
 JOBS_VERSION: Final = 5
 """Nodes that know this cluster version have workers that can run jobs."""

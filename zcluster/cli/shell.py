@@ -25,13 +25,14 @@ def shell(ctx: click.Context, app: App) -> None:
     The prompt has tab completion and shares Python's history. Piped input is run as a script; exits 1 if it raises an
     exception.
     """
+    from zcluster.system.user_modules import add_directory
+
     if app.json:
         raise click.UsageError("--json prints one object, so it cannot be used with a Python prompt")
     cluster = None if app.has_address else app.running_cluster()
     name = cluster.name if cluster else app.shown_name
     choose_cluster(os.environ, app, cluster)  # for zcluster.connect()
-    if "" not in sys.path:
-        sys.path.insert(0, "")
+    add_directory("")
     # A module of its own in the place of ours: functions that are typed here travel by value, as from any script, and
     # completion looks there.
     main, before = ModuleType("__main__"), sys.modules["__main__"]

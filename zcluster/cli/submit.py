@@ -7,6 +7,7 @@ import json
 import os
 import sys
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
 import click
@@ -18,18 +19,23 @@ from zcluster.cli.shared.call_results import exit_code_of, report_raised, show_r
 
 
 def load_function(place: str) -> Callable[..., Any]:
-    """The function that `module:name` names; modules of the current directory come first.
+    """The function that `module:name` or `file.py:name` names; modules of the current directory come first.
 
     Raises:
         InvalidInput: `place` is not MODULE:FUNCTION, the module cannot be imported, or it has no such function.
     """
     from zcluster.errors import InvalidInput
+    from zcluster.system.user_modules import add_directory, locate_module
 
     module_name, colon, path = place.partition(":")
     if not colon or not module_name or not path:
         raise InvalidInput(f"{place!r}: write MODULE:FUNCTION, for example math:factorial")
-    if os.getcwd() not in sys.path:
-        sys.path.insert(0, os.getcwd())
+    add_directory(os.getcwd())
+    file = None
+    if module_name.endswith(".py") and not os.path.isfile(f"{module_name.replace('.', os.sep)}.py"):
+        file = module_name
+        module_name, directory = locate_module(file)
+        add_directory(str(directory))
     try:
         found: Any = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
@@ -40,14 +46,26 @@ def load_function(place: str) -> Callable[..., Any]:
         raise InvalidInput(f"module {module_name!r} cannot be imported: {error}") from error
     except Exception as error:
         raise InvalidInput(f"module {module_name!r} cannot be imported: {type(error).__name__}: {error}") from error
+    if file is not None:
+        _check_not_hidden(file, found)
+    module = found
     for name in path.split("."):
         try:
             found = getattr(found, name)
         except AttributeError:
+            _check_not_hidden(f"{module_name}.py", module)
             raise InvalidInput(f"module {module_name!r} has no {path!r}") from None
     if not callable(found):
         raise InvalidInput(f"{place} is not a function; its type is {type(found).__name__}")
     return found  # type: ignore[no-any-return]
+
+
+def _check_not_hidden(file: str, module: ModuleType) -> None:
+    """Raise InvalidInput if a user's file exists, but its name has led to another module."""
+    from zcluster.errors import InvalidInput
+
+    if os.path.isfile(file) and os.path.realpath(file) != os.path.realpath(getattr(module, "__file__", None) or ""):
+        raise InvalidInput(f"{file} cannot be imported, because {module!r} has the same name; rename your file")
 
 
 def parse_argument(text: str) -> Any:
@@ -89,6 +107,8 @@ def _refuse(name: str) -> Any:
 @click.pass_context
 def submit(ctx: click.Context, app: App, function: str, arguments: tuple[str, ...], timeout: float | None) -> None:
     """Run a function on a worker and print its result; exit 10 if it raises an exception.
+
+    MODULE is a name, or a file such as work.py.
 
     Each ARGUMENT is parsed as JSON if possible, and passed as a string otherwise. The function's printed output goes to
     standard error. Use -v to see the remote traceback.

@@ -21,6 +21,7 @@
     cleanup      ending a cluster without its supervisor
     fence        keeps tests from the developer's own clusters
     inputs       users' files and pipes, read within limits
+    user_modules the files and directories from which commands import users' code
     env_file     the lines of an environment file, and their references to other variables
     mounts       the kind of file system that a path is on
     guests       processes of another user or PID namespace

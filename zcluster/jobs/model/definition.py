@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import os
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
@@ -23,6 +22,7 @@ from zcluster.jobs import options
 from zcluster.jobs.model import django_tasks
 from zcluster.jobs.model.schedule import Schedule, cron_schedule
 from zcluster.jobs.options import Duration
+from zcluster.system.user_modules import locate_module
 
 Function = Callable[..., Any]
 Exceptions = type[BaseException] | Collection[type[BaseException]]
@@ -302,26 +302,6 @@ def load_module(name: str) -> ModuleType:
         return importlib.import_module(name)
     except (Exception, SystemExit) as error:
         raise InvalidInput(f"the module {name!r} cannot be imported: {type(error).__name__}: {error}") from error
-
-
-def locate_module(name: str) -> tuple[str, str | None]:
-    """Return the name of a module and, if it is given as a file, the directory that `sys.path` needs for it.
-
-    Raises:
-        InvalidInput: If there is no such file.
-    """
-    if not name.endswith(".py"):
-        return name, None
-    if not os.path.isfile(name):
-        raise InvalidInput(f"there is no file {name!r}")
-    directory, file = os.path.split(os.path.abspath(name))
-    parts = []
-    if file != "__init__.py":
-        parts.append(file.removesuffix(".py"))
-    while os.path.isfile(os.path.join(directory, "__init__.py")) and directory != os.sep:
-        directory, package = os.path.split(directory)
-        parts.insert(0, package)
-    return ".".join(parts), directory
 
 
 def find_jobs(module: ModuleType) -> dict[str, Function]:
