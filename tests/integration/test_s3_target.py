@@ -14,6 +14,7 @@ from tests.s3_mock import BUCKET, Refusal, Request, S3Mock
 from zcluster.archive import s3
 from zcluster.archive.reading import read_histories
 from zcluster.archive.s3 import S3Target
+from zcluster.bench.scratch import scratch_archive
 from zcluster.errors import InvalidInput, StorageError
 
 ADDRESS = f"s3://{BUCKET}/shop"
@@ -35,6 +36,16 @@ def base(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 def has_checksum(request: Request) -> bool:
     return any(name.startswith("x-amz-checksum-") for name in request.headers)
+
+
+def test_bench_removes_only_its_own_archive(server: S3Mock, tmp_path: Path) -> None:
+    (tmp_path / "env").write_text("".join(f"{name}={value}\n" for name, value in server.variables().items()))
+    server.objects["shop/a/head"] = b"real"
+    with scratch_archive(ADDRESS, str(tmp_path / "env")) as folder:
+        for name in ("a/head", "a/logs/1"):
+            S3Target(folder, server.variables()).replace(name, b"scratch")
+        assert len(server.objects) == 3
+    assert server.objects == {"shop/a/head": b"real"}
 
 
 def test_an_upload_is_repeated_after_a_conflict(server: S3Mock, base: Path) -> None:

@@ -4,7 +4,7 @@
     loops         closed and open loops: N callers, each request measured; what one run measured
     processes     a closed loop of many processes, with one blocking caller each
     other_work    the processor time that other programs use meanwhile
-    scratch       the keys of a run: a prefix of their own, removed at the end
+    scratch       the keys, stream or archive of a run: a name of their own, removed at the end
     workload      what a cluster is asked for by them: `run_kv`, `run_tasks`
     placement     which worker ran each task, and by which path
     balancing     balancing policies side by side, on tasks of mixed lengths

@@ -19,7 +19,9 @@ from msgspec.structs import replace
 
 from zcluster.bench.loops import UNDER_WAY_BYTES_MAX, Interrupted, Load, OnProgress, Result, drive, run_load
 from zcluster.bench.workload import run_settings
+from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE
 from zcluster.errors import Error, InvalidInput
+from zcluster.guest.leaving import open_clients
 
 TRIES: Final = 3
 PLAIN_S: Final = 1.0
@@ -28,11 +30,16 @@ QUEUED_S: Final = 10.0
 
 
 class FunctionWork(NamedTuple):
-    """Calls of `function(*arguments)`. `name` is its `module:function`."""
+    """Calls of `function(*arguments)`. `name` is its `module:function`.
+
+    On temporary clusters, `load_again` imports the function's module anew, in case that holds a client. `function` is
+    None if the import itself needs a cluster.
+    """
 
     name: str
-    function: Callable[..., Any]
+    function: Callable[..., Any] | None
     arguments: tuple[Any, ...] = ()
+    load_again: Callable[[], Callable[..., Any]] | None = None
 
 
 class TaskRaised(Error):
@@ -58,8 +65,32 @@ def _dropping_output() -> Iterator[None]:
         os.close(kept)
 
 
+@contextmanager
+def connecting_to(directory: str) -> Iterator[None]:
+    """Make a plain `zcluster.connect()` in this process reach the cluster in `directory`, as it does in its tasks."""
+    before = {name: os.environ.get(name) for name in (DIRECTORY_VARIABLE, NAME_VARIABLE)}
+    os.environ.update(dict.fromkeys(before, directory))
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            os.environ.pop(name, None)
+            if value is not None:
+                os.environ[name] = value
+
+
+def close_clients_of(directory: str) -> None:
+    """Close the clients that a function has kept. In the next round they would wait for a cluster that is gone."""
+    from zcluster.api import Client
+
+    for client in open_clients():
+        if isinstance(client, Client) and client.address == directory:
+            client.close()
+
+
 def plain_rate(work: FunctionWork, seconds: float) -> float:
     """Return the successful calls per second in this process. The first call may load things, and does not count."""
+    assert work.function is not None
     calls = successes = 0
     spent_s = 0.0
     end = math.inf
@@ -81,6 +112,19 @@ def plain_rate(work: FunctionWork, seconds: float) -> float:
     if not successes:
         raise _refusal(work, "in a plain loop", failure) from failure
     return successes / max(spent_s, 1e-9)
+
+
+def _loaded_with_plain_rate(work: FunctionWork, seconds: float) -> tuple[FunctionWork, float]:
+    """Return the work and its `plain_rate`. Import its module again if that has no usable client."""
+    try:
+        if work.function is not None:
+            return work, plain_rate(work, seconds)
+    except InvalidInput as refusal:
+        if work.load_again is None or not isinstance(refusal.__cause__, Error):
+            raise
+    assert work.load_again is not None
+    work = work._replace(function=work.load_again())
+    return work, plain_rate(work, seconds)
 
 
 def _start_runners(client: Any, work: FunctionWork, workers: int) -> int:
@@ -112,8 +156,8 @@ def run_function(client: Any, load: Load, work: FunctionWork, on_progress: OnPro
             raise TaskRaised(str(error)) from None
 
     workers = client.spec.settings.workers * client.spec.settings.nodes
-    with _dropping_output():
-        plain_per_s = plain_rate(work, min(PLAIN_S, load.duration_s / 4))
+    with _dropping_output(), connecting_to(client.address):
+        work, plain_per_s = _loaded_with_plain_rate(work, min(PLAIN_S, load.duration_s / 4))
         call_bytes = _start_runners(client, work, workers)
         load = load.limited_to(max(2 * workers, min(int(QUEUED_S * plain_per_s), UNDER_WAY_BYTES_MAX // call_bytes)))
         load = replace(load, backlog_s=max(load.callers, load.under_way_max) / plain_per_s)

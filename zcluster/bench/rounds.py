@@ -22,6 +22,7 @@ import msgspec
 from zcluster.bench import balancing, variants
 from zcluster.bench.caveats import caveats_of
 from zcluster.bench.failover import Outage, kill_leader
+from zcluster.bench.function import close_clients_of
 from zcluster.bench.loops import OnProgress, Result, result_so_far
 from zcluster.bench.recorder import Summary
 from zcluster.bench.report import to_json
@@ -212,6 +213,7 @@ def _run_round(plan: Plan, variant: Variant, into: Measured, watcher: Watcher, o
             into.round_trips.append(balancing.run_round_trips(client, load))
         if result.kind == "tasks":
             into.policy_error = balancing.policy_error(cluster) or into.policy_error
+            close_clients_of(client.address)
 
 
 def to_json_of(measured: Measured) -> dict[str, Any]:

@@ -1,9 +1,11 @@
-"""The keys or the stream of one measurement: under a name of their own, and removed however the measurement ends."""
+"""The keys, stream or archive of one measurement: under a name of their own, and removed however it ends."""
 
 from __future__ import annotations
 
 import logging
+import os
 import secrets
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -14,6 +16,7 @@ from zcluster.errors import Error, NotSupported
 
 if TYPE_CHECKING:
     from zcluster.api import Client
+    from zcluster.archive.target import Target
     from zcluster.streams.blocking import Stream
 
 LOGGER: Final = logging.getLogger("zcluster.bench")
@@ -44,6 +47,37 @@ def scratch_stream(client: Client) -> Iterator[Stream]:
     finally:
         with _warning_if_left(client, "records", f"streams delete {stream.name}"), suppress(NotSupported):
             stream.delete()
+
+
+@contextmanager
+def scratch_archive(address: str, env_file: str) -> Iterator[str]:
+    """Yield a folder at `address`, which the readers of an archive at that address ignore."""
+    from zcluster.archive import place
+    from zcluster.archive.s3 import S3Target
+
+    folder = f"{address.rstrip('/')}/zcluster-bench-{secrets.token_hex(4)}"
+    bucket = None
+    if place.is_in_s3(folder):
+        variables = place.given_variables(env_file)
+        bucket = S3Target(folder, place.named_server(folder, variables, None).applied_to(variables))
+    try:
+        yield folder
+    finally:
+        try:
+            if bucket is not None:
+                _delete_objects(bucket, "")
+            elif os.path.isdir(folder):
+                shutil.rmtree(folder)
+        except (Error, OSError) as error:
+            LOGGER.warning("the benchmark's archive may remain (%s); remove %s", error, folder)
+
+
+def _delete_objects(bucket: Target, name: str) -> None:
+    children = bucket.children(name)
+    for child in children:
+        _delete_objects(bucket, f"{name}/{child}".lstrip("/"))
+    if name and not children:
+        bucket.delete(name)
 
 
 @contextmanager

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -12,9 +12,11 @@ import msgspec
 from zcluster.bench import balancing, workload
 from zcluster.bench.function import FunctionWork, function_settings, run_function
 from zcluster.bench.loops import Load, OnProgress, Result
+from zcluster.bench.scratch import scratch_archive
 from zcluster.bench.streams import StreamWork, run_streams, stream_settings
 from zcluster.bench.workload import KvWork
 from zcluster.config import Settings
+from zcluster.system.ports import free_port
 
 
 class OwnTasks(Enum):
@@ -42,11 +44,18 @@ class Variant(NamedTuple):
         return {name: value for name, value in msgspec.structs.asdict(self.settings).items() if value != defaults[name]}
 
 
-def start_private(settings: Settings) -> AbstractContextManager[Any]:
-    """Return a temporary cluster with these settings, for use in a `with` block."""
+@contextmanager
+def start_private(settings: Settings) -> Iterator[Any]:
+    """Provide a temporary cluster with these settings. It takes neither the archive nor the port of a real one."""
     from zcluster.admin.local import LocalCluster
 
-    return LocalCluster(**msgspec.structs.asdict(settings))
+    values = msgspec.structs.asdict(settings)
+    if settings.gateway:
+        values |= {"gateway": free_port(), "gateway_host": "127.0.0.1"}
+    with ExitStack() as opened:
+        if settings.archive:
+            values["archive"] = opened.enter_context(scratch_archive(settings.archive, settings.archive_env_file))
+        yield opened.enter_context(LocalCluster(**values))
 
 
 def settings_of(client: Any, load: Load, work: Work) -> dict[str, Any]:

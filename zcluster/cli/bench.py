@@ -199,7 +199,9 @@ def kv(**parameters: Any) -> None:
     help="With --balance or --vary: workers per node (default: 4 on one node, or 1 if you choose the nodes).",
 )
 @click.option(
-    "--function", metavar="MODULE:FUNCTION", help="Measure your own task, beside a plain loop. Its output is dropped."
+    "--function",
+    metavar="MODULE:FUNCTION",
+    help="Measure your own task, such as work.py:f, beside a plain loop. Its output is dropped.",
 )
 @click.option(
     "--arg", multiple=True, metavar="VALUE", help="An argument of --function: JSON, or else text. Repeatable."

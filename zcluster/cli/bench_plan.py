@@ -7,7 +7,7 @@ import json
 import math
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout
 from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
@@ -16,7 +16,7 @@ import click
 
 from zcluster.admin.directory import check_balance
 from zcluster.bench.balancing import policy_names
-from zcluster.bench.function import FunctionWork
+from zcluster.bench.function import FunctionWork, connecting_to
 from zcluster.bench.loops import UNDER_WAY_BYTES_MAX, UNDER_WAY_MAX, Load
 from zcluster.bench.quota import fit_keys, fit_stream
 from zcluster.bench.report import variant_label
@@ -25,11 +25,13 @@ from zcluster.bench.variants import OwnTasks, Variant, Work
 from zcluster.bench.workload import KvWork, check_fits
 from zcluster.cli.bench_shared import BOTH, SETTING_OPTIONS
 from zcluster.cli.get import parse_consistency
+from zcluster.cli.shared.app import App
 from zcluster.cli.shared.settings import parse_value
 from zcluster.cli.submit import load_function, parse_argument
-from zcluster.config import ENGINES, NodeSpec, Settings, check_accept_quorum, make_settings
-from zcluster.errors import InvalidInput
+from zcluster.config import ENGINES, NodeSpec, Settings, check_accept_quorum, find_directory, make_settings
+from zcluster.errors import InvalidInput, NotRunning
 from zcluster.node.memory import default_quota
+from zcluster.shipping.setup import own_modules
 from zcluster.status.records import Capacity
 from zcluster.system.setting_changes import check_preferred
 
@@ -39,6 +41,7 @@ LOAD_OPTIONS: Final = (
     *("consistency", "batch", "function", "arg"),
 )
 VARIANTS_MAX: Final = 32
+NO_CLUSTER: Final = "/nonexistent/zcluster-bench"
 VARIED_LOAD: Final = Load(duration_s=2.0, warmup_s=0.5)
 """Clusters differ more than the seconds of one cluster do, so many short rounds tell more than a few long ones."""
 
@@ -169,12 +172,34 @@ def _work(kind: str, options: Options) -> Work:
     if kind == "streams":
         return StreamWork(record_size=size, batch=options.get("batch", max(1, min(100, (1 << 20) // max(1, size)))))
     if "function" in options:
-        with redirect_stdout(sys.stderr):
-            function = load_function(options["function"])
-        return FunctionWork(options["function"], function, tuple(map(parse_argument, options.get("arg", ()))))
+        return _function_work(options)
     if "arg" in options:
         raise click.UsageError("--arg needs --function MODULE:FUNCTION")
     return OwnTasks.MIXED if "balance" in options else OwnTasks.NOOP
+
+
+def _function_work(options: Options) -> FunctionWork:
+    """Import --function. Its module reaches the running cluster if that is measured, and otherwise none yet."""
+    ctx = click.get_current_context()
+    name = options["function"]
+    earlier_modules = ctx.meta.setdefault("zcluster.bench.modules", set(sys.modules))
+
+    def load_again() -> Callable[..., Any]:
+        for module in own_modules.loaded().keys() - earlier_modules:
+            del sys.modules[module]
+        return load_function(name)
+
+    is_temporary = "vary" in options
+    directory = NO_CLUSTER if is_temporary else str(find_directory(ctx.ensure_object(App).name).absolute())
+    function = None
+    try:
+        with redirect_stdout(sys.stderr), connecting_to(directory):
+            function = load_function(name)
+    except InvalidInput as error:
+        if not is_temporary or not isinstance(error.__cause__, NotRunning):
+            raise
+    arguments = tuple(map(parse_argument, options.get("arg", ())))
+    return FunctionWork(name, function, arguments, load_again if is_temporary else None)
 
 
 def fitted(work: Work, load: Load, options: Options, settings: Settings, capacities: Sequence[Capacity] = ()) -> Work:

@@ -25,6 +25,10 @@ def note_opened(client: object) -> None:
     _open_clients.add(client)
 
 
+def open_clients() -> list[object]:
+    return list(_open_clients)
+
+
 def forget(client: object) -> None:
     _open_clients.discard(client)
 

@@ -51,6 +51,10 @@ def add(spec: ClusterSpec, node: str) -> dict[str, int]:
     return ports
 
 
+def free_port() -> int:
+    return next(filter(_is_free, _candidates()))
+
+
 def _candidates() -> Iterator[int]:
     """Yield candidate ports.
 

@@ -75,6 +75,8 @@ class FakeAio:
 
 
 class FakeClient:
+    address = "/nonexistent/fake"
+
     def __init__(self) -> None:
         self.aio = FakeAio()
         self.kv = FakeKV()
