@@ -260,7 +260,10 @@ class Cluster(Access):
         return self._network.cut(links_of_isolation(nodes, self._node_names(selector), direction), seconds)
 
     def slow(self, selector: str | Iterable[str], ms: float, *, seconds: float | None = None) -> dict[str, Any]:
-        """Delay the messages between the selected nodes and their peers, each way. A delay of 0 ends the fault."""
+        """Delay the messages between the selected nodes and their peers, each way. A delay of 0 ends the fault.
+
+        A message between two slow nodes is delayed twice.
+        """
         return self._network.slow(self._node_names(selector), ms, seconds)
 
     def flaky(

@@ -162,12 +162,16 @@ class NetworkFaults:
                 rules.append(Rule("cut", direction, peer_id, until, pid=pid, start_ticks=start_ticks))
         return tuple(rules)
 
-    def slow(self, names: Sequence[str], ms: float, seconds: float | None = None) -> dict[str, Any]:
+    def slow(
+        self, names: Sequence[str], ms: float, seconds: float | None = None, *, only_incoming: bool = False
+    ) -> dict[str, Any]:
         """Delay the messages between these nodes and their peers by `ms`. A delay of 0 ends the fault."""
         if not 0 <= ms <= DELAY_MAX / MS:
             raise InvalidInput(f"the delay must be from 0 to {DELAY_MAX // MS:,} ms, not {ms:,.10g} ms")
         until = _until(seconds)
-        rules = _both_ways(Rule("slow", "in", until=until, delay=int(ms * MS))) if ms else ()
+        rules: tuple[Rule, ...] = _both_ways(Rule("slow", "in", until=until, delay=int(ms * MS))) if ms else ()
+        if only_incoming:
+            rules = tuple(rule for rule in rules if rule.direction == "in")
         self._tell_each(names, Order(("slow",), rules))
         self._record("slow", names, delay_ms=ms, seconds=seconds)
         return {"nodes": list(names), "delay_ms": ms, "seconds": seconds}

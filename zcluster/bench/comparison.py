@@ -249,7 +249,7 @@ def group_pairs(pairs: Sequence[Pair]) -> dict[str, list[Pair]]:
 def compared_setting(found: Mapping[str, object]) -> str | None:
     """Return the cluster's setting in which A and B differ, if no other one of their `differences` shifts a figure."""
     shifting = [name for name in found if name not in MAY_DIFFER]
-    if len(shifting) == 1 and shifting[0] in Settings.__struct_fields__:
+    if len(shifting) == 1 and shifting[0] in (*Settings.__struct_fields__, "delay_ms"):
         return shifting[0]
     return None
 

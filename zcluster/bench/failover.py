@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster.bench import variants
 from zcluster.bench.loops import STALL_NS, Load, Result, drive
 from zcluster.bench.scratch import PRIVATE_PREFIX
 from zcluster.bench.workload import KvWork, kv_operation
@@ -79,7 +80,7 @@ GAP_MS = 0.5
 """No outage is that short: a new leader writes to its disk before anything is answered."""
 
 
-def kill_leader(cluster: Any, client: Any, load: Load, work: KvWork) -> Outage:
+def kill_leader(cluster: Any, client: Any, load: Load, work: KvWork, delay_ms: float = 0) -> Outage:
     """Kill the leader under load, and measure the outage. Then restart it, and wait until all are healthy."""
     leader = cluster.wait_leader()
     if work.consistency != "linearizable":  # such reads can succeed without a leader, and would hide the outage
@@ -88,8 +89,12 @@ def kill_leader(cluster: Any, client: Any, load: Load, work: KvWork) -> Outage:
         load, duration_s=BEFORE_S + AFTER_S, warmup_s=min(load.warmup_s, WARMUP_S), gap_ms=GAP_MS
     )
     outage = asyncio.run(strike_under_load(client, load, work, BEFORE_S, leader.kill))
+    if delay_ms:  # a cluster with a delay does not count as healthy, and the node would start without one
+        cluster.heal()
     leader.start()
     cluster.wait_healthy()
+    if delay_ms:
+        variants.delay_messages(cluster, delay_ms)
     return outage
 
 

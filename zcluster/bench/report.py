@@ -146,6 +146,8 @@ def subject(known: Mapping[str, Any], engine: str = "") -> str:
         parts.append(
             f"{engine or known['engine']} n={known['nodes']} · durability {known['durability']} · {known['transport']}"
         )
+    if known.get("delay_ms"):
+        parts.append(f"delay {_formatted(known['delay_ms'], 'g')} ms")
     if "value_size" in known:
         reads = _formatted(known["read_ratio"], ".0%")
         if known.get("consistency", "linearizable") != "linearizable":

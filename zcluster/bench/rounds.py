@@ -182,7 +182,7 @@ def run_rounds(plan: Plan, measured: list[Measured], watcher: Watcher) -> None:
     Raises:
         Exception: The errors of starting a cluster. Failed requests are counted.
     """
-    measured.extend(Measured(variant.label, variant.values) for variant in plan.variants)
+    measured.extend(Measured(variant.label, variant.values, caveats=list(variant.caveats)) for variant in plan.variants)
     turns = list(zip(plan.variants, measured, strict=True))
     for number in range(1, plan.rounds + 1):
         for variant, into in turns:
@@ -197,6 +197,8 @@ def _run_round(plan: Plan, variant: Variant, into: Measured, watcher: Watcher, o
         cluster.connect() as client,
         into.observing(cluster.directory),
     ):
+        if variant.delay_ms:
+            variants.delay_messages(cluster, variant.delay_ms)
         if isinstance(work, KvWork):
             result = run_kv_under(PRIVATE_PREFIX, client, load, work, on_progress)
         else:
@@ -205,7 +207,7 @@ def _run_round(plan: Plan, variant: Variant, into: Measured, watcher: Watcher, o
         watcher.measured(result)
         for kill in range(1, plan.kills + 1):
             assert isinstance(work, KvWork)
-            into.outages.append(kill_leader(cluster, client, load, work))
+            into.outages.append(kill_leader(cluster, client, load, work, variant.delay_ms))
             watcher.killed(kill, into.outages[-1])
         if plan.draws_timeline and len(into.results) == 1:
             await_checkpoints(cluster)

@@ -86,7 +86,7 @@ def run_variants(
         curves: gets a curve for each variant, and each step at once, so that an interruption loses none.
         progress_of: called before a curve's cluster starts; returns the function that gets its load's progress.
     """
-    curves.extend(Curve(variant.label if len(chosen) > 1 else "") for variant in chosen)
+    curves.extend(Curve(variant.label if len(chosen) > 1 else "", caveats=list(variant.caveats)) for variant in chosen)
     with ExitStack() as opened:
         running = []
         for variant, curve in zip(chosen, curves, strict=True):
@@ -102,6 +102,7 @@ def run_variants(
                 if step is None:
                     running.remove(turn)
                     continue
+                step = msgspec.structs.replace(step, settings=variant.chosen_settings() | step.settings)
                 curve.add(step, cluster.directory)
                 if variant.work is OwnTasks.MIXED:
                     curve.policy_error = balancing.policy_error(cluster)

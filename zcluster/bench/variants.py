@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import Enum
 from typing import Any, NamedTuple
 
 import msgspec
 
+from zcluster.admin.faults import NetworkFaults
 from zcluster.bench import balancing, workload
 from zcluster.bench.function import FunctionWork, function_settings, run_function
 from zcluster.bench.loops import Load, OnProgress, Result
@@ -37,11 +38,14 @@ class Variant(NamedTuple):
     settings: Settings
     load: Load
     work: Work
+    delay_ms: float = 0
+    caveats: Sequence[str] = ()
 
     def chosen_settings(self) -> dict[str, Any]:
-        """Return the settings that are not the defaults."""
-        defaults = msgspec.structs.asdict(Settings())
-        return {name: value for name, value in msgspec.structs.asdict(self.settings).items() if value != defaults[name]}
+        """Return the settings that are not the defaults, and any delay."""
+        defaults = msgspec.structs.asdict(Settings()) | {"delay_ms": 0}
+        values = msgspec.structs.asdict(self.settings) | {"delay_ms": self.delay_ms}
+        return {name: value for name, value in values.items() if value != defaults[name]}
 
 
 @contextmanager
@@ -56,6 +60,12 @@ def start_private(settings: Settings) -> Iterator[Any]:
         if settings.archive:
             values["archive"] = opened.enter_context(scratch_archive(settings.archive, settings.archive_env_file))
         yield opened.enter_context(LocalCluster(**values))
+
+
+def delay_messages(cluster: Any, ms: float) -> None:
+    """Delay each message between the nodes once, at its receiver."""
+    network = NetworkFaults(cluster.spec, cluster.replicas)
+    network.slow(network.names, ms, only_incoming=True)
 
 
 def settings_of(client: Any, load: Load, work: Work) -> dict[str, Any]:

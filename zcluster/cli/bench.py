@@ -7,7 +7,15 @@ from typing import Any, Final
 import click
 
 from zcluster.cli.bench_compare import compare
-from zcluster.cli.bench_shared import BOTH, OTHER_WORK, Values, distinct_values, kv_options, together
+from zcluster.cli.bench_shared import (
+    BOTH,
+    OTHER_WORK,
+    Values,
+    distinct_values,
+    kv_options,
+    together,
+    use_settings_option,
+)
 from zcluster.cli.bench_sweep import sweep
 from zcluster.cli.main import VerbGroup
 from zcluster.cli.shared.app import App
@@ -23,8 +31,9 @@ load_options = together(
         multiple=True,
         metavar="NAME=a,b",
         help="Compare values of a cluster's setting or of an option of the load, on temporary clusters. Repeat it for "
-        "all combinations. A single value applies to all.",
+        "all combinations. A single value applies to all. delay=0ms,5ms delays each message between nodes once.",
     ),
+    use_settings_option,
     click.option(
         "--rounds",
         type=int,

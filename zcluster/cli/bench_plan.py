@@ -26,7 +26,8 @@ from zcluster.bench.workload import KvWork, check_fits
 from zcluster.cli.bench_shared import BOTH, SETTING_OPTIONS
 from zcluster.cli.get import parse_consistency
 from zcluster.cli.shared.app import App
-from zcluster.cli.shared.settings import parse_value
+from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.settings import Sourced, as_toml, gather, parse_value
 from zcluster.cli.submit import load_function, parse_argument
 from zcluster.config import ENGINES, NodeSpec, Settings, check_accept_quorum, find_directory, make_settings
 from zcluster.errors import InvalidInput, NotRunning
@@ -95,10 +96,13 @@ def _parsed(name: str, text: str) -> list[Choice]:
     if name in parameters:
         value = parameters[name].type(text, parameters[name], ctx)
         return [Choice((value,) if parameters[name].multiple else value, text)]
+    if name == "delay":
+        return [Choice(DURATION.convert(text, None, ctx), text)]
     if name not in SETTINGS:
-        guess = "".join(f"did you mean {close}? " for close in get_close_matches(name, [*parameters, *SETTINGS], n=1))
+        known = [*SETTINGS, "delay"]
+        guess = "".join(f"did you mean {close}? " for close in get_close_matches(name, [*parameters, *known], n=1))
         raise InvalidInput(
-            f"cannot vary {name!r}; {guess}The load has: {', '.join(parameters)}. A cluster has: {', '.join(SETTINGS)}"
+            f"cannot vary {name!r}; {guess}The load has: {', '.join(parameters)}. A cluster has: {', '.join(known)}"
         )
     if name == "balance":
         return [Choice(policy, policy) for policy in policy_names([text])]
@@ -113,6 +117,9 @@ def make_variants(kind: str, options: Options, choices: Mapping[str, Sequence[Ch
     varying = [name for name, values in choices.items() if len(values) > 1]
     if math.prod(map(len, choices.values())) > VARIANTS_MAX:
         raise InvalidInput(f"at most {VARIANTS_MAX} variants are compared; give fewer values of {' or '.join(varying)}")
+    configured = {name: sourced for name, sourced in _configured(options).items() if name not in choices}
+    if "use_settings" in options:
+        usual = {name: sourced.value for name, sourced in configured.items() if name != "archive"}
     variants = []
     labels: Counter[str] = Counter()
     for combination in itertools.product(*choices.values()):
@@ -125,8 +132,40 @@ def make_variants(kind: str, options: Options, choices: Mapping[str, Sequence[Ch
         labels[label] += 1
         if labels[label] > 1:  # a repeated value shows the noise of the machine
             label += f" ({labels[label]})"
-        variants.append(Variant(label, values, settings, load, fitted(work, load, own_options, settings)))
+        work = fitted(work, load, own_options, settings)
+        delay_ms = _checked_delay_ms(values.get("delay", 0), settings)
+        variants.append(Variant(label, values, settings, load, work, delay_ms, _left_out(configured, settings)))
+    if "delay" in choices and all(each.settings.nodes == 1 or isinstance(each.work, OwnTasks) for each in variants):
+        raise InvalidInput("delay slows the replicas' messages, so it needs several nodes, and a load that uses data")
     return variants
+
+
+def _configured(options: Options) -> dict[str, Sourced]:
+    """Return the settings that `up` would take from files and variables."""
+    try:
+        return gather({})
+    except (InvalidInput, OSError) as error:
+        if "use_settings" in options:
+            raise
+        click.get_current_context().ensure_object(App).warn(f"{error}; the default settings are measured")
+        return {}
+
+
+def _left_out(configured: Mapping[str, Sourced], settings: Settings) -> list[str]:
+    """Return a caveat for each configured setting that a temporary cluster does not get."""
+    caveats = []
+    for name, (value, origin, _) in configured.items():
+        if value != getattr(settings, name):
+            advice = "to measure an archive: --vary archive=,PLACE" if name == "archive" else "add --use-settings"
+            caveats.append(f"{name} = {as_toml(value)} in {origin} is left out; {advice}")
+    return caveats
+
+
+def _checked_delay_ms(seconds: float, settings: Settings) -> float:
+    ms = round(seconds * 1000, 6) if settings.nodes > 1 else 0
+    if 2 * ms >= settings.election_timeout_ms:
+        raise InvalidInput(f"no leader lasts with a delay of {ms:,g} ms; lower it, or raise election_timeout_ms")
+    return ms
 
 
 def _checked_settings(kind: str, values: Options) -> Settings:

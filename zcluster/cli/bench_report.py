@@ -155,7 +155,8 @@ class Report:
 
 
 def _conditions(measured: Sequence[Measured]) -> str:
-    shared = shared_settings([each.results[0].settings | {"callers": each.results[0].callers} for each in measured])
+    firsts = [each.results[0] for each in measured]
+    shared = shared_settings([{"delay_ms": 0, **first.settings, "callers": first.callers} for first in firsts])
     return header(shared["callers"], shared)
 
 

@@ -21,6 +21,7 @@ from zcluster.cli.bench_plan import Options, choices_of, fitted, given_options, 
 from zcluster.cli.bench_report import Layout, Report
 from zcluster.cli.bench_shared import POLICY_WORKERS, check_belongs_together
 from zcluster.cli.shared.app import App, check_reader
+from zcluster.cli.shared.settings import warn_of_unused
 from zcluster.config import BALANCERS, WORKERS_MAX
 from zcluster.text.engine_words import leader_word
 from zcluster.text.escaping import escape
@@ -97,12 +98,13 @@ def _policies_header(variant: Variant) -> str:
     loop = "OPEN loop" if load.under_way_max else plural(load.callers, "caller")
     if load.rate is not None:
         loop += f" at {load.rate:,.10g}/s"
-    workers = variant.settings.workers
+    workers = variant.settings.workers * variant.settings.nodes
     return f"mixed tasks ({balancing.MIX_TEXT}) · {workers} workers · {loop} · {load.duration_s:g}s per policy"
 
 
 def examine_running(app: App, client: Client, options: Options, load: Load, work: Work) -> tuple[Work, list[str]]:
     """Return the work as it fits the running cluster, and a caveat if that is not healthy."""
+    warn_of_unused(app)
     status = app.cluster().describe()
     if not client.spec.shares_data:  # the limits of other systems are not known here
         work = fitted(work, load, options, client.spec.settings, status.capacities)

@@ -32,6 +32,7 @@ OF_PRIVATE_CLUSTERS: Final = {
     "transport": "--transport",
     "rounds": "--rounds",
     "failover": "--failover",
+    "use_settings": "--use-settings",
 }
 
 
@@ -46,6 +47,12 @@ def together(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     return decorate
 
 
+use_settings_option = click.option(
+    "--use-settings",
+    is_flag=True,
+    default=None,
+    help="Give temporary clusters the settings that `up` would use, from zcluster.toml and the environment.",
+)
 kv_options = together(
     click.option("--read-ratio", type=float, metavar="X", help="Fraction of reads, 0 to 1 (default 0: writes only)."),
     click.option("--value-size", type=Size(), metavar="SIZE", help="Size of each value, such as 4K (default 256)."),

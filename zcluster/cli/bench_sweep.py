@@ -21,6 +21,7 @@ from zcluster.cli.bench_shared import (
     report_other_work,
     report_stalls,
     result_warnings,
+    use_settings_option,
     why_nothing,
     write_picture,
 )
@@ -76,6 +77,7 @@ def _setting(*flags: str, kind: click.ParamType[Any] = click.STRING, metavar: st
 @_setting(
     "-w", "--workers", kind=click.INT, metavar="N,…", text="With tasks: workers per node (default 1; 4 with --balance)."
 )
+@use_settings_option
 @pass_app
 @click.pass_context
 def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:

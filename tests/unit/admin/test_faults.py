@@ -168,6 +168,11 @@ def test_cut_with_silent_node(told: Told) -> None:
     assert fixes(refused) == [("heal",)]
 
 
+def test_delay_of_incoming_messages_applies_once_to_each(told: Told) -> None:
+    told.faults.slow(["n1", "n2"], 5, only_incoming=True)
+    assert list(told.orders.values()) == [Order(("slow",), (Rule("slow", "in", delay=5 * MS),))] * 2
+
+
 def test_slow_and_flaky_orders(told: Told) -> None:
     told.faults.slow(["n2"], 50)
     rules = (Rule("slow", "in", delay=50 * MS), Rule("slow", "out", delay=50 * MS))

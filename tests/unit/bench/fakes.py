@@ -164,6 +164,9 @@ class Temporary:
     def start(self) -> None:
         self._world.story.append(f"{self.settings.engine} started again")
 
+    def heal(self) -> None:
+        self._world.story.append("healed")
+
     def wait_healthy(self) -> None:
         self._world.story.append(f"{self.settings.engine} healthy")
 

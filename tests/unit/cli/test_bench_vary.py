@@ -66,6 +66,37 @@ def test_settings_and_options_are_combined(run: Run, world: World) -> None:
     assert "paxos, value_size 1K against raft, value_size 8 is undecided: one round cannot tell" in text
 
 
+@pytest.mark.parametrize("command", ["kv --vary nodes=3", "tasks --vary nodes=3", "sweep --engine raft -n 3"])
+def test_configured_settings_are_named_or_applied(
+    run: Run, world: World, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    Path("zcluster.toml").write_text('nodes = 5\ntransport = "ipc"\ndurability = "interval:5ms"\narchive = "real"')
+    monkeypatch.setenv("ZCLUSTER_HEARTBEAT_MS", "50")
+    words = f"{command} --duration 0.1 --warmup 0 {'--callers-max' if 'sweep' in command else '--rounds'} 1"
+    found, text = bench(run, words)
+    assert [caveat.split()[0] for caveat in found["caveats"]] == ["durability", "archive", "heartbeat_ms"]
+    assert "zcluster.toml is left out; add --use-settings" in text
+    found, _ = bench(run, f"{words} --use-settings")
+    assert [caveat.split()[0] for caveat in found["caveats"]] == ["archive"]
+    assert world.clusters[-1].settings == Settings(durability="interval:5ms", heartbeat_ms=50)
+    assert found["settings"]["heartbeat_ms"] == 50
+
+
+def test_broken_settings_fail_only_if_they_are_asked_for(run: Run) -> None:
+    Path("zcluster.toml").write_text("nodes = ")
+    assert "not valid TOML" in bench(run, f"kv --engine raft {BRIEFLY}")[1]
+    assert "not valid TOML" in bench(run, f"kv --engine raft {BRIEFLY} --use-settings", code=2)[1]
+
+
+def test_delay_holds_for_each_kill_and_is_compared(run: Run, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.bench.variants.delay_messages", lambda _, ms: world.story.append(f"{ms:g} ms"))
+    assert "delay 5 ms" in bench(run, f"kv --vary delay=5ms --rounds 1 --failover 1 {BRIEFLY}")[1]
+    assert world.story == ["5 ms", "raft killed", "healed", "raft started again", "raft healthy", "5 ms", "raft gone"]
+    Path("out.json").rename("a.json")
+    bench(run, f"kv --vary delay=0ms --rounds 1 {BRIEFLY}")
+    assert json.loads(run("bench", "compare", "a.json", "out.json", "--json").stdout)["compared"] == "delay_ms"
+
+
 def test_streams_are_judged_by_records_and_keep_within_their_limit(run: Run, world: World) -> None:
     found, _ = bench(run, f"streams --vary batch=1,10 --vary streams_bytes_max=64M --rounds 2 {BRIEFLY}")
     assert column(found, "ratio") == pytest.approx([1, 10])
@@ -103,6 +134,11 @@ def test_each_round_has_its_own_cluster_and_kills(run: Run, world: World) -> Non
         ("kv --vary nodes=3 -o a --svg a", "a file of their own"),
         ("tasks --function math:sqrt --vary arg=", "NAME=a,b"),
         ("tasks --function math:sqrt --vary arg=[1,2],abc", "as JSON"),
+        ("kv --vary delay=0,5", "election_timeout_ms"),
+        ("kv --vary delay=soon", "soon"),
+        ("kv --vary delay=0,5ms -n 1", "several nodes"),
+        ("tasks --vary delay=0,5ms --vary nodes=3", "uses data"),
+        ("kv --use-settings", "only to temporary clusters"),
         ("kv --vary nodes", "NAME=a,b"),
         ("kv --vary node=1,3", "did you mean nodes?"),
         ("kv --vary batch=1,3", "read_ratio"),

@@ -70,7 +70,11 @@ def test_share_formats(run: Run, cluster: FakeCluster, text: str, share: float) 
 def test_slow_output(run: Run, cluster: FakeCluster) -> None:
     result = run("slow", "followers", "50ms")
     assert cluster.calls == [("slow", "followers", 50.0, None)]
-    assert result.stderr == "slow by 50 ms each way: n1 n2\nend it: zcluster heal\n"
+    assert result.stderr.splitlines() == [
+        "slow by 50 ms each way: n1 n2",
+        "a message between two of them is delayed twice, by 100 ms in all",
+        "end it: zcluster heal",
+    ]
     assert run("slow", "n1", "0").stderr == "no longer slow: n1\n"
 
 
