@@ -54,6 +54,7 @@ class Latency(msgspec.Struct, frozen=True):
 
 class Failover(msgspec.Struct, frozen=True):
     each_ms: list[float] = []
+    unrecovered: int = 0
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -315,7 +316,7 @@ def ratio(pairs: Sequence[Pair], name: str) -> float | None:
 
 def estimate(pairs: Sequence[Pair], name: str) -> Ratio | None:
     """Return the ratio over the rounds of one pair. Several pairs are the steps of a sweep, which has one round."""
-    if len(pairs) != 1:
+    if len(pairs) != 1 or (name == RECOVERY and any(run.failover.unrecovered for run in pairs[0])):
         return None
     return unpaired_ratio(pairs[0].a.samples(name), pairs[0].b.samples(name))
 
@@ -329,6 +330,8 @@ def doubts(pairs: Sequence[Pair], tolerance: float | None, *, established: bool)
         found.append(f"one round cannot tell a difference from noise; measure both in rounds, as with: {advice}")
     if any(run.failover.each_ms and len(run.samples(RECOVERY)) < 2 for run in runs):
         found.append("one kill cannot tell a difference in recovery from noise; measure both with --failover 5")
+    if any(run.failover.unrecovered for run in runs):
+        found.append("service did not return after some kills, which the recovery times leave out")
     if None in differences(pairs).get("under_way_max", ()):
         found.append("--callers has limited only one of the open loops; give both the same --callers")
     if tolerance is not None and not established:
@@ -366,6 +369,10 @@ def find_worse(pairs: Sequence[Pair], tolerance: float, *, established: bool = F
                 bounds = _interval(alike, name) or [1]
             if all(_is_worse(name, bound, tolerance) for bound in bounds):
                 worse.append(f"{label} {figure_title(name)}: {found:.2f} of A's".lstrip())
+        if established and any(
+            a.failover.each_ms and b.failover.unrecovered > a.failover.unrecovered for a, b in alike
+        ):
+            worse.append(f"{label} failovers: service did not return after more kills than in A".lstrip())
         failed_in_a = _failed_share([pair.a for pair in alike])
         failed_in_b = _failed_share([pair.b for pair in alike])
         if failed_in_b > failed_in_a + FAILURES_ADDED_MAX:
@@ -489,13 +496,16 @@ def comparison_to_json(pairs: Sequence[Pair]) -> dict[str, Any]:
 
 
 def _pair_to_json(pair: Pair) -> dict[str, Any]:
+    is_judged = not forbidding(differences([pair]))
+    verdicts = {name: verdict(estimate([pair], name), is_time=name != THROUGHPUT) for name in (*JUDGED, RECOVERY)}
     return {
         "a": _run_to_json(pair.a),
         "b": _run_to_json(pair.b),
         "ratio": ratios([pair]),
         "recovery_ratio": ratio([pair], RECOVERY),
         "intervals": {name: _interval([pair], name) for name in (*JUDGED, RECOVERY)},
-        "verdict": None if forbidding(differences([pair])) else verdict(estimate([pair], THROUGHPUT)),
+        "verdict": verdicts[THROUGHPUT] if is_judged else None,
+        "verdicts": verdicts if is_judged else None,
     }
 
 

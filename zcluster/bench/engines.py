@@ -37,6 +37,8 @@ def engine_ratios(engines: tuple[str, ...], measured: Mapping[str, Measured]) ->
     pair = Pair(run_of(first.result()), run_of(last.result()))
     before, after = (median(each.recovery_ms or [0.0]) for each in (first, last))
     recovery = round(after / before, 4) if before and after else None
+    if first.unrecovered or last.unrecovered:
+        recovery = None
     return {"of": of, **ratios([pair] if all(run.operations for run in pair) else []), "recovery_ms": recovery}
 
 
@@ -93,5 +95,6 @@ def recovery_text(measured: Measured) -> str:
     """
     values = [ms * 1000 for ms in measured.recovery_ms]
     if not values:
-        return "-"
-    return f"{ms_text(median(values))} ({ms_text(min(values))} to {ms_text(max(values))})"
+        return "never" if measured.unrecovered else "-"
+    never = f"; {measured.unrecovered} never" if measured.unrecovered else ""
+    return f"{ms_text(median(values))} ({ms_text(min(values))} to {ms_text(max(values))}{never})"

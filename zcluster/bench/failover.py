@@ -69,6 +69,8 @@ async def strike_under_load(
     finally:
         running.cancel()
     has_ended = result.last_success_ns > struck_ns + UNDER_WAY_NS
+    if result.errors and result.slices[-1].end_ns - result.last_success_ns >= STALL_NS:
+        has_ended = False  # those successes came before a late signal, or the service did not last
     return Outage(outage_ms(result.gaps, struck_ns), result, has_ended)
 
 

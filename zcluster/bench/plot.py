@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from zcluster.bench.loops import Result
 from zcluster.bench.placement import ROUTED, steps_path
-from zcluster.bench.sweep import Curve, find_knee, find_saturation, saturation_text, successful
+from zcluster.bench.sweep import Curve, find_saturation, saturation_text, successful
 from zcluster.text.svg import LEFT, LEGEND_LEFT, RIGHT, Picture, Scale, ticks
 
 PANELS: Final = {"throughput": "throughput, operations/s", "p50": "median latency, ms", "p99": "p99 latency, ms"}
@@ -99,7 +99,7 @@ def _place(step: Result, percentile: str, x: Scale, y: Scale) -> Place:
 
 # -- characters -------------------------------------------------------------------------------------------------------
 def to_text(curves: Sequence[Curve]) -> list[str]:
-    """Draw latency over throughput. One curve shows p50, p99 and its knee; several show p50, each as a letter."""
+    """Draw latency over throughput. One curve shows p50, p99 and its saturation; several show p50 as letters."""
     marked = _ticks_of(curves)
     x = Scale(marked.per_second[0], marked.per_second[-1], 0, COLUMNS - 1)
     y = Scale(marked.milliseconds[0], marked.milliseconds[-1], LINES - 1, 0)
@@ -119,11 +119,11 @@ def to_text(curves: Sequence[Curve]) -> list[str]:
 def _mark_one(area: list[list[str]], curve: Curve, x: Scale, y: Scale) -> str:
     """Mark one curve in the area, and return the line that explains the marks."""
     key = "     ms   ○ p99   ● p50"
-    knee = find_knee(curve.steps)
-    if knee is not None:
-        key += "   ┊ knee"
+    saturation = find_saturation(curve.steps)
+    if saturation is not None:
+        key += "   ┊ saturation"
         for line in area:
-            line[round(x(knee.throughput_per_s))] = "┊"
+            line[round(x(saturation.throughput_per_s))] = "┊"
     for percentile, mark in (("p99", "○"), ("p50", "●")):
         for step in successful(curve.steps):
             place = _place(step, percentile, x, y)

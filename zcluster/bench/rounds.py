@@ -93,7 +93,12 @@ class Measured:
 
     @property
     def recovery_ms(self) -> list[float]:
-        return [outage.ms for outage in self.outages]
+        return [outage.ms for outage in self.outages if outage.has_ended]
+
+    @property
+    def unrecovered(self) -> int:
+        """The kills after which service did not return. They have no recovery time."""
+        return len(self.outages) - len(self.recovery_ms)
 
     @contextmanager
     def observing(self, directory: Path) -> Iterator[None]:
@@ -229,7 +234,8 @@ def to_json_of(measured: Measured) -> dict[str, Any]:
     if measured.outages:
         encoded["failover"] = {
             "kills": len(measured.outages),
-            "recovery_ms": round(median(measured.recovery_ms), 3),
+            "recovery_ms": round(median(measured.recovery_ms), 3) if measured.recovery_ms else None,
+            "unrecovered": measured.unrecovered,
             "each_ms": [round(ms, 3) for ms in measured.recovery_ms],
             "errors": sum(outage.result.errors for outage in measured.outages),
         }

@@ -230,7 +230,7 @@ def stall_warnings(curves: Sequence[Curve]) -> list[str]:
 
 
 def summary_lines(curves: Sequence[Curve]) -> list[str]:
-    """Summarize each curve: its knee, and the cost of its peak throughput."""
+    """Summarize each curve: first the load that it takes, then its knee and the cost of its peak throughput."""
     lines = []
     for curve in curves:
         if curve.label:
@@ -246,12 +246,13 @@ def _knee_lines(steps: Sequence[Result]) -> list[str]:
     peak = find_peak(steps)
     if not peak.operations:
         return ["no result"]
+    answer = f"at least {peak.throughput_per_s:,.0f}/s: {saturation_text(steps)}; raise --callers-max"
+    if saturation := find_saturation(steps):
+        answer = f"about {saturation.throughput_per_s:,.0f}/s: {saturation_text(steps)}"
     if knee is None:
-        advice = "no knee: throughput was still rising; to find its limit, raise --callers-max"
-        return [advice, f"last  {_figures(peak)}", saturation_text(steps)]
-    if knee is peak:
-        return [f"knee  {_figures(knee)}", saturation_text(steps)]
-    return [f"knee  {_figures(knee)}", f"peak  {_figures(peak)}", saturation_text(steps)]
+        return [answer, f"last  {_figures(peak)} (no knee: throughput was still rising)"]
+    lines = [answer, f"knee  {_figures(knee)} (the most throughput per latency)"]
+    return lines if knee is peak else [*lines, f"peak  {_figures(peak)}"]
 
 
 def _figures(step: Result) -> str:

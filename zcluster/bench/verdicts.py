@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from statistics import median
 from typing import Any
 
 from zcluster.bench.caveats import has_kept_up
-from zcluster.bench.comparison import THROUGHPUT, figure_text, figure_title, run_of
+from zcluster.bench.comparison import FAILURES_ADDED_MAX, RECOVERY, THROUGHPUT, figure_text, figure_title, run_of
 from zcluster.bench.engines import recovery_text
-from zcluster.bench.intervals import CONFIDENCE, Ratio, factor_text, interval_text, paired_ratio, verdict
+from zcluster.bench.intervals import (
+    CONFIDENCE,
+    Ratio,
+    factor_text,
+    interval_text,
+    paired_ratio,
+    unpaired_ratio,
+    verdict,
+)
 from zcluster.bench.report import ms_text, rate_text
 from zcluster.bench.rounds import ROUNDS_TO_DECIDE, Measured, to_json_of
 from zcluster.text.formatting import plain_table
@@ -33,6 +41,19 @@ def throughput_ratio(first: Measured, other: Measured) -> Ratio | None:
     return ratio
 
 
+def time_ratios(first: Measured, other: Measured) -> dict[str, Ratio | None]:
+    """Compare the p99 and any recovery time. A ratio is None if failures, which have no time, would flatter a side."""
+    both = (first, other)
+    ratios = {"p99": paired_ratio(*([result.latency.p99 for result in each.results] for each in both))}
+    if any(result.errors > FAILURES_ADDED_MAX * result.operations for result in map(Measured.result, both)):
+        ratios["p99"] = None
+    if first.unrecovered or other.unrecovered:
+        ratios[RECOVERY] = None
+    elif first.outages and other.outages:
+        ratios[RECOVERY] = unpaired_ratio(*([ms for ms in each.recovery_ms if ms] for each in both))
+    return ratios
+
+
 def _are_paced(*measured: Measured) -> bool:
     """Return whether --rate has set the throughput of each variant in most rounds."""
     return all(2 * sum(map(has_kept_up, each.results)) > len(each.results) for each in measured)
@@ -53,8 +74,21 @@ def sentence(first: Measured, other: Measured) -> str:
     return f"{undecided}: {figures}; more --rounds narrow the interval."
 
 
+def _time_sentences(first: Measured, other: Measured) -> Iterator[str]:
+    for name, ratio in time_ratios(first, other).items():
+        judged = f"  Its {'failover' if name == RECOVERY else name} is {verdict(ratio, is_time=True)}"
+        if ratio is None:
+            yield f"{judged}: some {'kills have no recovery time' if name == RECOVERY else 'requests have no answer'}."
+        elif ratio.interval is not None:
+            interval = f"{CONFIDENCE:.0%} interval: {interval_text(ratio)}"
+            yield f"{judged}: {factor_text(ratio.value)} times as long ({interval})."
+
+
 def sentences(measured: Sequence[Measured]) -> list[str]:
-    return [sentence(measured[0], other) for other in measured[1:]]
+    found = []
+    for other in measured[1:]:
+        found += [sentence(measured[0], other), *_time_sentences(measured[0], other)]
+    return found
 
 
 def variants_table(measured: Sequence[Measured]) -> list[str]:
@@ -91,12 +125,15 @@ def variants_to_json(measured: Sequence[Measured]) -> list[dict[str, Any]]:
     encoded = []
     for each in measured:
         ratio = throughput_ratio(measured[0], each)
+        times = {} if each is measured[0] else time_ratios(measured[0], each)
         judged = {
             "label": each.label,
             "values": each.values,
             "ratio": ratio and ratio.value,
             "interval": ratio and ratio.interval,
             "verdict": None if each is measured[0] else verdict(ratio),
+            "intervals": {name: found and found.interval for name, found in times.items()},
+            "verdicts": {name: verdict(found, is_time=True) for name, found in times.items()},
             "policy_error": each.policy_error,
         }
         encoded.append(judged | to_json_of(each))

@@ -183,6 +183,8 @@ class Teller:
 
     def killed(self, kill: int, outage: Outage) -> None:
         figures = f"{outage.ms:9,.1f} ms without service ({self._leader} killed)"
+        if not outage.has_ended:
+            figures = f"service did not return ({self._leader} killed)"
         if outage.result.errors:
             figures += f"  errors {outage.result.errors:,}"
         self._app.step(f"{self._title}, kill {kill}", figures)

@@ -55,9 +55,9 @@ def test_knee_has_most_throughput_per_latency() -> None:
     assert find_knee(CURVE).callers == 4
     assert find_knee([*CURVE, step(32, 0)]).callers == 4
     assert summary_lines([Curve("", CURVE)]) == [
-        "knee  4 callers: 300/s, p50 1.30, p99 3.90 ms",
+        "about 300/s: beyond 4 callers, only latency grows",
+        "knee  4 callers: 300/s, p50 1.30, p99 3.90 ms (the most throughput per latency)",
         "peak  8 callers: 310/s, p50 2.60, p99 7.80 ms",
-        "beyond 4 callers, only latency grows",
     ]
 
 
@@ -65,7 +65,7 @@ def test_knee_has_most_throughput_per_latency() -> None:
 def test_a_sweep_that_still_rises_has_no_knee(steps: list[Result]) -> None:
     curves = [Curve("", steps)]
     assert curve_to_json(steps)["knee"] is None
-    assert summary_lines(curves)[0].startswith("no knee")
+    assert summary_lines(curves)[0].startswith("at least")
     assert "┊" not in "".join(to_text(curves))
     assert "raise --callers-max" in summary_lines(curves)[0]
     svg = to_svg(curves, "", "")
@@ -132,7 +132,7 @@ def test_svg_shows_every_step_of_every_curve() -> None:
             assert 64 <= x <= 730 and 125 <= y <= float(root.get("height")) - 40
 
 
-def test_text_curve_shows_knee() -> None:
+def test_text_curve_shows_saturation() -> None:
     lines = to_text([Curve("", CURVE)])
     assert max(map(len, lines)) <= 80
     assert "".join(lines[1:]).count("●") == 5
@@ -156,4 +156,4 @@ def test_ticks_enclose_what_is_shown(low: float, high: float) -> None:
     ("rates", "said"), [([100, 200, 290, 300, 320], "not reached"), ([100, 200, 400, 200, 80], "falls to 20%")]
 )
 def test_rising_or_falling_end_is_named(rates: list[int], said: str) -> None:
-    assert said in summary_lines([Curve("", [step(2**power, rate) for power, rate in enumerate(rates)])])[-1]
+    assert said in summary_lines([Curve("", [step(2**power, rate) for power, rate in enumerate(rates)])])[0]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import re
 import signal
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -95,6 +97,38 @@ def test_delay_holds_for_each_kill_and_is_compared(run: Run, world: World, monke
     Path("out.json").rename("a.json")
     bench(run, f"kv --vary delay=0ms --rounds 1 {BRIEFLY}")
     assert json.loads(run("bench", "compare", "a.json", "out.json", "--json").stdout)["compared"] == "delay_ms"
+
+
+def test_p99_and_failover_get_verdicts(run: Run) -> None:
+    found, text = bench(run, f"kv --vary nodes=3,8,3 --rounds 2 --failover 1 {BRIEFLY}")
+    assert [each.get("p99") for each in column(found, "verdicts")] == [None, "slower", "undecided"]
+    assert [each.get("recovery_ms") for each in column(found, "verdicts")] == [None, "slower", "undecided"]
+    assert "Its p99 is slower: 2.67 times as long" in text and "Its failover is slower" in text
+
+
+def test_failed_requests_do_not_win_a_verdict(run: Run, world: World) -> None:
+    world.prepare = lambda cluster: setattr(cluster.client.aio.kv, "fail_every", 2 * (cluster.settings.nodes == 1))
+    found, _ = bench(run, f"kv --vary nodes=3,1 --rounds 2 {BRIEFLY}")
+    assert column(found, "verdicts")[1] == {"p99": "undecided"}
+
+
+@pytest.mark.parametrize("late_s", [0, 0.2])
+def test_failover_without_a_return_has_no_recovery_time(run: Run, world: World, late_s: float) -> None:
+    def prepare(cluster: Temporary) -> None:
+        fail = partial(setattr, cluster.client.aio.kv, "fail_every", 1)
+        if cluster.settings.engine == "paxos":
+            cluster.kill = lambda: asyncio.get_running_loop().call_later(late_s, fail)
+
+    words = f"kv --engine both --rounds 2 --failover 1 {BRIEFLY}"
+    bench(run, words)
+    Path("out.json").rename("a.json")
+    world.prepare = prepare
+    found, text = bench(run, words)
+    failover = found["engines"]["paxos"]["failover"]
+    assert (failover["recovery_ms"], failover["each_ms"], failover["unrecovered"]) == (None, [], 2)
+    assert column(found, "verdicts")[1]["recovery_ms"] == "undecided" and "service did not return" in text
+    assert run("bench", "compare", "a.json", "out.json", "--tolerance", "1%").exit_code == 0
+    assert run("bench", "compare", "a.json", "out.json", "--established").exit_code == 8
 
 
 def test_streams_are_judged_by_records_and_keep_within_their_limit(run: Run, world: World) -> None:
