@@ -9,11 +9,17 @@ from typing import Final
 
 from zcluster.bench.report import ms_text, rate_text
 from zcluster.bench.rounds import Measured
-from zcluster.bench.timeline import Mark, Point, Timeline
+from zcluster.bench.timeline import LASTING, Mark, Point, Timeline
 from zcluster.bench.verdicts import sentences, throughputs, unit_of
 from zcluster.text.svg import FONTS, LEFT, LINE_HEIGHT, MARGIN, RIGHT, WIDTH, Picture, Place, Scale, linear_ticks
 
-COLOURS: Final = {"kill": 4, "pause": 4, "election": 2, "checkpoint": 3, "slow sync": 5}
+COLOURS: Final = {
+    **dict.fromkeys(("kill", "signal", "exit", "pause", "partition"), 4),
+    **dict.fromkeys(("delay", "flaky"), 1),
+    "election": 2,
+    "checkpoint": 3,
+    "slow sync": 5,
+}
 GREY: Final = 5
 LABEL_ROWS: Final = 6
 
@@ -88,7 +94,7 @@ def _shade(picture: Picture, timeline: Timeline, x: Scale, y: Scale) -> None:
             picture.band(GREY, (x(before.end_s), y.end), (x(after.begin_s), y.begin), "no load")
     for mark in timeline.events:
         tooltip = f"{mark.kind} {mark.node} at {mark.begin_s:.3f} s"
-        name = "faint" if mark.kind == "checkpoint" else "solid"
+        name = "faint" if mark.kind in ("checkpoint", *LASTING.values()) else "solid"
         picture.band(COLOURS[mark.kind], (x(mark.begin_s), y.end), (x(mark.end_s), y.begin), tooltip, name)
 
 

@@ -1,10 +1,11 @@
-"""Throughput and latency over time, beside the cluster's kills, elections and checkpoints.
+"""Throughput and latency over time, beside the cluster's faults, elections and checkpoints.
 
 Loads and events are timed by the same clock. `pictures` draws a timeline.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,12 +23,15 @@ if TYPE_CHECKING:
 CHECKPOINT_S: Final = 15.0
 KINDS: Final = {
     "killed": "kill",
-    "paused": "pause",
+    "signalled": "signal",
+    "died": "exit",
     "leader": "election",
     "checkpoint": "checkpoint",
     "slow_sync": "slow sync",
 }
 """By the name in the event log."""
+LASTING: Final = {"paused": "pause", "partition": "partition", "slow": "delay", "flaky": "flaky"}
+"""The faults that hold until a later event ends them, or their time is up."""
 
 
 class Point(msgspec.Struct, frozen=True):
@@ -42,7 +46,7 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """An event. Only a checkpoint takes time. An election is marked when its winner serves."""
+    """An event. Checkpoints and LASTING faults take time. An election is marked when its winner serves."""
 
     kind: str
     node: str
@@ -101,11 +105,51 @@ def timeline_of(results: Sequence[Result], events: Sequence[Event]) -> Timeline:
         for each in slices
     ]
     marks = []
+    killed = {event.get("pid") for event in events if event["event"] == "killed"}
     for event in events_during(results, events):
-        if event["event"] in KINDS and not event.get("resumed"):
-            node = event.get("process") or event.get("node", "")
-            marks.append(Mark(KINDS[event["event"]], node, seconds(_begin_ns(event)), seconds(event["monotonic_ns"])))
-    return Timeline(series, marks)
+        is_end_of_kill = event["event"] == "died" and event.get("pid") in killed
+        if event["event"] in KINDS and not event.get("resumed") and not is_end_of_kill:
+            times = seconds(_begin_ns(event)), seconds(event["monotonic_ns"])
+            marks.append(Mark(KINDS[event["event"]], _subject(event), *times))
+    for index, event in enumerate(events):
+        if slices and (parts := _parts_of_fault(event)):
+            begin_ns, end_ns = event["monotonic_ns"], _end_ns(event, parts, events[index + 1 :])
+            if slices[0].begin_ns < end_ns and begin_ns <= slices[-1].end_ns:
+                nodes = "" if event["event"] == "partition" else ",".join(sorted(set().union(*parts)))
+                marks.append(Mark(LASTING[event["event"]], nodes, seconds(begin_ns), seconds(end_ns)))
+    return Timeline(series, sorted(marks, key=lambda mark: mark.begin_s))
+
+
+def _subject(event: Event) -> str:
+    return str(event.get("process") or event.get("node", ""))
+
+
+def _parts_of_fault(event: Event) -> list[set[str]]:
+    """Return the processes, or the two ends of each link, on which an event puts a lasting fault."""
+    if event["event"] == "paused":
+        return [{_subject(event)}]
+    if event["event"] == "partition":
+        return [set(link) for link in event.get("cuts", ())]
+    if event["event"] in LASTING and any(map(event.get, ("delay_ms", "loss", "duplicate"))):
+        return [{node} for node in event.get("nodes", ())]
+    return []
+
+
+def _end_ns(fault: Event, parts: list[set[str]], later: Sequence[Event]) -> float:
+    """Return when the last part of a fault has ended. A process takes its faults with it."""
+    limit_ns: float = fault["monotonic_ns"] + (fault.get("seconds") or math.inf) * 1e9
+    is_pause = fault["event"] == "paused"
+    for event in later:
+        kind = event["event"]
+        if kind in ("died", "started") or (kind == "resumed" and is_pause):
+            parts = [part for part in parts if _subject(event) not in part]
+        elif kind == "heal" and not is_pause:
+            parts = [part for part in parts if part.intersection(event.get("untold") or ())]
+        elif kind == fault["event"]:  # a partition replaces all cuts, and a delay that of the nodes which it names
+            parts = [part for part in parts if kind != "partition" and part.isdisjoint(event.get("nodes", ()))]
+        if not parts:
+            return min(limit_ns, float(event["monotonic_ns"]))
+    return limit_ns
 
 
 def checkpoint_sentence(timeline: Timeline, until_s: float) -> str:

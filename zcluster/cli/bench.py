@@ -66,7 +66,7 @@ load_options = together(
         type=NEW_FILE,
         callback=take_output,
         metavar="FILE",
-        help="Draw throughput and latency over time as SVG, with each kill, election and checkpoint.",
+        help="Draw throughput and latency over time as SVG, with each fault, election and checkpoint.",
     ),
 )
 

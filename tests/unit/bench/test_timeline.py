@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
 from tests.unit.bench.results import result
+from zcluster.bench.pictures import timeline_svg
+from zcluster.bench.rounds import Measured
 from zcluster.bench.series import Series
 from zcluster.bench.timeline import Point, checkpoint_sentence, timeline_of
 
@@ -18,6 +24,38 @@ def test_requests_count_where_they_end() -> None:
     assert timeline.series == [Point(0, 1, 2, 2e6, 3e6, 0), Point(1, 2, 0, None, None, 0), Point(2, 3, 1, 7e6, 7e6, 0)]
     assert checkpoint_sentence(timeline, 3).endswith("longest wait 7000 ms · otherwise 2/s, longest wait 3000 ms")
     assert checkpoint_sentence(timeline, 1).startswith("no checkpoint")
+
+
+def at(seconds: int, event: str, /, **fields: object) -> dict[str, Any]:
+    return {"event": event, "monotonic_ns": seconds * SECOND, **fields}
+
+
+SLOW = at(-5, "slow", nodes=["n1", "n2"], delay_ms=5)
+CUT = at(1, "partition", cuts=[["n1", "n2"], ["n1", "n3"]])
+
+
+@pytest.mark.parametrize(
+    ("events", "marks"),
+    [
+        ([SLOW], [("delay", "n1,n2", 0, 9)]),
+        ([SLOW, at(-1, "heal")], []),
+        ([SLOW, at(1, "heal", untold=["n2"]), at(2, "slow", nodes=["n2"], delay_ms=0)], [("delay", "n1,n2", 0, 2)]),
+        ([at(1, "flaky", nodes=["n3"], loss=0.1, seconds=2), at(5, "heal")], [("flaky", "n3", 1, 3)]),
+        ([CUT, at(3, "partition", cuts=[["n2", "n3"]])], [("partition", "", 1, 3), ("partition", "", 3, 9)]),
+        ([CUT, at(4, "died", process="n1", pid=7)], [("partition", "", 1, 4), ("exit", "n1", 4, 4)]),
+        ([at(1, "paused", process="n1"), at(2, "heal"), at(3, "resumed", process="n1")], [("pause", "n1", 1, 3)]),
+        ([at(1, "killed", process="n1", pid=7), at(2, "died", process="n1", pid=7)], [("kill", "n1", 1, 1)]),
+        ([at(1, "signalled", process="router"), at(10, "paused", process="n1")], [("signal", "router", 1, 1)]),
+    ],
+)
+def test_every_fault_is_marked_while_it_holds(events: list[dict[str, Any]], marks: list[tuple[Any, ...]]) -> None:
+    series = Series(0, 200 * SECOND)
+    series.succeeded(0, SECOND)
+    results = [result(slices=series.until(9 * SECOND))]
+    timeline = timeline_of(results, events)
+    assert [(mark.kind, mark.node, mark.begin_s, mark.end_s) for mark in timeline.events] == marks
+    svg = timeline_svg([Measured(results=results, timeline=timeline)], "", [])
+    assert all(f">{kind} {node}<" in svg for kind, node, *_ in marks)
 
 
 def test_series_of_a_day_is_small() -> None:
