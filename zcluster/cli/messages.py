@@ -55,7 +55,7 @@ def messages(
         app.outcome = INTERRUPTED
     if svg is not None:
         write_text(svg, seen.svg())
-    app.show(str(seen))
+    app.show(f"\n{seen}" if command else str(seen))
     if svg not in (None, STREAM):
         app.say(f"wrote the diagram to {svg}")
     app.emit({"cluster": cluster.name, "exit_code": app.outcome, **seen.to_json()})

@@ -73,7 +73,8 @@ def check_failover(seen: Messages, engine: str) -> None:
     """Compare the winning term with the page. A busy machine may add attempts before it, and repeat messages."""
     commit = next(mark for mark in reversed(seen.marks) if mark.kind == "commit" and mark.detail == "leader")
     arrived = [one for one in seen.messages if one.term == commit.term and one.fate == "arrived"]
-    hops = list(dict.fromkeys(one.kind for one in arrived if one.detail != "refused" and one.at_ms < commit.at_ms))
+    agreeing = [one for one in arrived if one.detail != "refused" and one.kind != "Rejected"]
+    hops = list(dict.fromkeys(one.kind for one in agreeing if one.at_ms < commit.at_ms))
     row = "from the first request" if "TrialPrepare" in hops else "from a proven death"
     requests, hop_count, sync_count = documented(row, engine)
     assert (hops[::2], len(hops)) == (requests, hop_count), str(seen)
@@ -105,6 +106,23 @@ def test_a_write_and_a_failover_take_the_documented_messages_and_syncs(engine: s
     assert both.warnings == []
     assert max(map(len, str(both).splitlines())) <= 80
     assert "secret" not in json.dumps(both.to_json())
+
+
+def test_a_recording_awaits_the_election_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recording, "ELECTIONS_MAX", 100)
+    with zcluster.LocalCluster(engine="paxos", workers=0) as cluster:
+        with cluster.messages() as seen:
+            cluster.isolate("leader")
+        check_failover(seen, "paxos")
+        assert seen.counts["TrialPrepare"]
+
+        cluster.heal()
+        ask, bodies = recording.ask, {"n1": b"ignored, as by an older node", "n2": wire.MESSAGES, "n3": wire.MESSAGES}
+        monkeypatch.setattr(recording, "ask", lambda *arguments, **options: ask(*arguments[:3], bodies, **options))
+        with cluster.messages(heartbeats=True) as mixed:
+            pass
+    assert mixed.warnings[-1].startswith("Not recorded: n1 (")
+    assert "lost" not in {one.fate for one in mixed.messages if one.receiver == "n1"}
 
 
 def test_a_buffered_write_is_answered_before_any_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,6 +166,7 @@ def test_paused_restarted_stalled_and_cut_nodes_record(tmp_path: Path, monkeypat
         assert all(one.sent_ms is not None for one in seen.messages if one.sender == node and one.index)
     marks = {mark.kind: mark for mark in seen.marks}
     assert {"resumed", "replica_started", "checkpoint", "partition"} <= marks.keys()
+    assert "[" not in marks["partition"].detail
     before_the_cut = [one for one in seen.messages if one.at_ms < marks["checkpoint"].at_ms]
     assert {one.fate for one in before_the_cut if one.receiver == paused} == {"arrived"}
     assert [one.fate for one in seen.messages if one.receiver == restarted][-1] == "lost"

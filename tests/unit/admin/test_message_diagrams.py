@@ -54,8 +54,8 @@ def test_the_text_shows_losses_and_folds_heartbeats() -> None:
         "      ms clients n1    n2    n3",
         "    0.00   │     !     │     │  n1 is killed",
         "    1.00   │           │     │  (2 heartbeat messages, 2 lost)",
-        "  490.00   │      x╌╌╌╌┤     │  VoteRequest: term 2, index 5, lost",
-        "  491.00   │           ├────>│  VoteRequest: term 2, index 5",
+        "  490.00   │      x╌╌╌╌┤     │  VoteRequest: term 2, last index 5, lost",
+        "  491.00   │           ├────>│  VoteRequest: term 2, last index 5",
     ]
 
 

@@ -80,7 +80,7 @@ class Diagram:
         if len(rows) > ROWS_MAX:
             self._warnings.append(f"{len(rows) - ROWS_MAX:,} more rows are not drawn. The counts and JSON have them.")
         self._totals = [
-            _total("messages", [message.kind for message in messages]),
+            _total("messages", sorted((message.kind for message in messages), key=lambda kind: kind in HEARTBEATS)),
             _total("of which lost", [message.kind for message in messages if message.fate == "lost"]),
             _total("syncs", sorted(f"on {mark.node}" for mark in marks if mark.kind == "sync")),
         ]
@@ -113,13 +113,15 @@ class Diagram:
         one, many = ("slot", "slots") if self._is_paxos else ("index", "indexes")
         if item.index is None:
             return "" if item.first_index is None else f"{many} from {item.first_index}"
+        if item.kind in ("PreVoteRequest", "VoteRequest", "TrialPrepare"):
+            return f"last {one} {item.index}"
         if item.first_index in (None, item.index):
             return f"{one} {item.index}"
         return f"{many} {item.first_index}-{item.index}"
 
     def _message_words(self, message: Message) -> str:
         term = "" if message.term is None else words.term_phrase(self._engine, message.term)
-        fate = {"arrived": "", "unknown": "not seen to arrive"}.get(_fate(message), message.fate)
+        fate = {"arrived": "", "unknown": "no receipt"}.get(_fate(message), message.fate)
         facts = ", ".join(filter(None, [term, self._span(message), message.detail, fate]))
         return f"{message.kind}: {facts}" if facts else message.kind
 
@@ -187,7 +189,7 @@ class Diagram:
         picture.warn(self._warnings)
         picture.text(TIMES_RIGHT, picture.baseline, "ms", anchor="end")
         for name in self._columns:
-            picture.text(self._x(name), picture.baseline, name, "name", GREY, "middle")
+            picture.text(self._x(name), picture.baseline, name, "" if name == CLIENTS else "name", GREY, "middle")
         picture.baseline += LINE_HEIGHT + 4
         levels = [self._write_row(picture, row, is_shaded=number % 2 == 0) for number, row in enumerate(self._rows)]
         for row, y in zip(self._rows, levels, strict=True):

@@ -149,6 +149,7 @@ def event_marks(events: Iterable[Mapping[str, Any]], began: Nanoseconds) -> Iter
         if kind == "killed" and event.get("signal") == "SIGKILL":
             killed.add(event.get("pid"))
         if kind != "died" or event.get("pid") not in killed:
-            facts = defaultdict(str, event, nodes=" ".join(event.get("nodes", ())))
+            lists = {name: ", ".join(map(str, value)) for name, value in event.items() if isinstance(value, list)}
+            facts = defaultdict(str, {**event, **lists})
             at_ms = _ms(event.get("monotonic_ns", 0) - began)
             yield Mark(kind, node, at_ms, index=event.get("index"), detail=EVENTS[kind].format_map(facts))

@@ -64,6 +64,7 @@ class Messages:
         self._heartbeats = heartbeats
         self._settle = settle
         self._settings = cluster.spec.settings
+        self._patience: Nanoseconds = ELECTIONS_MAX * self._settings.election_timeout_ms * MS
         self._path = cluster.directory / PIPES.replace("*", secrets.token_hex(6))
         self._data = bytearray()
         self._stop = threading.Event()
@@ -104,7 +105,7 @@ class Messages:
                 self._wait_until_settled()
             ended = monotonic_ns()
             self._ask()
-            self._stop.wait((IN_FLIGHT + self._delay) / SECOND)
+            self._stop.wait(min(IN_FLIGHT + self._delay, self._patience) / SECOND)
             self._ask()
         finally:
             self._close()
@@ -186,7 +187,7 @@ class Messages:
     def _wait_until_settled(self) -> None:
         """Wait until a quorum has confirmed a leader anew, the others have its commits, and all have synced."""
         since = monotonic_ns()
-        give_up = since + ELECTIONS_MAX * self._settings.election_timeout_ms * MS
+        give_up = since + self._patience
         statuses: Statuses = {}
 
         def wait(holds: Callable[[dict[str, Any]], bool], of: Callable[..., bool], otherwise: str) -> bool:

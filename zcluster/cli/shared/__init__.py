@@ -9,7 +9,7 @@ archiving      warnings about the archive at a start or a stop
 cores          `--workers auto`, and the note on unused cores
 environments   warnings of a Python environment that is temporary or deleted
 call_results   the result or the exception of a function that ran in another process
-child_program  a program that `run` or `shell` starts in the foreground
+child_program  a program that `run` or `messages` starts in the foreground
 signals        handles SIGTERM and SIGHUP like Ctrl-C
 suggestions    suggestions for mistyped options and commands
 completion     shell completion for option values
