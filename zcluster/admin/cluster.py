@@ -28,7 +28,7 @@ from zcluster.admin.faults import (
     wait_out_confirmation,
 )
 from zcluster.admin.operations import Progress, read_status, resolve, transfer, wait_healthy, wait_workers
-from zcluster.admin.readiness import check_restartable, wait_ready, wait_workers_of
+from zcluster.admin.readiness import check_restartable, wait_ready, wait_trusted, wait_workers_of
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
@@ -379,6 +379,8 @@ class Cluster(Access):
             else:
                 wait_ready(self, name)
             progress(name, monotonic() - began)
+        if not set(names).isdisjoint(self.nodes):
+            wait_trusted(self)
         if selector == "all" and (is_upgrade or changes_protocol or self._is_outdated("router")):
             self.restart("router", timeout=timeout, progress=progress)
         if selector == "all":

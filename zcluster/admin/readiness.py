@@ -25,6 +25,7 @@ from zcluster.text.formatting import duration_text
 
 START_S: Final = 600.0
 """Generous, because a service may load a large model. A failure ends the wait at once."""
+NEW_TERM_S: Final = 10.0
 POLL_S_MIN: Final = 0.02
 POLL_S_MAX: Final = 1.0
 
@@ -77,6 +78,16 @@ def wait_workers_of(access: Access, node: str) -> None:
     if router is not None and router.sent.get(PROTOCOL_FIELD) == PROTOCOL:  # an upgrade restarts the router last
         for worker in workers:
             wait_ready(access, worker)
+
+
+def wait_trusted(access: Access) -> None:
+    """Wait briefly for the election that ends a node's suspicion. That election needs all nodes."""
+    give_up = monotonic() + NEW_TERM_S
+    names = [node.name for node in access.spec.nodes]
+    while monotonic() < give_up and all(map(access.identity, names)):
+        if not any(reply.suspect for reply in access.ask_status(names).nodes.values()):
+            return
+        time.sleep(POLL_S_MIN)
 
 
 def _polls(access: Access, name: str) -> Iterator[None]:

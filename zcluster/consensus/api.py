@@ -138,6 +138,7 @@ class Heartbeat(Message, frozen=True, array_like=True, gc=False, tag=7):
 class HeartbeatReply(Message, frozen=True, array_like=True, gc=False, tag=8):
     round: int
     repair: bool = False
+    needs_new_term: bool = False  # the sender stays suspect for as long as this term lasts
 
 
 class InstallSnapshot(Message, frozen=True, array_like=True, gc=False, tag=9):
@@ -335,6 +336,10 @@ class Consensus(Protocol):
     @property
     def quorum_time(self) -> Nanoseconds:
         """Return the send time of the last round that is known to be confirmed by a majority; 0 if there is none."""
+
+    @property
+    def needs_new_term(self) -> bool:
+        """Whether this leader should hand over: a voter stays suspect until then, and all voters could vote now."""
 
     def step(self, sender: ReplicaId, incarnation: int, message: AnyMessage, now: Nanoseconds) -> None:
         """One message of a peer. Drops messages of older incarnations of the sender and of older terms; an unknown

@@ -287,6 +287,11 @@ class Core(ABC):
         """The send time of the last round of heartbeats known to be confirmed by a majority; 0 if there is none."""
         return self.confirmed.sent_at
 
+    @property
+    def needs_new_term(self) -> bool:
+        """Whether this leader should hand over: a voter stays suspect until then, and all voters could vote now."""
+        return self.leadership is not None and self.leadership.needs_new_term(self.peers, self.now)
+
     def bounded_index(self, now: Nanoseconds, bound: Nanoseconds) -> Index | None:
         """Return the index that must be applied before a read at most `bound` stale; None if it is not known here."""
         self._observe(now)
@@ -618,7 +623,7 @@ class Core(ABC):
         # replica.
         durable = self.unstable.durable_hard_state.term == self.term
         box = self._outbox.messages if durable else self._outbox.after_persist
-        box.append((sender, HeartbeatReply(self.term, message.round, self.repair)))
+        box.append((sender, HeartbeatReply(self.term, message.round, self.repair, self.term <= self.suspect_after)))
 
     def _handle_timeout_now(self, sender: ReplicaId, message: TimeoutNow) -> None:
         """Valid only from the leader of this term, which has ended its lease."""

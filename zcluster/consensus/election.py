@@ -17,7 +17,8 @@ that no voter has refused repeats its request, and begins no new election before
 yields to a better one waits the longer, the later that one's request has come.
 
 **Votes.** A voter whose log may have lost its end in a power cut (weak durability) is *suspect*: it may have forgotten
-entries that it once acknowledged, so its vote does not prove that the candidate has them. See `Votes`.
+entries that it once acknowledged, so its vote does not prove that the candidate has them. See `Votes`. Only a
+later term ends the suspicion, so a suspect follower asks its leader for one (`Core.needs_new_term`).
 
 Does not live here: who may be voted for, who is a member (`membership`), terms, messages.
 """
@@ -86,7 +87,7 @@ class Uniform(Protocol):
 class Votes:
     """The answers to one (pre-)candidate; the first answer of each voter counts.
 
-    With one suspect grant, the candidate's own included, every voter must grant. Then the candidate's log holds
+    A suspect grant, the candidate's own included, counts only if every voter grants. Then the candidate's log holds
     whatever is left on any disk, and nothing that some replica has applied is ever replaced by something else.
 
     A voter is suspect only towards candidates whose last term is not above every term it had known before the power
@@ -94,11 +95,11 @@ class Votes:
     held all that was committed before (§5.4.3), so what the voter has lost does not matter to such a candidate.
     """
 
-    __slots__ = ("_given", "_suspect")
+    __slots__ = ("_given", "_sound")
 
     def __init__(self) -> None:
         self._given: dict[ReplicaId, bool] = {}
-        self._suspect = False
+        self._sound: dict[ReplicaId, bool] = {}  # the same, with each suspect grant as a refusal
 
     def __contains__(self, voter: ReplicaId) -> bool:
         return voter in self._given
@@ -106,7 +107,7 @@ class Votes:
     def count(self, voter: ReplicaId, granted: bool, suspect: bool) -> None:
         if voter not in self._given:
             self._given[voter] = granted
-            self._suspect |= granted and suspect
+            self._sound[voter] = granted and not suspect
 
     def answered(self, voters: Collection[ReplicaId]) -> int:
         """Return how many voters have answered."""
@@ -115,9 +116,12 @@ class Votes:
     def result(self, voters: Collection[ReplicaId], needed: int = 0) -> str:
         """Return quorum.WON, LOST or PENDING. Only the votes of voters count.
 
-        `needed`: the number of grants that wins if no voter is suspect; 0 means a majority.
+        `needed`: the number of sound grants that wins; 0 means a majority.
         """
-        return quorum.vote_result(self._given, voters, everyone=self._suspect, quorum=needed)
+        by_quorum = quorum.vote_result(self._sound, voters, quorum=needed)
+        if by_quorum != quorum.LOST:
+            return by_quorum
+        return quorum.vote_result(self._given, voters, everyone=True)
 
 
 class LeaderStickiness:

@@ -38,7 +38,7 @@ Values live beside it: `quorum` (ballots, quorum sizes), `slots` (what is accept
   else was chosen under lower ballots or ever can be, for that phase 1 would have found it. What it accepts meanwhile
   may count (`Proposer._counted`). If it forgets that as well, it promises nothing again, and any phase 1 shares another
   acceptor with the quorum that it was part of.
-* A *suspect* one (weak durability, after a power cut) promises, but then phase 1 needs every voter: so whatever is left
+* A *suspect* one (weak durability, after a power cut) promises, which counts only if all voters do: so whatever is left
   on any disk is found. It stops being suspect when it holds everything up to the opening of a ballot that began later.
 
 **Reads.** A read index is good once everything that phase 1 has recovered is chosen, which the no-op that opens the
@@ -499,6 +499,12 @@ class Paxos(Core):
         self._commit_through(min(message.commit_index, self.matched_index))
         self._note_sound(message.term, message.opening, self.matched_index)
         self._acknowledge(sender, first, first + len(message.entries) - 1)
+
+    def _handle_heartbeat(self, sender: ReplicaId, message: Heartbeat) -> None:
+        """Also end a suspicion: an acceptor that has caught up by a checkpoint may get no Accept for a long time."""
+        super()._handle_heartbeat(sender, message)
+        if message.term == self.term and sender == self.leader:
+            self._note_sound(message.term, message.quorum_commit, self.matched_index)
 
     def _accept(self, entries: tuple[Entry, ...] | list[Entry]) -> None:
         self.log.accept(entries)

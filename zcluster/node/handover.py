@@ -6,6 +6,7 @@ its deadlines, and `files_fail` when owned files cannot be written. The reasons 
     stuck disk     nothing submitted became durable for half an election timeout, while a majority without this replica
                    holds more on its disks than this one (the commit index is past what is durable here)
     lagging loop   three turns of half an election timeout or more within ten seconds
+    suspicion      a voter is suspect until the next term, so the cluster might not survive the loss of another one
     preference     another replica is preferred, is heard, and has kept up for a while
 
 A stuck disk that stops all replicas is no reason to hand over: nothing commits then, and no election could succeed.
@@ -28,6 +29,8 @@ from zcluster.errors import Busy, InvalidInput, NotLeader
 LAGS: Final = 3
 LAGS_WITHIN: Final[Nanoseconds] = 10_000 * MS
 LAG_REST: Final[Nanoseconds] = 30_000 * MS
+NEW_TERM_REST: Final = 4
+"""The election timeouts between two attempts to begin a new term. Writes wait during each attempt."""
 LOOK_EVERY: Final[Nanoseconds] = 500 * MS
 STEADY_MIN: Final[Nanoseconds] = 2_000 * MS
 STEADY_MAX: Final[Nanoseconds] = 300_000 * MS
@@ -52,6 +55,7 @@ class HandoverPolicy:
         self._again_at: Nanoseconds = 0
         self._lags: deque[Nanoseconds] = deque(maxlen=LAGS)
         self._lag_again_at: Nanoseconds = 0
+        self._new_term_again_at: Nanoseconds = 0
         self._look_at: Nanoseconds = 0
         self._steady_since: Nanoseconds = NEVER
         self._steady_for: Nanoseconds = STEADY_MIN
@@ -61,7 +65,7 @@ class HandoverPolicy:
     def strained(
         self, core: Consensus, stuck_since: Nanoseconds, late: Nanoseconds, now: Nanoseconds
     ) -> tuple[str, str] | None:
-        """Hand the leadership over if the disk is stuck or the loop keeps hanging.
+        """Hand the leadership over if the disk is stuck, the loop keeps hanging, or a voter needs a new term.
 
         Args:
             stuck_since: No submitted write has become durable since this time. NEVER if no write is waiting.
@@ -74,6 +78,9 @@ class HandoverPolicy:
             return "disk_stuck", f"the disk has not answered for {(now - stuck_since) // MS} ms"
         if late >= self.tolerance and self.lagged(core, late, now):
             return "loop_hangs", f"the event loop hangs again and again, this time for {late // MS} ms"
+        if core.needs_new_term and now >= self._new_term_again_at and _transfer(core, NO_REPLICA, now):
+            self._new_term_again_at = now + NEW_TERM_REST * self._election_timeout
+            return "suspect_voter", "a voter that may have lost writes counts fully only after the next election"
         return None
 
     def disk_stuck(self, core: Consensus, since: Nanoseconds, now: Nanoseconds) -> bool:

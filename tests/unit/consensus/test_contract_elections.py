@@ -245,6 +245,36 @@ def test_one_suspect_vote_makes_candidate_need_every_voter(new_solo: NewSolo) ->
     assert solo.core.is_leader
 
 
+def test_suspect_vote_does_not_spoil_a_sound_majority(new_solo: NewSolo) -> None:
+    solo = new_solo(voters=(1, 2, 3, 4, 5))
+    solo.time_out()
+    for answer in (solo.support, solo.vote):
+        answer(2, suspect=True)
+        answer(3)
+        assert not solo.core.is_leader
+        answer(4)
+    assert solo.core.is_leader
+
+
+def test_leader_wants_a_new_term_for_a_suspect_only_if_all_can_vote(new_network: NewNetwork) -> None:
+    network = new_network(3, pidfds=True)
+    leader = network.core(network.elect())
+    suspect, third = (replica for replica in network.nodes if replica != leader.id)
+    network.run(TIMEOUT)
+    assert not leader.needs_new_term
+    network.crash(suspect)
+    network.start(suspect, suspect_after=leader.term)
+    network.pause(third)
+    network.run(TIMEOUT)
+    assert not leader.needs_new_term
+    network.resume(third)
+    network.run_until(lambda: leader.needs_new_term)
+    leader.transfer_leadership(0, network.now)
+    network.run(3 * TIMEOUT)
+    assert not network.core(suspect).status().suspect
+    assert not network.core(network.leader()).needs_new_term
+
+
 def test_suspect_vote_protects_applied_entries(
     new_network: NewNetwork,
 ) -> None:
