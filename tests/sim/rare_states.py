@@ -12,6 +12,7 @@ from zcluster.consensus.proposer import Phase1
 from zcluster.consensus.raft import Raft
 from zcluster.consensus.slots import Slots
 from zcluster.node import start
+from zcluster.node.handover import HandoverPolicy
 from zcluster.node.snapshots import Checkpoints
 from zcluster.storage import recover, salvage
 from zcluster.storage.recover import Replay, _Recovery
@@ -28,6 +29,8 @@ BOTH = {
     "covered damage is skipped": (salvage, "_begin_with", "filler = "),
     "an older copy is repaired": (_Recovery, "_compare_with_witness", "chain.lost = True"),
     "older copies start together": (Witness, "decide_rollback", "return max(1 + len(older)"),
+    "a copy of a running cluster starts": (_Recovery, "_compare_with_witness", "repair=False"),
+    "a suspect voter gets a new term": (HandoverPolicy, "strained", '"suspect_voter"'),
     "a copy from before a loss is refused": (start, "open_node_store", "error.REASON"),
     "a running replica loses its checkpoint": (Checkpoints, "end_check", "self.is_lost = True"),
 }

@@ -339,6 +339,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "file_failed": lambda e: f"cannot write a stream segment, and will try again: {e['reason']}",
     "disk_low": lambda e: f"the disk is nearly full, with {e['free_bytes']:,} bytes free: appends are refused",
     "slow_sync": lambda e: f"the disk took {e['ms']:.0f} ms to sync",
+    "copy_not_restored": lambda e: "a copy was put over its files, and newer ones are still in force",
     "older_copy": lambda e: older_copy_text(rolled_back=e["rolled_back"]),
     "repaired": lambda e: "repaired: its log is complete again",
     "draining": lambda e: "stopping: handing over leadership and writing a checkpoint",

@@ -59,6 +59,7 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_log_unsynced_bytes": Metric(GAUGE, "Bytes of the log that are not yet synced", ("node",)),
     "zcluster_log_unsynced_seconds": Metric(GAUGE, "Age of the oldest write that is not yet synced", ("node",)),
     "zcluster_log_sync_seconds": Metric(HISTOGRAM, "Duration of log syncs", ("node",)),
+    "zcluster_disk_wait_seconds": Metric(GAUGE, "Time for which the log has been waiting for the disk", ("node",)),
     "zcluster_disk_bytes": Metric(GAUGE, "Disk space used by the log, checkpoints and streams", ("node", "part")),
     # -- tasks
     "zcluster_tasks_queued": Metric(GAUGE, "Tasks waiting for a worker"),

@@ -146,6 +146,7 @@ def _of_node(name: str, reply: NodeReply) -> Iterator[Sample]:
         "log_written_bytes": reply.bytes_written,
         "log_unsynced_bytes": reply.unsynced_bytes,
         "log_unsynced_seconds": None if reply.unsynced_ms is None else reply.unsynced_ms / 1000,
+        "disk_wait_seconds": None if reply.disk_wait_ms is None else reply.disk_wait_ms / 1000,
         "store_bytes": reply.store_bytes,
         "store_quota_bytes": reply.quota_bytes or None,
         "streams_bytes": reply.streams_bytes,

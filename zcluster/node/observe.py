@@ -250,13 +250,13 @@ def describe_node(
     incarnation: int,
     started: Nanoseconds,
     now: Nanoseconds,
+    stuck_since: Nanoseconds = NEVER,
     counters: dict[str, int],
     recovered: RecoveredStore,
     faults: list[dict[str, Any]],
 ) -> dict[str, Any]:
     """The answer to a STATUS request. `counters`: messages dropped and unsent, for those who look for trouble."""
     core = replica.core.status()
-    mode, interval_ms = parse_durability(spec.settings.durability)
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return {
         "name": node,
@@ -284,18 +284,12 @@ def describe_node(
         "damage": damage_of(recovered),
         "older_copy": recovered.older_copy,
         "rolled_back": recovered.older_copy and not recovered.repair,
+        "unpacked_over": recovered.unpacked_over,
         "checkpoint_lost": replica.checkpoints.is_lost,
         "engine": spec.settings.engine,
         "cluster_version": replica.applied.machine.version,
         "cluster_version_known": replica.applied.knows,
-        "durability": spec.settings.durability,
-        "loss_window_ms": {"buffered": interval_ms + LAG_MAX // MS, "none": None}.get(mode, interval_ms),
-        "unsynced_bytes": completion.unsynced_bytes,
-        "unsynced_ms": max(0, now - (completion.unsynced_since or now)) // MS,
-        "syncs": completion.syncs,
-        "last_sync_us": completion.last_sync_ns // 1000,
-        "max_sync_us": completion.max_sync_ns // 1000,
-        "bytes_written": completion.bytes_written,
+        **_describe_syncs(spec.settings.durability, completion, stuck_since, now),
         "frames_applied": replica.applied_total,
         **{name: value for duty in replica.duties for name, value in duty.status().items()},
         "limits": {name: value for duty in replica.duties for name, value in duty.limits().items()},
@@ -307,6 +301,25 @@ def describe_node(
         "cpu_seconds": round(usage.ru_utime + usage.ru_stime, 3),
         "counters": counters,
         "faults": faults,
+    }
+
+
+def _describe_syncs(
+    durability: str, completion: Completion, stuck_since: Nanoseconds, now: Nanoseconds
+) -> dict[str, Any]:
+    mode, interval_ms = parse_durability(durability)
+    if interval_ms and completion.unsynced_since:
+        stuck_since = min(stuck_since, completion.unsynced_since + interval_ms * MS)
+    return {
+        "durability": durability,
+        "loss_window_ms": {"buffered": interval_ms + LAG_MAX // MS, "none": None}.get(mode, interval_ms),
+        "unsynced_bytes": completion.unsynced_bytes,
+        "unsynced_ms": max(0, now - (completion.unsynced_since or now)) // MS,
+        "disk_wait_ms": max(0, now - stuck_since) // MS,
+        "syncs": completion.syncs,
+        "last_sync_us": completion.last_sync_ns // 1000,
+        "max_sync_us": completion.max_sync_ns // 1000,
+        "bytes_written": completion.bytes_written,
     }
 
 

@@ -7,6 +7,7 @@
     end        the whole history is checked once more
 
 Most seeds are *storms*, whose safety phase has one quiet client and a dense row of faults (`world.storm`).
+At its end, the healthy cluster must survive the loss of any one node.
 
 A run is a pure function of its `Case`. `run_case` returns a violation instead of raising it.
 """
@@ -26,6 +27,7 @@ from zcluster.base.types import MS, PAXOS, RAFT, Nanoseconds
 from zcluster.config import ClusterSpec
 from zcluster.consensus import engine_class
 from zcluster.consensus.paxos import Paxos
+from zcluster.consensus.quorum import service_quorum_size
 from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
 from zcluster.node.snapshots import RETRY_AFTER
@@ -457,6 +459,8 @@ class Run:
             self._liveness()
             self._settle_streams()
             self._judge()
+            if self.plan.is_storm:
+                self._lose_any_node()
         except Violation as violation:
             return self._outcome(violation.name, violation.detail)
         except Exception as error:
@@ -541,6 +545,27 @@ class Run:
             raise Violation(
                 "liveness", self._what_is_missing("an abandoned lease or key does not expire, or a watch is stuck")
             )
+
+    def _lose_any_node(self) -> None:
+        """Check that every suspicion ends, and that the cluster then serves without any one of its voters."""
+        world, cluster, members = self.world, self.cluster, self.operator.members
+        nodes = [cluster.nodes[voter] for voter in members.voters]
+        has_spare = len(nodes) > service_quorum_size(len(nodes), members.accept_quorum)
+        if not has_spare or any(node.out or cluster.is_harmed(node) for node in nodes):
+            return
+        patience = LIVENESS_TIMEOUTS * self.plan.election_timeout
+
+        def is_healthy() -> bool:
+            has_suspect = any(core_of(node.life).status().suspect for node in nodes if node.life is not None)
+            return self._everything_agrees() and not has_suspect
+
+        if not world.run_until(world.now + patience, is_healthy):
+            raise Violation("liveness", self._what_is_missing("a replica stays suspect"))
+        lost = world.random("last loss").choice((cluster.leader(), *members.voters))
+        cluster.retire(lost, "lost")
+        world.run_until(world.now + 2 * self.plan.election_timeout)  # a leader without a quorum steps down
+        if not world.run_until(world.now + patience, self._everything_agrees):
+            raise Violation("liveness", self._what_is_missing("a healthy cluster does not survive the loss of a node"))
 
     def _settle_streams(self) -> None:
         """Check that every record can be read, and that each member ends with exactly the segments of its state."""

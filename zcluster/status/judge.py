@@ -11,6 +11,7 @@ from typing import Final
 
 from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Fix, Problem, older_copy_text, text
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
+from zcluster.consensus.quorum import prepare_quorum_size
 from zcluster.status.app_problems import explain_apps
 from zcluster.status.archive import explain_archive
 from zcluster.status.capacities import explain_capacities, explain_due_restarts
@@ -21,12 +22,14 @@ from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeS
 from zcluster.status.shared_data import explain_shared_data
 from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS
 from zcluster.text import engine_words as words
+from zcluster.text.formatting import age_text
 
 DATA_PROBLEMS: Final = frozenset(
     {
         "segments_lost",
         "segments_unwritten",
         "disk_low",
+        "disk_stalled",
         "quota_reached",
         "streams_full",
         "capacity_reached",
@@ -37,6 +40,7 @@ DATA_PROBLEMS: Final = frozenset(
     }
 )
 """The problems with which data is lost or refused. They make a cluster degraded although all of its processes run."""
+STALLED_MS: Final = 10_000
 DATA_LOST: Final = "DataLost"
 BUSY_ADVICE: Final = "The machine may be short of processor time, or its disk slow; try again, or allow more time"
 _FIRST: Final = {
@@ -116,6 +120,7 @@ def judge_processes(status: Status) -> str:
     is_healthy = (
         status.leader is not None
         and all(node.responsive and not node.repair and node.phase == MEMBER for node in members)
+        and not _suspects(status)
         and not _is_changing(status)
         and not _network_problems(status)
         and (status.verified is None or status.verified.equal)
@@ -126,6 +131,11 @@ def judge_processes(status: Status) -> str:
     if is_healthy:
         return HEALTHY
     return DEGRADED
+
+
+def _suspects(status: Status) -> list[str]:
+    """Return the voters whose votes count only in an election that all voters join."""
+    return [node.name for node in status.nodes if node.voter and node.reply is not None and node.reply.suspect]
 
 
 def _is_changing(status: Status) -> bool:
@@ -212,6 +222,10 @@ def _explain_processes(status: Status) -> Findings:
             problems.append(Problem("majority_repairing"))
             if not any(fix.verb == "recover" for fix in fixes):
                 fixes.append(Fix("recover", (), "stop_to_recover"))
+    elif suspects := _suspects(status):
+        problems += [Problem("node_suspect", (name,)) for name in suspects]
+        if all(node.responsive and not node.repair for node in status.nodes) and not network_problems:
+            fixes.append(Fix("transfer", ("followers",), "if_it_lasts"))
     paused = [node.name for node in status.nodes if node.paused]
     if any(router.paused for router in status.routers):
         paused.append("router")
@@ -301,17 +315,33 @@ def _fix_failure(node: NodeStatus, directory: str, can_wipe: bool) -> Fix:
 
 
 def _explain_election(status: Status) -> Findings:
-    """Explain an election that waits for every voter, after a power failure with weak durability or a rollback.
+    """Explain an election that fails for another reason than too few running nodes.
 
-    A majority is not enough then, because any voter may be the only one that still has an acknowledged write.
+    After a power failure with weak durability or a rollback, it needs every voter, because any of them may be the only
+    one that still has an acknowledged write. The voters are those that the logs name, which may be older copies.
     """
     replies = status.replies
-    absent = [node.name for node in status.nodes if not node.responsive]
-    if not absent or not any(reply.suspect for reply in replies.values()):
+    able = {node.replica_id: node.reply for node in status.nodes if node.reply is not None and not node.repair}
+    if not replies:
         return [], []
+    voters = {node.replica_id for node in status.nodes if node.voter}
+    voters = set(max(able.values() or replies.values(), key=lambda reply: reply.configuration_index).voters) or voters
+    needed = prepare_quorum_size(len(voters), status.accept_quorum or 0)
+    suspects = {voter for voter in voters if voter in able and able[voter].suspect}
+    existing = voters & {node.replica_id for node in status.nodes}
+    repairing = {node.replica_id for node in status.nodes if node.repair}
+    if existing != voters and len(existing - suspects - repairing) < needed:
+        return [Problem("voters_removed")], [Fix("recover", (), "stop_to_recover")]
+    missing = [node for node in status.nodes if node.replica_id in voters and node.replica_id not in able]
+    if not missing or not suspects or len(voters & able.keys() - suspects) >= needed:
+        return [], []
+    names = [node.name for node in missing]
+    if all(node.repair for node in missing):
+        reason = "a node that needs a repair cannot vote, and only a leader can repair it"
+        return [Problem("no_election", tuple(names), {"reason": reason})], [Fix("recover", (), "stop_to_recover")]
     best = max(replies, key=lambda name: (replies[name].term, replies[name].last_index))
-    force = Fix("recover", ("--force-new", best), "give_up_writes", {"nodes": absent})
-    return [Problem("no_election", tuple(absent))], [force]
+    force = Fix("recover", ("--force-new", best), "give_up_writes", {"nodes": names})
+    return [Problem("no_election", tuple(names))], [force]
 
 
 def _quorum_problems(status: Status) -> list[Problem]:
@@ -379,11 +409,25 @@ def _explain_outdated(status: Status) -> Findings:
 
 # -- the data ---------------------------------------------------------------------------------------------------------
 def _explain_data(status: Status) -> Findings:
-    """Return the problems of the capacities, the stream segments and the shared data, and their fixes."""
+    """Return the problems of the capacities, the disk, the stream segments and the shared data, and their fixes."""
     problems, fixes = explain_capacities(status)
+    if stall := _stall_problem(status):
+        problems.append(stall)
+        fixes.append(Fix("", (), "unblock_disk", {"directory": status.directory}))
     segment_problems, segment_fixes = _explain_segments(status)
     shared_problems, shared_fixes = explain_shared_data(status.shared_data)
     return problems + segment_problems + shared_problems, fixes + segment_fixes + shared_fixes
+
+
+def _stall_problem(status: Status) -> Problem | None:
+    """Return the problem of stalled disks, unless the other nodes take the writes. `node_stuck` reports that case."""
+    waits = {name: reply.disk_wait_ms or 0 for name, reply in status.replies.items()}
+    stalled = tuple(name for name, wait_ms in waits.items() if wait_ms >= STALLED_MS)
+    working = [node for node in status.nodes if node.voter and node.responsive and node.name not in stalled]
+    if not stalled or (status.leader and len(working) >= status.quorums.write):
+        return None
+    seconds = max(waits.values()) // 1000
+    return Problem("disk_stalled", stalled, {"seconds": seconds, "age": age_text(seconds)})
 
 
 def _explain_segments(status: Status) -> Findings:

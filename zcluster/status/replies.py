@@ -186,6 +186,8 @@ class NodeReply(Reply, kw_only=True):
         repair: its log is incomplete, and it does not vote until its peers have repaired it.
         suspect: it may have lost acknowledged writes, in a power failure or a rollback.
         older_copy: its process found an older copy of its files. `rolled_back`: and went on from it without a repair.
+        unpacked_over: its process found a copy that was put over newer files, which are still in force.
+        disk_wait_ms: for how long its log has waited for a write or a sync that is due.
         checkpoint_lost: its newest checkpoint is damaged, and not yet replaced.
         receive_failure: why it could not store the last checkpoint that it was sent.
         leases: the leases and the `ttl_keys` together. `lease_keys`: the keys of the lease that has most.
@@ -215,6 +217,7 @@ class NodeReply(Reply, kw_only=True):
     damage: str | None = None
     older_copy: bool = False
     rolled_back: bool = False
+    unpacked_over: bool = False
     checkpoint_lost: bool = False
     receive_failure: str | None = None
     stuck_followers: list[StuckFollower] = []
@@ -226,6 +229,7 @@ class NodeReply(Reply, kw_only=True):
     max_sync_us: int = 0
     unsynced_bytes: int = 0
     unsynced_ms: int | None = None
+    disk_wait_ms: int | None = None
     bytes_written: int = 0
     leases: int = 0
     ttl_keys: int = 0

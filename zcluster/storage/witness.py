@@ -1,7 +1,9 @@
 """Evidence outside a data directory, by which a replica notices that its files are an older copy.
 
-    <cluster>/witness/<replica id>            a copy of the replica's sync watermark, which its log keeps up to date
+    <cluster>/witness/<replica id>            a copy of the replica's sync watermark, which its log keeps up to date,
+                                              and behind it the file's own inode number
     <cluster>/witness/<replica id>.together   the witnesses of the peers that were put back together with it
+    <cluster>/witness/<replica id>.partial    the same, if its files in a copy of a running cluster were damaged
     <cluster>/witness/<replica id>.loss       its last incarnation before the cluster may have given up committed writes
 
 An older copy is consistent in itself, but lacks votes and entries that the replica has acknowledged. The witness gives
@@ -14,7 +16,12 @@ The first of them to start ceases to look older. So it leaves a note, by which t
 A copy from before such a loss may hold commits that the cluster has since replaced. No repair would remove them, so it
 is refused, unless all replicas are put back from before it.
 
-A witness is never ahead of the log. One that is behind, missing or damaged proves less, and nothing false.
+A witness in its place is never ahead of the log. One that is behind, missing or damaged proves less, and nothing false.
+
+**A witness that was itself copied** may be ahead, because a running cluster is copied file by file. It does not prove
+that the other replicas are complete, so no replica waits for a repair because of it. Each one that lacks anything
+starts as suspect. That is also safe if the witness only looks copied, as after `chown -R`: a suspect vote decides no
+election that leaves out a voter.
 """
 
 from __future__ import annotations
@@ -29,10 +36,11 @@ from zcluster.base.types import ReplicaId, Term
 from zcluster.errors import StorageError
 from zcluster.storage.checkpoint import replace_file
 from zcluster.storage.disk import Disk
-from zcluster.storage.record import SyncWatermark, WalState, encode_watermark
+from zcluster.storage.record import WATERMARK_BYTES, SyncWatermark, WalState, encode_watermark
 from zcluster.storage.wal import read_watermark
 
 WITNESSES: Final = "witness"
+_INODE_BYTES: Final = 16
 
 
 class ForkedCopy(StorageError):
@@ -87,6 +95,52 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
     def read(self) -> SyncWatermark | None:
         return read_watermark(self.disk, self.directory, self.digest, self.path.name)
 
+    def is_copied(self) -> bool:
+        """Return whether the witness's file was copied since the replica last ran. Release 0.8.0 noted no inode."""
+        is_same_inode = self._noted_inode() in (b"", self._inode())
+        return not is_same_inode or self.disk.origin(self.path).has_changed_since_write
+
+    def adopt(self) -> None:
+        """Note that the witness's file is the original from now on. The start's first watermark syncs that."""
+        handle = self.disk.open(self.path)
+        try:
+            self.disk.pwritev(handle, [self._inode()], WATERMARK_BYTES)
+        finally:
+            self.disk.close(handle)
+
+    def _inode(self) -> bytes:
+        return self.disk.origin(self.path).inode.to_bytes(_INODE_BYTES, "little")
+
+    def _noted_inode(self) -> bytes:
+        return self.disk.read(self.path)[WATERMARK_BYTES:]
+
+    def count_voters_left(self) -> int:
+        """Count today's voters, but for those whose files a copy of the cluster lacks."""
+        if not self.is_copied():
+            return 1 + len(self.peers)
+        return 1 + sum(disk.exists(wal) for disk, wal in self.peers.values())
+
+    def decide_live_copy(self, witnessed: SyncWatermark, *, is_older: bool, is_damaged: bool) -> bool:
+        """Return whether a replica that lacks something goes on as part of a copy of a running cluster.
+
+        Args:
+            witnessed: its own witness.
+            is_older: its files are behind that.
+            is_damaged: they lack more than the end of the log. Enough replicas for an election must be free of that,
+                or writes from before the copy could be lost.
+        """
+        if not self.is_copied() or self.count_voters_left() <= len(self.peers):
+            return False
+        if not (is_older or any(map(self._copy_if_older, self.peers)) or self._count_in_notes(witnessed)):
+            return False
+        of_peers = [mark for mark in map(self._witness_of, self.peers) if mark is not None]
+        self._write(self._note_path(self.replica), of_peers)
+        if not is_damaged:
+            return True
+        self._write(self._note_path(self.replica, "partial"), of_peers)  # first: a peer may be deciding too
+        own = encode_watermark(witnessed, self.digest)
+        return sum(own not in self._note_of(peer, "partial") for peer in self.peers) >= self.election_quorum
+
     def note_loss(self, state: WalState) -> None:
         """Record that the replica starts as suspect, from this hard state."""
         self._write(self.path.with_suffix(".loss"), [SyncWatermark(0, 0, state)])
@@ -127,18 +181,22 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
     def _write(self, path: Path, marks: list[SyncWatermark]) -> None:
         replace_file(self.disk, path, [b"".join(encode_watermark(mark, self.digest) for mark in marks)])
 
+    def _witness_of(self, peer: ReplicaId) -> SyncWatermark | None:
+        disk, _ = self.peers[peer]
+        return read_watermark(disk, self.directory, self.digest, str(peer))
+
     def _copy_if_older(self, peer: ReplicaId) -> _Copy | None:
         disk, wal = self.peers[peer]
-        witnessed = read_watermark(disk, self.directory, self.digest, str(peer))  # first: a running peer writes it last
+        witnessed = self._witness_of(peer)  # first: a running peer writes it last
         found = read_watermark(disk, wal, self.digest)
         if witnessed is None or found is None or not is_behind(found, witnessed):
             return None
         return _Copy(witnessed, found.state.term, self._loss_after(peer, found.state))
 
-    def _note_of(self, peer: ReplicaId) -> bytes:
+    def _note_of(self, peer: ReplicaId, kind: str = "together") -> bytes:
         disk, _ = self.peers[peer]
-        path = self._note_path(peer)
+        path = self._note_path(peer, kind)
         return disk.read(path) if disk.exists(path) else b""
 
-    def _note_path(self, replica: ReplicaId) -> Path:
-        return self.directory / f"{replica}.together"
+    def _note_path(self, replica: ReplicaId, kind: str = "together") -> Path:
+        return self.directory / f"{replica}.{kind}"

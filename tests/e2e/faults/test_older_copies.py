@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.cli.commands import z
-from tests.e2e.judging import both_engines, state
+from tests.e2e.judging import both_engines, state, wait_applied
 from tests.polling import until
 from zcluster.admin import lifecycle, recover
 from zcluster.admin.cluster import Cluster
@@ -79,6 +79,59 @@ def test_cluster_of_older_nodes_starts_with_a_warning(tmp_path: Path, nodes: int
     assert older_copies(cluster) == {node.name: True for node in cluster.spec.nodes}
     assert not [event for event in cluster.events() if event.get("damage") or event["event"] == "repaired"]
     assert "older copy" in z("logs", "n1").stdout
+
+
+def test_copy_of_a_running_cluster_starts_and_survives_its_leader(private_home: Path) -> None:
+    cluster = new_cluster(3)
+
+    with cluster.connect() as client:
+
+        def write() -> None:
+            client.kv.put("meanwhile", b"x")
+            for name in cluster.nodes:
+                wait_applied(cluster, name)
+
+        copy = private_home / "copy"
+        shutil.copytree(cluster.directory, copy, ignore=shutil.ignore_patterns("run"))
+        write()
+        shutil.copy2(cluster.directory / "data/n1/wal/proof", copy / "data/n1/wal/proof")
+        write()
+        put_back(cluster.directory / "witness", copy / "witness")
+    assert "started from older copies" in z("-c", "copy", "up").stderr
+    z("-c", "copy", "kill", "leader")
+    assert z("-c", "copy", "get", "k").stdout.strip() == "old"
+
+
+def test_restart_ends_the_suspicion_of_a_follower(tmp_path: Path) -> None:
+    cluster = new_cluster(3)
+    name = next(name for name in cluster.nodes if name != cluster.wait_leader().name)
+    cluster.stop(name)
+    shutil.copytree(cluster.spec.data_directory(name), tmp_path / "copy")
+    cluster.restart(name)
+    cluster.stop(name)
+    put_back(tmp_path / "copy", cluster.spec.data_directory(name))
+    os.utime(cluster.directory / "witness" / str(cluster.spec.replica_id(name)), (1, 1))
+    cluster.restart(name)
+    assert (state(cluster, name)["rolled_back"], state(cluster, name)["suspect"]) == (True, False)
+    cluster.kill("leader")
+    z("put", "k", "new")
+
+
+@pytest.mark.parametrize("copy_file", [shutil.copy2, shutil.copy])
+def test_copy_over_newer_files_is_reported_and_can_be_restored(tmp_path: Path, copy_file) -> None:
+    cluster = new_cluster(1)
+    cluster.down()
+    shutil.copytree(cluster.directory, tmp_path / "copy")
+    lifecycle.up("default", {})
+    z("put", "k", "new")
+    cluster.down()
+    shutil.copytree(tmp_path / "copy", cluster.directory, copy_function=copy_file, dirs_exist_ok=True)
+    assert f"move {cluster.directory} away" in z("up").stderr
+    assert [problem["code"] for problem in cluster.status()["open_problem_details"]] == ["copy_not_restored"]
+    cluster.down()
+    put_back(tmp_path / "copy", cluster.directory)
+    cluster, _ = lifecycle.up("default", {})
+    assert (z("get", "k").stdout.strip(), cluster.status()["open_problems"]) == ("old", [])
 
 
 def test_recover_ranks_a_longer_copy_from_before_a_rollback_last(tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,7 @@ import zcluster
 from tests.e2e.cli.commands import z
 from tests.e2e.judging import both_engines, state, wait_applied
 from tests.polling import until
+from zcluster.metrics.collect import collect
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +48,36 @@ def test_unsynced_writes_are_shown() -> None:
         lines = z("-c", str(cluster.directory), "metrics").stdout.splitlines()
         seconds, size = sorted(float(line.split()[-1]) for line in lines if line.startswith("zcluster_log_unsynced"))
         assert 0 < seconds < 61 and size > 5000
+
+
+STALLING_DISK = """
+import os, time
+def stalling(sync):
+    def call(descriptor):
+        while os.path.exists(__file__ + ".stalled"):
+            time.sleep(0.02)
+        return sync(descriptor)
+    return call
+os.fsync, os.fdatasync = stalling(os.fsync), stalling(os.fdatasync)
+"""
+
+
+@pytest.mark.parametrize("durability", ["fsync", "buffered"])
+def test_stalled_disk_is_a_problem_until_it_answers(tmp_path: Path, monkeypatch, durability: str) -> None:
+    (tmp_path / "sitecustomize.py").write_text(STALLING_DISK)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr("zcluster.status.judge.STALLED_MS", 1000)
+    with zcluster.LocalCluster(nodes=3, workers=0, durability=durability) as cluster, cluster.connect() as client:
+        client.kv.put("k", b"before")
+        (tmp_path / "sitecustomize.py.stalled").touch()
+        with suppress(zcluster.Error):
+            client.kv.put("k", b"during", timeout=1)
+        until(lambda: "disk_stalled" in [problem["code"] for problem in cluster.status()["problem_details"]])
+        samples = list(collect(cluster))
+        assert max(sample.value for sample in samples if sample.metric == "zcluster_disk_wait_seconds") >= 1
+        assert ("zcluster_state", ("degraded",), 1) in samples
+        (tmp_path / "sitecustomize.py.stalled").unlink()
+        until(lambda: not cluster.status()["open_problems"])
 
 
 def test_backup_of_an_idle_node_replaces_its_damaged_checkpoint(tmp_path: Path) -> None:

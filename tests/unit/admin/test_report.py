@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,8 @@ import pytest
 from zcluster.admin import report
 from zcluster.admin.access import Replies
 from zcluster.config import JOINING, LEAVING, ClusterSpec, NodeSpec, make_settings
+from zcluster.consensus.election import Votes
+from zcluster.consensus.quorum import WON
 from zcluster.errors import Conflict
 from zcluster.status.digests import compare_digests, odd_ones
 from zcluster.status.judge import judge_processes
@@ -248,6 +251,36 @@ def test_lost_voter_after_power_failure(spec: ClusterSpec) -> None:
     restore, force = status["fix_details"]
     assert restore["first"] == "restore_data"
     assert (force["first"], force["verb"], force["args"]) == ("give_up_writes", "recover", ["--force-new", "n1"])
+
+
+@pytest.mark.parametrize("voters", [[1, 2, 3], [1, 2, 3, 4, 5], [1, 2, 3, 4, 5, 6, 7]])
+def test_recovery_is_advised_exactly_if_the_running_nodes_cannot_elect(spec: ClusterSpec, voters: list[int]) -> None:
+    for kinds in product(("sound", "suspect", "repair"), repeat=3):
+        said, votes = answers(leader=0), Votes()
+        for number, kind in enumerate(kinds, 1):
+            said[f"n{number}"] |= {"voters": voters, kind: True}
+            votes.count(number, kind != "repair", kind == "suspect")
+        status = describe(spec, supervisor(), said)
+        is_stuck = votes.result(voters) != WON
+        assert bool({"no_election", "majority_repairing", "voters_removed"} & set(codes(status))) == is_stuck, kinds
+        assert [fix["verb"] for fix in status["fix_details"]] == ["recover"] * is_stuck, kinds
+
+
+def test_cluster_with_a_suspect_voter_is_not_healthy(spec: ClusterSpec) -> None:
+    said = answers()
+    said["n2"]["suspect"] = True
+    status = describe(spec, supervisor(), said)
+    assert (status["state"], codes(status)) == ("degraded", ["node_suspect"])
+
+
+@pytest.mark.parametrize(
+    ("waits_ms", "state"), [([9_999] * 3, "healthy"), ([0, 0, 60_000], "healthy"), ([0, 10_000, 10_000], "degraded")]
+)
+def test_stall_counts_when_it_stops_the_writes(spec: ClusterSpec, waits_ms: list[int], state: str) -> None:
+    said = answers()
+    for number, wait_ms in enumerate(waits_ms, 1):
+        said[f"n{number}"]["disk_wait_ms"] = wait_ms
+    assert describe(spec, supervisor(), said)["state"] == state
 
 
 def test_no_wipe_is_advised_while_the_election_needs_the_lost_voter(spec: ClusterSpec) -> None:

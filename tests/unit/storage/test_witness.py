@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 from itertools import permutations
 from pathlib import Path
 from random import Random
@@ -17,6 +19,8 @@ from zcluster.node import start
 from zcluster.sim.world.disk import SimulatedDisk
 from zcluster.sim.world.generation import spec_of
 from zcluster.storage.checkpoint import replace_file
+from zcluster.storage.disk import PosixDisk
+from zcluster.storage.witness import Witness
 from zcluster.storage.writer import InlineWriter
 
 
@@ -200,3 +204,74 @@ def test_copies_from_both_sides_of_a_rollback_do_not_mix():
     nodes.put_back(2, 3)
     with pytest.raises(start.DataLost):
         nodes.live(1)
+
+
+def live_copy(count, *, torn=(), damaged=(), current=()):
+    """Return nodes whose files were copied before their last writes, and whose witnesses after them."""
+    nodes = Nodes(count)
+    later = nodes.disk.copy(Random(0))
+    nodes.put_back(*(number for number in range(1, count + 1) if number not in current))
+    for number in torn:
+        nodes.disk.unpack(later, f"/n{number}/wal/proof")
+    for number in damaged:
+        nodes.disk.flip(next(path for path in nodes.disk.paths(".wal") if f"/n{number}/" in path), 100, 0)
+    nodes.disk.unpack(later, "/witness/")
+    return nodes
+
+
+@pytest.mark.parametrize(
+    "faults", [{"torn": [1]}, {"torn": [1, 2]}, {"torn": [2], "current": [3]}, {"damaged": [1], "torn": [2]}]
+)
+def test_no_node_of_a_live_copy_waits_for_a_repair(faults):
+    for order in permutations((1, 2, 3)):
+        nodes = live_copy(3, **faults)
+        for number in order:
+            assert nodes.live(number) == ("current" if number in faults.get("current", ()) else "suspect")
+
+
+@pytest.mark.parametrize(("count", "damaged"), [(1, [1]), (3, [1, 2])])
+def test_live_copy_with_a_damaged_majority_elects_no_leader(count, damaged):
+    for order in permutations(range(1, count + 1)):
+        nodes = live_copy(count, damaged=damaged)
+        assert "repair" in [nodes.live(number) for number in order]
+
+
+def test_live_copy_does_not_wait_for_the_node_that_it_lacks():
+    nodes = live_copy(3)
+    del nodes.disk.directories[str(nodes.spec.data_directory("n3") / "wal")]
+    nodes.disk.lose(str(nodes.spec.data_directory("n3") / "wal" / "proof"))
+    assert [nodes.live(1), nodes.live(2)] == ["current"] * 2
+
+
+def test_damage_in_a_copy_of_a_stopped_cluster_is_repaired():
+    assert live_copy(3, current=[1, 2, 3], damaged=[2]).live(2) == "repair"
+
+
+def test_copied_witness_counts_again_after_a_start():
+    nodes = live_copy(3, current=[1, 2, 3])
+    assert nodes.live(2) == "current"
+    nodes.put_back(2)
+    assert nodes.live(2) == "repair"
+
+
+@pytest.mark.parametrize("how", ["moved", "copied with its times", "copied without them", "copied over itself"])
+def test_real_witness_knows_whether_it_was_copied(tmp_path, how):
+    def witness_in(name):
+        (tmp_path / name).mkdir()
+        return Witness(disk=PosixDisk(), directory=tmp_path / name, replica=1, digest=b"", peers={}, election_quorum=1)
+
+    original, other = witness_in("a"), witness_in("b")
+    original.path.touch()
+    original.adopt()
+    assert not original.is_copied()
+    if how == "moved":
+        original.directory.replace(other.directory)
+    else:
+        shutil.copyfile(original.path, other.path)
+    if how == "copied over itself":
+        other = original
+    if how in ("copied with its times", "copied over itself"):
+        os.utime(other.path, (1, 1))
+    assert other.is_copied() == (how != "moved")
+    other.adopt()
+    assert not other.is_copied()

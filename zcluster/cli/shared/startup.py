@@ -6,7 +6,7 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
-from zcluster.base.problems import Problem, text
+from zcluster.base.problems import Fix, Problem, text
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.archiving import warn_of_failing_archive
 from zcluster.cli.shared.environments import warn_of_temporary_environment
@@ -56,6 +56,9 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
     app.clear_transient()
     if rolled_back := [node["name"] for node in report["nodes"] if node.get("rolled_back")]:
         app.warn(text(Problem("data_rolled_back", tuple(rolled_back))))
+    if mixed := [node["name"] for node in report["nodes"] if node.get("unpacked_over")]:
+        fix = Fix("up", (), "replace_directory", {"directory": report["directory"]})
+        app.warn(f"{text(Problem('copy_not_restored', tuple(mixed)))}; {text(fix, app.command)}")
     if app.quiet:
         return
     if not foreground:

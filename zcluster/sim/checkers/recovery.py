@@ -135,6 +135,8 @@ class LogModel:
             raise Violation("amnesia", f"{self._name} takes itself for new")
         if not mishap.harmed and (found.damage is not None or (found.repair and not self.synced.repair)):
             raise Violation("recovery", f"{self._name}: a healthy disk is called damaged: {found.damage}")
+        if found.unpacked_over and not (mishap.harmed or found.clean_stop):
+            raise Violation("recovery", f"{self._name} takes a crash for a copy that was put over its files")
         if found.repair and mishap.harmed:
             return
         if found.clean_stop and self.incarnation and not self.stopped_cleanly:

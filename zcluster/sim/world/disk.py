@@ -24,7 +24,7 @@ from random import Random
 from typing import Final
 
 from zcluster.errors import Conflict
-from zcluster.storage.disk import Buffer
+from zcluster.storage.disk import Buffer, FileOrigin
 
 UNIT: Final = 512
 PAGE: Final = 4096
@@ -37,7 +37,7 @@ class Crashed(BaseException):
 class Inode:
     """One file. Dirty sectors are counted in units of 512 bytes; dicts, because the order must be that of writing."""
 
-    __slots__ = ("current", "dirty", "durable", "is_harmed", "older")
+    __slots__ = ("current", "dirty", "durable", "is_copied", "is_harmed", "older")
 
     def __init__(self) -> None:
         self.current = bytearray()
@@ -45,16 +45,19 @@ class Inode:
         self.dirty: dict[int, None] = {}
         self.older: dict[int, bytes] = {}
         self.is_harmed = False
+        self.is_copied = False  # by a user, since the last write
 
     def copy(self) -> Inode:
         twin = Inode()
         twin.current, twin.durable, twin.dirty = self.current.copy(), self.durable.copy(), self.dirty.copy()
+        twin.is_copied = self.is_copied
         return twin
 
     def store(self, data: bytes, offset: int) -> None:
         """Write into the page cache, and mark the touched units as dirty. A gap before `offset` gets zeros."""
         if not data:
             return
+        self.is_copied = False
         current = self.current
         length = len(current)
         if length < offset:
@@ -236,6 +239,14 @@ class SimulatedDisk:
             if not path.endswith(".wal"):
                 inode.durable, inode.dirty = inode.current.copy(), {}
 
+    def unpack(self, copy: SimulatedDisk, part: str) -> None:
+        """Put the files of `copy` whose paths contain `part` over those that are here, as `tar x` does."""
+        for path in copy.paths(""):
+            if part in path:
+                self._persist_names(path.rsplit("/", 1)[0])
+                inode = self.current[path] = self.durable[path] = copy.current[path].copy()
+                inode.durable, inode.dirty, inode.is_copied = inode.current.copy(), {}, True
+
     def lose(self, path: str) -> None:
         """Remove a file, both from the page cache and from the disk."""
         self._persist_names(path.rsplit("/", 1)[0])
@@ -336,6 +347,9 @@ class SimulatedDisk:
     def exists(self, path: Path) -> bool:
         name = str(path)
         return name in self.current or name in self.directories
+
+    def origin(self, path: Path) -> FileOrigin:
+        return FileOrigin(1, self.current[str(path)].is_copied)
 
     def listdir(self, directory: Path) -> list[str]:
         name = str(directory)

@@ -65,6 +65,8 @@ class Rehearsal:
             if only_power_cut:
                 self._crash("random")
                 self._judge(self._open())
+            elif self._node.copies and self._draw.random() < 0.04:
+                self._unpack_copy_over()
             else:
                 self._rehearse()
         except Violation as violation:
@@ -177,6 +179,19 @@ class Rehearsal:
             self._is_forked = copy.incarnation <= node.log_model.forked_up_to
             if self._draw.random() < 0.3:
                 self._harm_anything()
+
+    def _unpack_copy_over(self) -> None:
+        """Check that a copy which is put over the newer files is restored, or that the start says otherwise."""
+        copy = self._draw.choice(self._node.copies).disk
+        self._story.append("a copy unpacked over the files")
+        self._disk.unpack(copy, "/")
+        with suppress(start.Refused, ForkedCopy):
+            found = self._open().recovered
+            self._disk = copy.copy(self._draw)
+            wanted = self._open().recovered
+            is_newer = covered_index(found) > max(start.last_index(wanted), covered_index(wanted))
+            if is_newer and not (found.unpacked_over or found.repair):
+                raise Violation("recovery", f"{self._node.name} goes on from a newer checkpoint, in silence")
 
     def _check_fork_is_not_repaired(self) -> None:
         with suppress(start.Refused, ForkedCopy):

@@ -28,6 +28,7 @@ from zcluster.sim.world.process import Copy, Life, Node, core_of
 from zcluster.sim.world.rehearsal import Rehearsal
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.record import WATERMARK, cluster_digest
+from zcluster.storage.witness import WITNESSES
 
 MOVE_COUNT: Final = 80
 ALWAYS: Final = {"write": 8, "checkpoints": 4, "calm": 3, "copy": 1}
@@ -40,7 +41,7 @@ FAMILIES: Final = (
     ("ambush",),
     ("stall",),
     ("harm", "harm", "rot", "misread", "lost_write"),
-    ("put_back", "put_back", "roll_back"),
+    ("put_back", "put_back", "roll_back", "copy_live"),
     ("crash_in_write", "crash_in_start", "sync_error", "write_error"),
     ("power_cut",),
 )
@@ -57,6 +58,7 @@ def draw_storm(draw: Random, *, changes: bool) -> list[Fault]:
     weights |= {family: draw.choice((0, 1, 3)) for family in FAMILIES}
     weights[CHANGES] = 2 if changes else 0
     families = draw.choices(list(weights), list(weights.values()), k=MOVE_COUNT)
+    families += [("calm",), ("put_back", "write")]  # no later fault brings the election that a suspect replica needs
     return [Fault(0, draw.choice(family), draw.choice((0, 20, 200)) * MS, draw.getrandbits(32)) for family in families]
 
 
@@ -297,7 +299,44 @@ class Storm(Faults):
         if copies and self._cluster.would_notice(node, copy := draw.choice(copies)):
             self._cluster.crash(node.id)
             node.disk.put_back(copy.disk, self._cluster.spec.data_directory(node.name))
+            if draw.random() < 0.4 and not self._operator.has_acted and self._cut_is_fair():
+                node.disk.unpack(node.disk, f"/{WITNESSES}/")  # it starts as suspect, beside a running leader
+                self._power_was_cut = True
             self._restart_harmed(node, fault, draw)
+
+    def _copy_live(self, fault: Fault, draw: Random) -> None:
+        """Copy the running cluster file by file and its witnesses last, as `rsync` does. Then go on from that copy."""
+        cluster, nodes = self._cluster, list(self._cluster.nodes.values())
+        self._calm(fault, draw)
+        if self._operator.has_acted or self._loss_window is not None or not self._is_whole():
+            return
+        stable, lives = self._checkers.highest, cluster.lives()
+        copies = {}
+        for node in draw.sample(nodes, len(nodes)):
+            copies[node.id] = node.disk.copy(draw)
+            self._write_several(fault, draw)
+            if draw.random() < 0.4:  # the log is torn: its watermark is from a later moment
+                copies[node.id].unpack(node.disk, f"/{WATERMARK}")
+        written = max(core_of(life).log.last_index for life in lives)
+        self._write_several(fault, draw)
+        self._wait(10 * MS)
+        if self._checkers.highest <= written or cluster.lives() != lives or not self._is_whole():
+            return
+        harmed = self._fragile_node(draw) if draw.random() < 0.3 else None
+        self._lose_after(stable)
+        cluster.power_cut("all")
+        for node in nodes:
+            node.disk.put_back(copies[node.id], cluster.spec.data_directory(node.name))
+            node.disk.unpack(node.disk, f"/{WITNESSES}/")
+            self._checkers.replicas[node.id].damaged = True
+            self._later(draw.randrange(fault.span + 1), cluster.start, node.id)
+        if harmed is not None:  # a checkpoint has vanished before its turn came
+            for path in harmed.disk.paths(".ckpt"):
+                harmed.disk.lose(path)
+
+    def _is_whole(self) -> bool:
+        """Return whether all replicas run, and none is damaged or suspect."""
+        return len(self._cluster.lives()) == len(self._cluster.nodes) and self._cut_is_fair() and self._damage_is_fair()
 
     def _roll_back(self, fault: Fault, draw: Random) -> None:
         """Put back the last copies of all replicas, or of all but one. Later writes may be lost, as in a power cut."""
@@ -369,6 +408,7 @@ MOVES: Final[dict[str, Callable[[Storm, Fault, Random], None]]] = {
     "copy": Storm._copy,
     "put_back": Storm._put_back,
     "roll_back": Storm._roll_back,
+    "copy_live": Storm._copy_live,
     "change": Storm._change,
     "change_behind": Storm._change_behind,
 }
