@@ -307,7 +307,7 @@ def verify(cluster: Access, timeout: float, progress: Progress = _silent) -> Ver
     checks, unfinished = _check_files(cluster, list(digests), timeout, progress)
     return Verification(
         index=index,
-        equal=not odd,
+        equal=None if missing and len(digests) < 2 else not odd,
         digests=digests,
         odd=odd,
         missing=missing + unfinished,

@@ -39,7 +39,7 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     seconds = time.monotonic() - began
     app.clear_transient()
     missing = verification.missing
-    if not (verification.equal and verification.intact):
+    if verification.odd or not verification.intact:
         app.outcome = CHECK_FAILED
     elif missing:
         app.outcome = DEGRADED
@@ -53,7 +53,7 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     app.show("\n".join(plain_table(("NODE", f"STATE AT ENTRY {verification.index:,}", ""), rows)))
     for name, check in verification.files.items():
         app.show(f"{name}: {_check_text(check)}")
-    if not verification.equal:
+    if verification.odd:
         app.error(f"the states differ: {' '.join(verification.odd)}; see: {app.command} verify --help")
         ctx.exit(app.outcome)
     if not verification.intact:
@@ -62,10 +62,13 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
             "copy, restore a backup, or trim the streams past them"
         )
         ctx.exit(app.outcome)
+    has_compared = len(verification.digests) > 1
     if missing:
-        app.say(f"equal, but {' '.join(missing)} could not be compared; see: {app.command} status")
+        verdict = "equal, but" if has_compared else "no result:"
+        advice = f"allow a longer --timeout, or see: {app.command} status"
+        app.say(f"{verdict} {' '.join(missing)} could not be compared; {advice}")
         ctx.exit(app.outcome)
-    app.step(plural(len(rows), "equal state"), "", seconds)
+    app.step(plural(len(rows), "equal state") if has_compared else "1 node: no other state to compare", "", seconds)
 
 
 def _check_text(check: FileCheck) -> str:

@@ -92,7 +92,7 @@ class Verification(Struct, kw_only=True):
     """The result of `Cluster.verify`, which describes the fields."""
 
     index: int
-    equal: bool
+    equal: bool | None
     digests: dict[str, str]
     odd: list[str]
     missing: list[str]

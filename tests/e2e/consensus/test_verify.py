@@ -12,6 +12,7 @@ import zcluster
 from tests.depth import PACE_S
 from tests.e2e.node_programs import DIVERGING
 from tests.polling import Polling
+from zcluster.admin import inspect
 from zcluster.cli.main import root
 from zcluster.system import control
 
@@ -115,3 +116,14 @@ def test_a_dead_node_is_reported_as_not_compared(cluster: zcluster.LocalCluster)
     cluster.kill("leader")
     with pytest.raises(zcluster.NoQuorum):
         cluster.verify(timeout=2)
+
+
+def test_states_that_were_not_compared_are_not_called_equal(monkeypatch: pytest.MonkeyPatch) -> None:
+    with zcluster.LocalCluster(nodes=1, workers=0) as cluster:
+        code, text = command(cluster)
+        assert (code, "equal" in text, cluster.verify()["equal"]) == (0, False, True)
+        cluster.scale(2)
+        for digests in ({}, {"n1": "00"}):
+            monkeypatch.setattr(inspect, "_collect_digests", lambda cluster, timeout, found=digests: (7, found))
+            code, text = command(cluster)
+            assert (code, "equal" in text, cluster.verify()["equal"]) == (4, False, None)
