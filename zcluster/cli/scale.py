@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     "--timeout",
     type=DURATION,
     metavar="TIME",
-    help="Exit 7 after this time (default 60s, plus the time that running tasks need).",
+    help="Exit 7 after this time (default 60s, plus the time that running tasks and copying data need).",
 )
 @pass_app
 def scale(app: App, nodes: int | None, workers: WorkerCount | None, timeout: float | None) -> None:

@@ -45,6 +45,9 @@ from zcluster.node.replica import NameOf
 from zcluster.node.snapshot_transfer import (
     CHUNK_BYTES,
     DONE,
+    KEEP_ALIVE_EVERY,
+    LOAD_MAX,
+    LOAD_MAX_PER_BYTE,
     MORE,
     REFUSED,
     SILENCE_MAX,
@@ -392,11 +395,34 @@ class SnapshotReceiver:
         self._notify = notify
         self._thread: threading.Thread | None = None
         self._result: tuple[bytes, Envelope, Piece, Machine | None] | None = None
+        self._loading: tuple[bytes, Piece] | None = None
+        self._keep_alive_at: Nanoseconds = 0
+        self._hung_at: Nanoseconds = NEVER
         self.dropped = 0
 
     @property
     def failure(self) -> str | None:
         return self._incoming.failure
+
+    @property
+    def is_loading(self) -> bool:
+        return self._loading is not None
+
+    @property
+    def received_bytes(self) -> int:
+        return self._incoming.offset
+
+    def keep_alive(self, now: Nanoseconds) -> Nanoseconds:
+        """Keep the sender from giving up while its checkpoint is being loaded. Return when to call again."""
+        if self._loading is None or now >= self._hung_at:
+            self._loading = None
+            return NEVER
+        if now >= self._keep_alive_at:
+            identity, piece = self._loading
+            self._answer(identity, piece, MORE)
+            self._keep_alive_at = now + KEEP_ALIVE_EVERY
+            self._hung_at = min(self._hung_at, now + LOAD_MAX + LOAD_MAX_PER_BYTE * piece.size)
+        return self._keep_alive_at
 
     def receive(self, limit: int, leader: ReplicaId, now: Nanoseconds) -> None:
         """Handle at most `limit` checkpoint pieces and file requests. `leader` is the replica that this one follows."""
@@ -443,6 +469,8 @@ class SnapshotReceiver:
             self._incoming.gather(keep_alive, partial(self._begin_finish, identity, envelope, piece))
 
     def _begin_finish(self, identity: bytes, envelope: Envelope, piece: Piece) -> None:
+        self._loading = (identity, piece)
+        self._hung_at = NEVER
         arguments = (identity, envelope, piece)
         self._thread = threading.Thread(target=self._finish, args=arguments, name="install", daemon=True)
         self._thread.start()
@@ -457,6 +485,7 @@ class SnapshotReceiver:
             raise  # ends the replica (`memory_exit`), which would else be sent this checkpoint again and again
         except Exception as error:  # whatever it is, the leader must hear that this one did not work
             reason = error
+            self._incoming.failure = repr(error)
         if machine is None:
             log(self._node, f"checkpoint {piece.meta.index} not installed: {reason!r}")
         self._result = (identity, envelope, piece, machine)
@@ -470,7 +499,7 @@ class SnapshotReceiver:
         if self._result is None:
             return None
         identity, envelope, piece, machine = self._result
-        self._result = None
+        self._result = self._loading = None
         if self._thread is not None:
             self._thread.join()
         self._thread = None

@@ -36,6 +36,9 @@ CHUNK_BYTES: Final = 256 << 10
 WINDOW: Final = 2
 SILENCE_MAX: Final[Nanoseconds] = 5000 * MS
 KEEP_ALIVE_EVERY: Final[Nanoseconds] = 500 * MS
+LOAD_MAX: Final[Nanoseconds] = 60_000 * MS
+LOAD_MAX_PER_BYTE: Final[Nanoseconds] = 1000
+"""After a minute, plus a second for each MB, a follower that still loads its checkpoint counts as hung."""
 SNAPSHOT_BYTES_MAX: Final = 1 << 40
 
 MORE, DONE, REFUSED = 0, 1, 2

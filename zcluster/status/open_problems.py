@@ -74,12 +74,15 @@ def _of_stuck_followers(status: Status) -> Explained:
         stuck = by_replica.get(node.replica_id)
         if stuck is None or node.reply is None:
             continue
-        fix = Fix("restart", (node.name,), "check_disk", {"directory": status.directory})
+        if node.reply.loading_checkpoint and not node.reply.receive_failure:  # it refuses a new leader's meanwhile
+            continue
+        first = "check_disk" if node.reply.receive_failure else "see_log"
+        fix = Fix("restart", (node.name,), first, {"directory": status.directory, "nodes": [node.name]})
         if not stuck.failed_transfers:
             reason = "it answers, but stores no entries"
         elif leader.checkpoint_lost:
             reason = f"{status.leader} cannot replace its damaged checkpoint"
-            fix = Fix("checkpoint", (), fix.first, fix.facts)
+            fix = Fix("checkpoint", (), "check_disk", fix.facts)
         else:
             reason = f"sending it a checkpoint has failed {plural(stuck.failed_transfers, 'time')}"
             if node.reply.receive_failure:

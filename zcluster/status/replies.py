@@ -220,6 +220,7 @@ class NodeReply(Reply, kw_only=True):
     unpacked_over: bool = False
     checkpoint_lost: bool = False
     receive_failure: str | None = None
+    loading_checkpoint: bool = False
     stuck_followers: list[StuckFollower] = []
     uptime_ms: int = 0
     cluster_version: int = 1

@@ -98,6 +98,7 @@ class Reconciler:
         self._asked: Asked | None = None
         self._refused: dict[ReplicaId, ChangeStep] = {}  # whose changes were put off, and why
         self._fetching: dict[str, int] = {}  # joining node -> the bytes of stream segments that it still lacks
+        self._received: dict[str, int] = {}  # joining node -> the most bytes of a checkpoint that it has had
         self._fetching_asked_at = 0
         self._request = 1
         self._next_at = NEVER
@@ -423,6 +424,7 @@ class Reconciler:
         self._links, self._asked, self._configuration, self._next_at = None, None, None, NEVER
         self._refused.clear()
         self._fetching.clear()
+        self._received.clear()
 
     # -- joining nodes ------------------------------------------------------------------------------------------------
     def _ask_joining(self, now: int) -> None:
@@ -442,6 +444,11 @@ class Reconciler:
         if lacking_bytes < self._fetching.get(name, 0):
             self._pending.grant_time(now)
         self._fetching[name] = lacking_bytes
+        received_before = self._received.get(name, 0)
+        self._received[name] = max(received_before, status.get("received_bytes", 0))
+        is_loading = status.get("loading_checkpoint") and not status.get("receive_failure")
+        if self._received[name] > received_before or is_loading:
+            self._pending.grant_time(now)
 
     # -- the leader ---------------------------------------------------------------------------------------------------
     def _leader(self) -> tuple[Term, ReplicaId]:
@@ -650,7 +657,7 @@ class PendingChanges:
         self._changes = there
 
     def grant_time(self, now: int) -> None:
-        """Restart the default time limits while tasks are being finished or stream segments copied."""
+        """Restart the default time limits while tasks are being finished or data copied to a new node."""
         for change in self._changes:
             if change.patient:
                 change.deadline = now + int(CHANGE_S * SECOND)

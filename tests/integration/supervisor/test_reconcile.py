@@ -54,6 +54,7 @@ class World:
         self.leads = True
         self.answers = True
         self.fetching_bytes = 0
+        self.transfer: dict[str, object] = {}
         self.changes: list[str] = []
         requests: Any = self.requests
         self.reconciler = Reconciler(self.fleet, requests, note=lambda *_, **__: None, use=self.use)
@@ -96,7 +97,7 @@ def links_of(world: World) -> type:
 
         def ask(self, name: str, kind: int, request: int, body: bytes) -> bool:
             if kind == wire.STATUS:
-                status = {"files": {"fetching_bytes": world.fetching_bytes}}
+                status = {"files": {"fetching_bytes": world.fetching_bytes}, **world.transfer}
                 self.answers.append((name, wire.RESULT, request, wire.encode(status)))
                 return True
             change = decode_membership(body).change
@@ -193,6 +194,21 @@ def test_scale_waits_as_long_as_a_joining_node_fetches_stream_segments(world: Wo
         assert second >= 3 * limit_s or world.requests.answers == {}
     with pytest.raises(Timeout, match="n4 is fetching stream segments, 5,000 MB to go"):
         raise world.requests.answers[b"a"]
+
+
+def test_scale_waits_for_a_checkpoint_but_not_for_its_failing_repeats(world: World) -> None:
+    spec = after(after(world.fleet.spec, Create("n4", 4)), Enter("n4", JOINING))
+    world.fleet.spec = msgspec.structs.replace(spec, settings=make_settings(nodes=4, workers=0))
+    world.fleet.add_node("n4")
+    world.reconciler.scale(b"a", 4, None)
+    began, stage = time.monotonic_ns(), range(2 * int(CHANGE_S))
+    working = [{"received_bytes": size} for size in stage] + [{"loading_checkpoint": True} for _ in stage]
+    failing = [{"received_bytes": size, "loading_checkpoint": True, "receive_failure": "no room"} for size in stage]
+    for second, transfer in enumerate(working + failing):
+        world.transfer = transfer
+        world.reconciler.turn(began + second * SECOND)
+        assert second >= len(working) or world.requests.answers == {}
+    assert isinstance(world.requests.answers[b"a"], Timeout)
 
 
 def worker_numbers(world: World) -> dict[str, int]:

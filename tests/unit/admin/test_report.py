@@ -193,6 +193,16 @@ def test_stuck_follower_is_a_warning(spec: ClusterSpec, failed: int, is_lost: bo
     problem, fix = status["open_problem_details"][0], status["open_fix_details"][0]
     assert (problem["code"], problem["nodes"], fix["verb"]) == ("node_stuck", ["n3"], verb)
     assert reason in status["open_problems"][0]
+    assert fix["first"] == "check_disk"
+
+
+def test_failed_transfers_blame_neither_the_disk_nor_a_node_that_loads(spec: ClusterSpec) -> None:
+    said = answers()
+    said["n1"]["stuck_followers"] = [{"replica_id": 3, "seconds": 12, "failed_transfers": 5}]
+    [fix] = describe(spec, supervisor(), said)["open_fix"]
+    assert "logs n3, then" in fix
+    said["n3"]["loading_checkpoint"] = True
+    assert describe(spec, supervisor(), said)["open_problems"] == []
 
 
 def silent(*names: str, **changed: Any) -> dict[str, dict[str, Any]]:

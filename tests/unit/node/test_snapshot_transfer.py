@@ -14,11 +14,11 @@ import zmq
 
 from tests.unit.node.no_files import NoFiles
 from zcluster.base import wire
-from zcluster.base.types import Configuration, SnapshotMeta
+from zcluster.base.types import NEVER, Configuration, SnapshotMeta
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
 from zcluster.node.connections import SnapshotReceiver
-from zcluster.node.snapshot_transfer import DONE, MORE, REFUSED, SILENCE_MAX, Installed, Piece, PieceReply
+from zcluster.node.snapshot_transfer import DONE, LOAD_MAX, MORE, REFUSED, SILENCE_MAX, Installed, Piece, PieceReply
 from zcluster.storage.checkpoint import CheckpointWriter, list_checkpoints
 from zcluster.storage.disk import PosixDisk
 from zcluster.transport.links import Envelope
@@ -129,6 +129,19 @@ def value_of(installed: Installed | None) -> bytes:
     (value,) = wire.decode(installed.machine.query([[wire.OP_GET, "k"]]))
     assert isinstance(value, bytes)
     return value
+
+
+def test_sender_hears_from_a_follower_that_loads_but_not_forever(bench: Bench) -> None:
+    leader = bench.leader()
+    meta, data = bench.checkpoint(b"one")
+    bench.say(leader, meta, data, slice(0, None))
+    now = 0
+    while (due := bench.receiver.keep_alive(now)) != NEVER:
+        assert answer(leader) == (MORE, len(data))
+        assert bench.receiver.is_loading and now < due < min(now + SILENCE_MAX, 2 * LOAD_MAX)
+        now = due
+    assert now >= LOAD_MAX and not bench.receiver.is_loading
+    assert value_of(bench.finish()) == b"one"
 
 
 def test_pieces_in_order_become_checkpoint(bench: Bench) -> None:
