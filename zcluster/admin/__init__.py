@@ -14,6 +14,7 @@ Each file imports only those above it:
     archiving    switch an archive on, and give the archiver its credentials
     gateway      start the HTTP gateway, and wait until it serves
     operations   get a cluster's status, select nodes, wait for the cluster, transfer the leadership
+    loading      wait until the nodes have loaded the store
     readiness    wait until a process that was just started does its work
     unrepeatable let the work with `rerun=False` end before a restart
     inspect      read one node's files, list the router's tasks, verify that all states are equal

@@ -28,7 +28,7 @@ from zcluster.admin.faults import (
     wait_out_confirmation,
 )
 from zcluster.admin.operations import Progress, read_status, resolve, transfer, wait_healthy, wait_workers
-from zcluster.admin.readiness import check_restartable, wait_ready, wait_trusted, wait_workers_of
+from zcluster.admin.readiness import check_restartable, wait_ready, wait_store_of, wait_trusted, wait_workers_of
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
@@ -333,7 +333,7 @@ class Cluster(Access):
         timeout: float = 10.0,
         progress: Callable[[str, float | None], None] = lambda name, seconds: None,
     ) -> list[str]:
-        """Restart nodes one at a time, waiting after each until it and its workers respond and there is a leader.
+        """Restart nodes one at a time, waiting after each until it and its workers serve and there is a leader.
 
         "all" excludes nodes that are being removed, and "jobs" the job runners that retire. After an upgrade, "all"
         also restarts the router, and the job runners if the task protocol has changed. A job runner counts as
@@ -374,6 +374,7 @@ class Cluster(Access):
                 self.wait_restarted(name)
                 if read_status(self, measured=False).quorum:
                     self.wait_leader(30)
+                    wait_store_of(self, name, RESTART_S)
                 if name in self.staying:
                     wait_workers_of(self, name)
             else:
@@ -465,7 +466,7 @@ class Cluster(Access):
         Args:
             nodes: 1 to 9; None keeps the nodes.
             workers: workers per node, 0 to 64; None keeps their number. Changing only the workers needs no quorum.
-            timeout: seconds; None: 60, plus the time that running tasks need.
+            timeout: seconds; None: 60, plus the time that running tasks and copying data need.
             progress: called with a description of the current step.
             on_steps: called with the same information as `zcluster.status.ChangeStep` records.
 
@@ -588,7 +589,8 @@ class Cluster(Access):
         Returns:
             A dict with `index`, `equal`, `digests` (by node), `odd` (the nodes that differ) and `missing` (the nodes
                 that could not be compared). Each node also reads its stream segments and repairs damaged ones: `files`
-                has the counts by node, and `intact` is false if one could not be repaired.
+                has the counts by node, and `intact` is false if one could not be repaired. `equal` is None if the
+                missing nodes leave nothing to compare, and True in a cluster of one node.
 
         Raises:
             NoQuorum: No majority of the nodes is reachable.

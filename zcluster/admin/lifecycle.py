@@ -37,6 +37,7 @@ from zcluster.admin.directory import (
     remove_unfinished,
 )
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway, wait_gateway
+from zcluster.admin.loading import loading_warning, wait_loaded
 from zcluster.admin.operations import Progress, read_status, wait_healthy
 from zcluster.admin.settings import change_archiver, change_setting
 from zcluster.config import AUTO_BALANCE, STORED_AUTO_BALANCE, ClusterSpec, find_directory, load_spec, make_settings
@@ -51,6 +52,7 @@ from zcluster.system.deployments import ARCHIVER
 from zcluster.system.setting_changes import with_changes
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
 
+NOTICEABLE_S: Final = 0.5
 DAMAGED: Final = "damaged"
 """In `clusters`: the description of this one cannot be read."""
 NO_PERMISSION: Final = "no permission"
@@ -72,7 +74,8 @@ def up(
         name: a cluster's name, which is created if it is new, or the path of an existing cluster's directory.
         settings_given: only the explicit settings; an existing cluster keeps the others. A stopped one accepts new
             values of `directory.CHANGEABLE`, and a running one those of the gateway and the archive.
-        progress: see `Cluster.wait_healthy`; also called with "started" or "found" first, and with "warning".
+        progress: see `Cluster.wait_healthy`; also called with "started" or "found" first, with "warning", and
+            with "loading" and "loaded" if the store takes a while.
         measured: report the processor time and memory of each process, which takes a slow import.
         data: a new place for the cluster's data. A running cluster is restarted for it.
 
@@ -94,10 +97,10 @@ def up(
     created = _create_if_new(name, directory, settings_given)
     changes = []
     control = Control(directory)
+    tell = progress or (lambda event, facts: None)
 
     def warn(text: str) -> None:
-        if progress is not None:
-            progress("warning", {"text": text})
+        tell("warning", {"text": text})
 
     try:
         if data is None:
@@ -108,14 +111,15 @@ def up(
             found = False
         if found:
             changes = _changes_while_running(load_spec(directory), settings_given)
-        if progress is not None:
-            progress("found" if found else "started", {"created": created})
+        tell("found" if found else "started", {"created": created})
         cluster = Cluster(directory)
         changes_archive = any(setting in changes for setting in ACCESS_SETTINGS)
         changed = _bring_back(cluster, warn, changes_archive) if found and not guests.is_guest(directory) else {}
     except NotRunning:  # another process has just stopped or removed it
         return up(name, settings_given, wait_s, progress, measured=measured, data=data)
+    give_up = monotonic() + wait_s
     status = plain(wait_healthy(cluster, wait_s, progress, measured=measured, began=began))
+    loading = [] if created else _wait_for_store(cluster, give_up, tell)
     _apply(cluster, {setting: settings_given[setting] for setting in changes}, warn)
     if settings_given.get("gateway") and found and not guests.is_guest(directory):
         start_gateway(cluster.control)
@@ -126,7 +130,24 @@ def up(
     report = up_report(status, seconds=monotonic() - began, found=found, created=created)
     report["gateway_changed"] = any(setting in changes for setting in GATEWAY_SETTINGS)
     report |= {"archive": cluster.spec.settings.archive or None, "archive_changed": changes_archive}
-    return cluster, {**report, "started": [], "resumed": [], **changed}
+    return cluster, {**report, "ready": not loading, "loading": loading, "started": [], "resumed": [], **changed}
+
+
+def _wait_for_store(cluster: Cluster, give_up: float, progress: Progress) -> list[str]:
+    """Wait until all nodes have loaded the store. Warn of those that have not by `give_up`, and return them."""
+    began = monotonic()
+
+    def tell(event: str, nodes: list[str]) -> None:
+        seconds = monotonic() - began
+        if seconds >= NOTICEABLE_S:
+            progress(event, {"nodes": nodes, "seconds": seconds})
+
+    loading = wait_loaded(cluster, cluster.staying, give_up, lambda nodes: tell("loading", nodes))
+    if loading:
+        progress("warning", {"text": loading_warning(cluster, loading)})
+    else:
+        tell("loaded", cluster.staying)
+    return loading
 
 
 def _apply(cluster: Cluster, changes: Mapping[str, Any], warn: Warn) -> None:

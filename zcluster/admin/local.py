@@ -25,6 +25,7 @@ from zcluster.admin.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import check_balance, create, ephemeral_directory
 from zcluster.admin.gateway import wait_gateway
+from zcluster.admin.loading import wait_loaded_or_log
 from zcluster.admin.operations import wait_started
 from zcluster.config import (
     Balance,
@@ -183,6 +184,8 @@ class LocalCluster(Cluster):
             self._guardian = _Guardian(self.control, self._owner)
             _open_clusters.add(self)
             wait_started(self, READY_S)
+            if kept is not None or restore is not None:
+                wait_loaded_or_log(self, self.staying, READY_S)
             if self.spec.settings.gateway:
                 wait_gateway(self.control, must_serve=kept is None or "gateway" in given)
         except BaseException:

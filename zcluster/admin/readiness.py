@@ -11,6 +11,7 @@ from typing import Final
 from zcluster import config
 from zcluster.admin.access import Access
 from zcluster.admin.gateway import wait_gateway
+from zcluster.admin.loading import wait_loaded_or_log
 from zcluster.admin.operations import check_crashing, read_status
 from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum, Timeout
 from zcluster.platform.clock import monotonic
@@ -88,6 +89,14 @@ def wait_trusted(access: Access) -> None:
         if not any(reply.suspect for reply in access.ask_status(names).nodes.values()):
             return
         time.sleep(POLL_S_MIN)
+
+
+def wait_store_of(access: Access, node: str, timeout: float) -> None:
+    """Wait until a restarted node has loaded the store, unless a fault may prevent that."""
+    status = read_status(access, measured=False)
+    has_fault = status.network.cuts or status.network.flaky or status.network.slow
+    if status.quorum and not has_fault and node in access.staying:
+        wait_loaded_or_log(access, [node], timeout)
 
 
 def _polls(access: Access, name: str) -> Iterator[None]:

@@ -20,7 +20,7 @@ from zcluster.admin.archiving import ACCESS_SETTINGS, Warn, change_access, prepa
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway
 from zcluster.admin.operations import read_status, wait_workers
-from zcluster.admin.readiness import check_restartable, wait_ready
+from zcluster.admin.readiness import check_restartable, wait_ready, wait_store_of
 from zcluster.base.problems import text
 from zcluster.errors import Conflict, Degraded, NoQuorum, NotSupported, Timeout
 from zcluster.machines.kv.limits import LIMITS_SINCE
@@ -258,6 +258,7 @@ def _restart_due(cluster: Cluster, setting: str, progress: Progress, on_wait: Ca
         if is_replica:
             cluster.wait_restarted(name)
             cluster.wait_leader(WAIT_S)
+            wait_store_of(cluster, name, WAIT_S)
         else:
             wait_workers(cluster, monotonic() + WAIT_S, None)
             wait_ready(cluster, name)

@@ -122,7 +122,8 @@ SETTING_FLAGS: Final = (
     type=DURATION,
     default=30.0,
     metavar="TIME",
-    help="How long to wait for the cluster to be ready (default 30s).",
+    help="How long to wait for the cluster to be ready (default 30s). A store that is still loading then only "
+    "causes a warning.",
 )
 @click.option(
     "-f",

@@ -21,7 +21,7 @@ SERVICE_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "SUPERVISOR_ENABLE
 
 
 class StepReporter:
-    """The progress callback of `lifecycle.up`. It prints a line for each step: nodes, leader, workers."""
+    """The progress callback of `lifecycle.up`. It prints a line for each step: nodes, leader, workers, store."""
 
     def __init__(self, app: App) -> None:
         self._app = app
@@ -47,6 +47,10 @@ class StepReporter:
         elif event == "workers":
             count = facts["workers"]
             app.step(f"router + {plural(count, 'worker')} ready" if count else "router ready", "", seconds)
+        elif event == "loading":
+            app.transient(f"   loading the store on {' '.join(facts['nodes'])} … {seconds:.0f}s")
+        elif event == "loaded":
+            app.step("store loaded", "", seconds)
 
 
 def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: float, foreground: bool = False) -> None:
@@ -76,6 +80,8 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
             changes.append("its archive was changed")
         what = f"was running; {', '.join(changes)}" if changes else "is already running; nothing changed"
         app.show(f'Cluster "{cluster.name}" {what}   {engine}')
+    elif not report["ready"]:
+        app.show(f'Cluster "{cluster.name}" has started, and is loading its store   {engine}')
     else:
         app.show(f'Cluster "{cluster.name}" is ready in {seconds:.1f}s   {engine}')
     argument = "" if app.name == "default" else f'"{app.name}"'
