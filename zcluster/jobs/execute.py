@@ -7,6 +7,7 @@ means that the job did not start, or that its process was ended.
 
 from __future__ import annotations
 
+import errno
 import importlib
 import inspect
 import os
@@ -80,6 +81,7 @@ from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.worker import runner
 from zcluster.transport import liveness
+from zcluster.transport.limits import NO_THREAD, SHORTAGES
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -171,6 +173,8 @@ def execute(fields: tuple[Any, ...], job_id: str, claim: bytes) -> bytes:
 def unstartable(error: BaseException) -> NotStarted:
     """Return the outcome of a run that could not begin."""
     reason = describe(error).error.removeprefix("NotReady: ")  # see `processes`
+    if NO_THREAD in reason:
+        reason = SHORTAGES[errno.EAGAIN]
     return NotStarted(time.time_ns() + UNSTARTABLE_PAUSE, f"it could not be started: {reason}")
 
 

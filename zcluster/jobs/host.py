@@ -108,7 +108,8 @@ class _Overlapping:
         self._connection = connection
         self._loop = event_loop.get()
         self._context = copy_context()  # as the import and the hooks have left it
-        self._executor = ThreadPoolExecutor(overlap, "zcluster-job")
+        self._new_executor = partial(ThreadPoolExecutor, overlap, "zcluster-job")
+        self._executor = self._new_executor()
         self._coroutines: dict[str, asyncio.Task[None]] = {}
         self._threads: dict[str, int] = {}
 
@@ -118,25 +119,50 @@ class _Overlapping:
 
         loop = self._loop
         asyncio.set_event_loop(loop)
-        loop.call_soon(threading.Thread(target=self._read, name="zcluster-jobs-reader", daemon=True).start)
+        loop.call_soon(self._start_reader, requests(self._connection))
         try:
             loop.run_forever()
         finally:  # after a signal, the `finally` blocks of the coroutines still run
             if unfinished := [task for task in self._coroutines.values() if event_loop.stop(task)]:
                 loop.run_until_complete(asyncio.wait(unfinished))
 
-    def _read(self) -> None:
+    def _start_reader(self, unread: Iterator[Start | Stop]) -> None:
+        """Start the reading thread. If the system refuses it, put the next run back, and try again."""
+        try:
+            threading.Thread(target=self._read, args=(unread,), name="zcluster-jobs-reader", daemon=True).start()
+        except RuntimeError as error:
+            if (request := next(unread, None)) is None:
+                self._loop.stop()
+            else:
+                self._put_back(request.id, error)
+                self._loop.call_soon(self._start_reader, unread)
+
+    def _put_back(self, job_id: str, error: Exception) -> None:
+        self._send(Done(job_id, records.encode((execute.unstartable(error), None))))
+
+    def _read(self, unread: Iterator[Start | Stop]) -> None:
         """Start and stop runs as the job runner requests, and stop the loop when it hangs up. Runs on a thread."""
         loop = self._loop
-        for request in requests(self._connection):
+        for request in unread:
             if isinstance(request, Stop):
                 self._send(Stack(request.id, self._stack_of(request.id)))
                 loop.call_soon_threadsafe(self._cancel, request.id)
             elif self._tasks[request.function].is_async:
                 loop.call_soon_threadsafe(self._create_task, request)
             else:
-                self._executor.submit(self._context.copy().run, self._call, request)
+                self._submit(request)
         loop.call_soon_threadsafe(loop.stop)
+
+    def _submit(self, request: Start) -> None:
+        """Give a run a thread, or put it back. The executor keeps even a refused call, so a lock decides who has it."""
+        taken = threading.Lock()
+        try:
+            self._executor.submit(self._context.copy().run, self._call, request, taken)
+        except RuntimeError as error:
+            if taken.acquire(blocking=False):
+                self._put_back(request.id, error)
+            self._executor.shutdown(wait=False)  # its count of idle threads is wrong now
+            self._executor = self._new_executor()
 
     def _send(self, answer: Stack | Done) -> None:
         with suppress(ConnectionError):  # the job runner has died
@@ -151,8 +177,10 @@ class _Overlapping:
             return stacks.of_task(task)
         return stacks.of_frame(sys._current_frames().get(thread or threading.main_thread().ident or 0))
 
-    def _call(self, request: Start) -> None:
+    def _call(self, request: Start, taken: threading.Lock) -> None:
         """Run the job of a plain function on a thread of the executor, and send its report."""
+        if not taken.acquire(blocking=False):
+            return
         self._threads[request.id] = threading.get_ident()
         try:
             report = self._tasks[request.function].run_guarded(request.id, request.claim)

@@ -178,7 +178,7 @@ class OwnProcesses:
         self._processes: list[_Process] = []
         self._reactor = Reactor(fork_safe=True)
         self._wakeup: Wakeup | None = None
-        self._thread = threading.Thread(target=self._run, name="zcluster-jobs-processes", daemon=True)
+        self._thread: threading.Thread | None = None
         self._memory_at: Nanoseconds = 0
         self._is_closing = False
 
@@ -197,11 +197,14 @@ class OwnProcesses:
 
     def _queue(self, runs: list[OwnRun]) -> None:
         """Add runs to the pending ones, and wake the group's thread. The first call starts that thread."""
-        self._pending += runs
         if self._wakeup is None:
             self._wakeup = Wakeup()
             self._reactor.watch(self._wakeup.fd, self._wakeup.clear)
-            self._thread.start()
+        if self._thread is None:  # also after the system has refused the thread
+            thread = threading.Thread(target=self._run, name="zcluster-jobs-processes", daemon=True)
+            thread.start()
+            self._thread = thread
+        self._pending += runs
         self._wake()
 
     def close(self) -> None:
@@ -210,8 +213,9 @@ class OwnProcesses:
         self._wake()
 
     def wait_closed(self) -> None:
-        if self._wakeup is not None:
+        if self._thread is not None:
             self._thread.join()
+        if self._wakeup is not None:
             self._wakeup.close()
 
     def _wake(self) -> None:
@@ -420,6 +424,8 @@ class OwnProcesses:
         runner = process.runner
         self._receive(process)
         ending = runner.ending or Ending(p.DIED, f"its process died ({describe_exit(runner.exit_code or 0)})")
+        if shortage := runner.shortage():
+            ending = Ending(p.DIED, f"{p.NO_PROCESS}: {shortage}")
         if process.connection is None and not self._is_closing:
             failure = runner.failed[0] if runner.failed else None
             self._refuse_pending(NotReady(failure.exception, failure.traceback) if failure else NotReady(ending.text))

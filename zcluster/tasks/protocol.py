@@ -112,6 +112,9 @@ PART: Final = 32768  # the chunk was cut, or cut off: it runs only some of its i
 STOPPED_ON_PURPOSE: Final = "was stopped on purpose"
 """The end of the text of such a loss, if the task is not to blame."""
 
+NO_PROCESS: Final = "no process can be started"
+"""The beginning of the text of a loss, if a limit of the system has kept the task or the actor from starting."""
+
 AFTER_EARLIER_TASKS: Final = "Earlier tasks had run in its process"
 """The end of the text of OVER_MEMORY, if the task may not be to blame."""
 
@@ -154,6 +157,8 @@ ONE_THREAD: Final = "one thread"
 """In `Options.extra`, on Dask: each worker runs all such tasks in the same thread."""
 NAME_MAX: Final = 200
 """Maximum length of a display name, in characters."""
+SHORTAGE_PAUSES_NS: Final = (1_000 * MS, 2_000 * MS, 2_000 * MS)
+"""The pauses of a task for which no process can be started. After the last one it fails."""
 BACKOFF_NS_MAX: Final = 3_600_000 * MS
 
 Buffers = list[bytes] | None
@@ -270,6 +275,7 @@ class RecallReply(msgspec.Struct, array_like=True, frozen=True, gc=False):
     id: TaskId
     returned: bool
     calls: int = 0  # a running chunk makes at most this many; 0 if it was not cut
+    shortage: str = ""  # it returns the task unasked, because this limit refuses it a process
 
 
 class Cut(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -302,6 +308,7 @@ class Empty(msgspec.Struct, array_like=True, frozen=True):
 
 class Who(msgspec.Struct, array_like=True, frozen=True):
     incarnation: int  # distinguishes one router process from the next
+    knows_shortages: bool = False  # an older router would hand such a task out again at once, for ever
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True):

@@ -42,6 +42,15 @@ FREE_MAX: Final = 1024
 """A server keeps a quarter of its descriptors free, within these bounds: for its files, for commands such as `status`,
 and for the clients that were on their way when it became full."""
 LOOK_AGAIN_S: Final = 0.2
+NO_THREAD: Final = "can't start new thread"
+"""The text of Python's RuntimeError, which has no error number."""
+SHORTAGES: Final[dict[int | None, str]] = {
+    errno.EAGAIN: "the limit of processes and threads is reached (ulimit -u, a container's pids.max, or TasksMax)",
+    errno.ENOMEM: "the limit of memory is reached (ulimit -v, vm.overcommit_memory, or the container's)",
+    errno.EMFILE: "the limit of open files is reached (ulimit -n)",
+    errno.ENFILE: "the system's limit of open files is reached (sysctl fs.file-max)",
+}
+"""By error number, the reasons for which the system refuses a process now, but may start it later."""
 
 
 # -- servers and workers ----------------------------------------------------------------------------------------------

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
 
 import zcluster
 from tests.e2e.cli.commands import z
+from tests.polling import until
 from tests.skips import linux_only
 
 SCORE = Path("/proc/self/oom_score_adj")
@@ -22,6 +24,33 @@ AT_IMPORT = score()
 @zcluster.job(overlap=2)
 def scores() -> list[int]:
     return [AT_IMPORT, score()]
+"""
+LIMIT = """
+import errno, os, threading
+
+def limited(call, marker, error):
+    def checked(*arguments):
+        if os.path.exists(os.path.join(os.path.dirname(__file__), marker(*arguments))):
+            raise error
+        return call(*arguments)
+    return checked
+
+os.fork = limited(os.fork, lambda: "no-forks", BlockingIOError(errno.EAGAIN, "refused"))
+threading.Thread.start = limited(threading.Thread.start, lambda one: one.name, RuntimeError("can't start new thread"))
+"""
+"""Forks fail while the file no-forks exists, and a thread fails while a file has its name."""
+JOBS = """
+import zcluster, zcluster.jobs.execute
+
+@zcluster.job(rerun=False)
+def plain() -> int:
+    return zcluster.current_job().attempt
+
+@zcluster.job(rerun=False, overlap=2)
+def overlapping() -> int:
+    return zcluster.current_job().attempt
+
+zcluster.jobs.execute.UNSTARTABLE_PAUSE = 100_000_000
 """
 
 
@@ -45,3 +74,48 @@ def test_only_users_code_is_offered_to_the_oom_killer(tmp_path: Path, monkeypatc
     with zcluster.Executor(1) as executor:
         assert int(executor.submit(SCORE.read_text).result(30)) == own
     assert Reader().score() == own
+
+
+@pytest.fixture
+def limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The directory for the files of LIMIT, which new clusters obey. Root is exempt from the real limit."""
+    (tmp_path / "sitecustomize.py").write_text(LIMIT)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def test_work_that_cannot_start_names_the_limit_and_uses_no_attempt(limits: Path) -> None:
+    (limits / "limited.py").write_text(JOBS)
+    with zcluster.LocalCluster(nodes=1, workers=2, attempts_max=1) as cluster, cluster.connect() as client:
+        z("-c", str(cluster.directory), "deploy", "limited")
+        (limits / "no-forks").touch()
+        jobs = [client.jobs.enqueue(f"limited:{name}") for name in ("plain", "overlapping")]
+        task = client.submit(abs, -1)
+        mapped = client.map(abs, range(6), chunksize=3)
+        with pytest.raises(zcluster.errors.ActorDied, match="ulimit -u"):
+            client.actor(dict).copy().result(60)
+        with pytest.raises(zcluster.errors.WorkerDied, match="ulimit -u"):
+            list(mapped)
+        assert "ulimit -u" in str(task.exception(60))
+        until(lambda: all("ulimit -u" in str(job.info().error) for job in jobs))
+
+        task = client.submit(abs, -1, rerun=False)
+        (limits / "no-forks").unlink()
+        assert task.result(60) == 1
+        assert [job.result(timeout=60) for job in jobs] == [1, 1]
+        assert client.actor(dict).copy().result(60) == {}
+
+
+def test_overlapping_job_waits_for_each_of_its_threads(limits: Path) -> None:
+    (limits / "limited.py").write_text(JOBS)
+    threads = [limits / name for name in ("zcluster-jobs-processes", "zcluster-jobs-reader", "zcluster-job_0")]
+    with zcluster.LocalCluster(nodes=1, attempts_max=1) as cluster, cluster.connect() as client:
+        z("-c", str(cluster.directory), "deploy", "limited")
+        for thread in threads:
+            thread.touch()
+        for thread in threads:
+            job = client.jobs.enqueue("limited:overlapping")
+            until(lambda job=job: "ulimit -u" in str(job.info().error))
+            thread.unlink()
+        assert job.result(timeout=60) == 1

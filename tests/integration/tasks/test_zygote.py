@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import pickle
 import socket
@@ -10,6 +11,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +24,7 @@ from zcluster.shipping.description import Startup
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker import runner_protocol as rp
-from zcluster.tasks.worker import zygote
+from zcluster.tasks.worker import runner_start, zygote
 from zcluster.tasks.worker.custody import Task
 from zcluster.tasks.worker.limits import timed_out
 from zcluster.tasks.worker.loop import Worker
@@ -218,6 +220,29 @@ def test_runner_that_has_just_gone_on_to_the_next_task_is_not_interrupted(worker
     for task, is_interrupted in zip(list(worker._custody.given.values()), (False, True), strict=True):
         worker._limits._interrupt(found, task, timed_out(1))
         assert (found.ending is not None) == is_interrupted
+
+
+@pytest.mark.parametrize("is_new_router", [True, False])
+def test_task_goes_back_if_the_zygote_cannot_start(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch, is_new_router: bool
+) -> None:
+    monkeypatch.setattr(zygote, "connect", Mock(side_effect=OSError(errno.ENOMEM, "refused")))
+    worker._on_message([p.pack(p.WHO, p.Who(1, is_new_router))])
+    give(worker, 1)
+    (sent,) = worker._outbox.unacknowledged
+    done = p.unpack(bytes(sent.frames[0]))[1]
+    assert (len(done.recalled), len(done.results)) == (is_new_router, not is_new_router)
+    assert "the limit of memory" in str(done)
+
+
+def test_runner_without_its_thread_tells_its_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "signal_at_parent_death", Mock(side_effect=BlockingIOError))
+    monkeypatch.setattr(os, "_exit", sys.exit)
+    worker, end = peers.message_pair()
+    with worker, end:
+        with pytest.raises(SystemExit):
+            runner_start.die_with_parent(os.getppid(), end.fileno())
+        assert rp.decode_notice(worker.recv(100)[1:]) == rp.Exited(rp.EXIT_SHORTAGE + errno.EAGAIN)
 
 
 def test_worker_whose_python_is_gone_says_how_to_renew_it(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:

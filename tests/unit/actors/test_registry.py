@@ -12,6 +12,7 @@ from zcluster.actors.hosting.registry import BACKOFF_NS, BACKOFF_NS_MAX, STEADY_
 from zcluster.base.types import NEVER
 from zcluster.tasks import hosting
 from zcluster.tasks.hosting import Hosted, Placement, ProcessId
+from zcluster.tasks.protocol import NO_PROCESS
 
 CREATOR, W1, W2 = ProcessId(10, 1), ProcessId(11, 1), ProcessId(12, 1)
 WORKERS = {W1: "n1.w1", W2: "n1.w2"}
@@ -141,3 +142,14 @@ def test_an_actor_that_a_stopping_worker_never_started_goes_to_another() -> None
     successor = Registry(registry.changed.values())
     successor.place({W2: "n1.w2"}, 0)
     assert successor.placements(W2) == [Placement("a", 2)]
+
+
+def test_actor_without_a_process_goes_to_another_worker_and_uses_no_restart() -> None:
+    registry = Registry()
+    registry.create(wanted())
+    registry.place(WORKERS, 0)
+    registry.reported(W1, [Hosted("a", registry.records["a"].incarnation, hosting.DIED, 0, NO_PROCESS)], 0)
+    assert 0 < registry.next_due() < NEVER
+    registry.place(WORKERS, registry.next_due())
+    record = report(registry, hosting.SERVING)
+    assert (record.state, record.worker_process, record.deaths) == (a.RUNNING, W2, 0)

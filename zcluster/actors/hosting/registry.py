@@ -8,6 +8,7 @@ Rules:
   * An exception of the first construction is final. That of a later one counts as a death, since its cause may pass.
   * A kept actor whose last restart fails in its imports or its constructor becomes dormant.
   * An actor that keeps dying waits longer before each restart.
+  * If the system refuses a process, other workers are tried. Only REFUSALS_MAX refusals in a row count as a death.
 
 `records` has the states. Files, sockets and the evidence of deaths belong to `router`.
 """
@@ -25,9 +26,12 @@ from zcluster.actors.hosting.records import ActorRecord
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.tasks import hosting
 from zcluster.tasks.hosting import Hosted, Placement, ProcessId
+from zcluster.tasks.protocol import NO_PROCESS
 
 BACKOFF_NS: Final = 50 * MS
 BACKOFF_NS_MAX: Final = 5 * SECOND
+REFUSALS_MAX: Final = 20
+REFUSED_PAUSE_NS: Final = 250 * MS
 STEADY_NS: Final = 10 * SECOND
 """The backoff starts from the beginning when an incarnation has lasted this long."""
 
@@ -50,6 +54,7 @@ class Registry:
         self._due = {record.id: 0 for record in self.records.values() if record.worker_process is None}  # unplaced
         self._placed_at: dict[str, Nanoseconds] = {}
         self._backoff_ns: dict[str, Nanoseconds] = {}  # before the latest restart
+        self._refused_by: dict[str, list[ProcessId]] = {}
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def create(self, record: ActorRecord) -> ActorRecord:
@@ -111,8 +116,12 @@ class Registry:
         """Handle the exit of an incarnation: mark the actor DEAD, or schedule its next incarnation."""
         assert record.worker_process is not None
         self.outdated.add(record.worker_process)
+        refused_by = [*self._refused_by.pop(record.id, ()), record.worker_process]
         if record.state == a.ENDING:
             self._bury(record, record.cause)
+        elif report.cause.startswith(NO_PROCESS) and len(refused_by) < REFUSALS_MAX:
+            self._refused_by[record.id] = refused_by
+            self._place_again(record, now + REFUSED_PAUSE_NS)
         elif report.phase == hosting.EVICTED and not report.pid:  # nothing has run
             self._place_again(record, 0)
         elif report.phase == hosting.EVICTED and record.restarts:
@@ -141,7 +150,8 @@ class Registry:
         counts = Counter(record.worker_process for record in self.records.values())
         for actor_id, due in list(self._due.items()) if workers else ():
             if due <= now:
-                worker = min(workers, key=lambda candidate: (counts[candidate], workers[candidate]))
+                refusals = Counter(self._refused_by.get(actor_id, ()))
+                worker = min(workers, key=lambda one: (refusals[one], counts[one], workers[one]))
                 counts[worker] += 1
                 del self._due[actor_id]
                 self._placed_at[actor_id] = now
@@ -170,5 +180,5 @@ class Registry:
         )
         if dormant:
             self._dormant[record.id] = dead
-        for table in (self.records, self._due, self._placed_at, self._backoff_ns):
+        for table in (self.records, self._due, self._placed_at, self._backoff_ns, self._refused_by):
             table.pop(record.id, None)

@@ -33,6 +33,7 @@ from zcluster.tasks.worker.outbox import Frames, Outbox
 from zcluster.tasks.worker.output import OutputRelay
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, Runners
+from zcluster.transport.limits import SHORTAGES
 from zcluster.transport.reactor import Reactor
 
 EXCEPTION_BYTES_MAX: Final = 1 << 20
@@ -131,9 +132,10 @@ class Actors:
             runner.give([Task(recipe.task, recipe.buffers)], {context.key: context}, definitions)
         except (OSError, ValueError) as error:
             self._release(incarnation)
-            incarnation.report = incarnation.with_exit(
-                hosting.DIED, f"{self._worker} cannot start its process: {self._runners.explain_failed_launch(error)}"
-            )
+            cause = f"{self._worker} cannot start its process: {self._runners.explain_failed_launch(error)}"
+            if isinstance(error, OSError) and error.errno in SHORTAGES:
+                cause = f"{p.NO_PROCESS}: {SHORTAGES[error.errno]}"
+            incarnation.report = incarnation.with_exit(hosting.DIED, cause)
 
     # -- the runners' events ------------------------------------------------------------------------------------------
     def _on_event(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
@@ -190,6 +192,8 @@ class Actors:
         elif runner.pid:
             cause = f"its process on {self._worker} died ({describe_exit(runner.exit_code or 0)})"
             incarnation.report = incarnation.with_exit(hosting.DIED, cause)
+        elif shortage := runner.shortage():
+            incarnation.report = incarnation.with_exit(hosting.DIED, f"{p.NO_PROCESS}: {shortage}")
         elif incarnation.starts < FAILED_STARTS_MAX:  # the zygote or the template exited before it read the request
             self._start(incarnation)
         else:

@@ -59,7 +59,7 @@ from zcluster.jobs.workflow.journal import LOGGER
 from zcluster.platform.clock import monotonic
 from zcluster.platform.queues import timed_queue
 from zcluster.tasks.client.futures import stop_tasks
-from zcluster.tasks.protocol import AFTER_EARLIER_TASKS, STOPPED_ON_PURPOSE
+from zcluster.tasks.protocol import AFTER_EARLIER_TASKS, NO_PROCESS, STOPPED_ON_PURPOSE
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
@@ -591,7 +591,7 @@ class QueueLoop:
             if not isinstance(error, Displaced) or error.is_suspect:
                 self._alone.add(entry.id)
             return Lost(str(error), charged=False)
-        if isinstance(error, WorkerDied):
+        if isinstance(error, WorkerDied) and NO_PROCESS not in str(error):
             return Lost(str(error), charged=not str(error).endswith(STOPPED_ON_PURPOSE))
         if not isinstance(error, CancelledError):
             return self._unstartable(entry, error)

@@ -20,6 +20,7 @@ of modules below touches sockets, processes or the clock.
                        loans          lending a worker to a client
                        abandoned      when to end the runs of a client that has gone
                        worker_death   which tasks run again after a worker has died
+                       shortages      what follows when a worker cannot start a process
                        recovery       rebuilding the state after a router restart
                        outgoing       collects the `actions` of a turn
                        invariants     the checks that the simulation runs after every step

@@ -102,7 +102,7 @@ class Placement:
         self._runners: dict[bytes, dict[int, None]] = {}  # program -> worker keys, the least recently used first
 
     def update(self, worker: Worker) -> None:
-        """Reindex a worker after its load, its loan, `progressed_at`, `recalling` or `silent` has changed."""
+        """Reindex a worker after its load, its loan, `progressed_at`, `recalling` or `takes_tasks` has changed."""
         key, load = worker.key, len(worker.assigned)
         self.changed.add(key)
         if load:
@@ -116,7 +116,7 @@ class Placement:
         else:
             self.prefetching.remove(key)
         policy: Policy | None = None
-        if not worker.silent:
+        if worker.takes_tasks:
             if load == 0:
                 policy = self._lent if worker.borrower else self.idle
             elif load < self.PREFETCH_MAX and worker.work_ns < self.PREFETCH_NS and not worker.recalling:

@@ -261,7 +261,7 @@ class Queue:
             worker = ring[0]
             if worker not in room:
                 has_room = worker.key in self._placement.with_room and _keeps_order(worker, first)
-                if worker.silent or (worker.assigned and not has_room):
+                if not worker.takes_tasks or (worker.assigned and not has_room):
                     break
                 room[worker] = max(1, self._placement.room(worker, expected_ns))
                 self._begin_turn(worker, first, now)

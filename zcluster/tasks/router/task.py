@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from zcluster.base.types import Nanoseconds
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.tasks.protocol import NO_RERUN, Buffers, Context, TaskId
 from zcluster.tasks.router.actions import ToClient, ToWorker
 
@@ -91,6 +91,8 @@ class Task(msgspec.Struct, eq=False, gc=False):
     lender: str = ""  # name of the worker that may have received it under a loan
     is_rest_cancelled: bool = False  # of a chunk that was already running
     raised_by: int = 0  # added to its priority; see `job_rounds`
+    refused_since: Nanoseconds = NEVER  # this and the next: see `shortages`
+    pauses: int = 0
 
     @property
     def priority(self) -> int:
@@ -123,7 +125,19 @@ class Task(msgspec.Struct, eq=False, gc=False):
 class Client:
     """The dispatcher's record of one client."""
 
-    __slots__ = ("dirty", "flood", "granted", "id", "known", "out", "process", "submitted", "tasks", "workers")
+    __slots__ = (
+        "dirty",
+        "flood",
+        "granted",
+        "id",
+        "known",
+        "out",
+        "process",
+        "submitted",
+        "tasks",
+        "warned",
+        "workers",
+    )
 
     def __init__(self, client_id: int, process: Hashable = None) -> None:
         self.id = client_id
@@ -131,6 +145,7 @@ class Client:
         self.tasks: dict[int, Task] = {}  # unfinished tasks by number
         self.known: set[bytes] = set()  # keys of the definitions and contexts that it relies on
         self.workers: set[int] = set()  # keys of the workers that have been given its tasks
+        self.warned = False  # of a shortage of processes
         self.granted = 0
         self.submitted = 0
         self.flood = 0  # grows while it submits in large messages; see `Queue.extend`
@@ -149,6 +164,7 @@ class Worker:
         "has_unknown_past",
         "heard",
         "inherited",
+        "is_resting",
         "key",
         "known",
         "leaving",
@@ -156,6 +172,7 @@ class Worker:
         "out",
         "progressed_at",
         "recalling",
+        "refused_at",
         "silent",
         "work_ns",
     )
@@ -173,10 +190,16 @@ class Worker:
         self.done = 0
         self.silent = False  # stopped, unresponsive or leaving: it gets no new tasks
         self.leaving = False
+        self.is_resting = False  # it gets no new tasks either; see `shortages`
+        self.refused_at: dict[bytes, Nanoseconds] = {}  # by program, until it has a runner for that
         self.recalling = False  # a recall of stuck tasks is unanswered
         self.borrower = 0  # id of the client that it is lent to
         self.dirty = False  # `out` is sent at the end of this turn
         self.out = ToWorker(key)
+
+    @property
+    def takes_tasks(self) -> bool:
+        return not (self.silent or self.is_resting)
 
     def last_task(self) -> Task:
         return next(reversed(self.assigned.values()))

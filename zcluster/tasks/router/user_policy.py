@@ -61,14 +61,14 @@ class UserPolicy:
         if self._seconds_left is not None:
             return None
         worker, workers = self._chosen, self._dispatcher.workers
-        if worker is not None and task is self._task and not worker.silent:
+        if worker is not None and task is self._task and worker.takes_tasks:
             if len(worker.assigned) >= WAITING_MAX:
                 return None
             self._chosen = self._task = None
             self._last_functions[worker.name] = self._name(task)
             return worker
         self._chosen = None
-        if any(not worker.assigned and not worker.silent for worker in workers.values()):
+        if any(not worker.assigned and worker.takes_tasks for worker in workers.values()):
             self._ask(task, expected_ns)
         return None
 
@@ -77,7 +77,7 @@ class UserPolicy:
 
     def _ask(self, task: Task, expected_ns: Nanoseconds) -> None:
         assert self._process is not None and task.context is not None
-        responsive = (worker for worker in self._dispatcher.workers.values() if not worker.silent)
+        responsive = (worker for worker in self._dispatcher.workers.values() if worker.takes_tasks)
         self._offered = {worker.name: worker for worker in sorted(responsive, key=_position)}
         self._task, self._seconds_left = task, ANSWER_S
         priority, queued = task.context.options.priority, self._dispatcher.queued

@@ -224,6 +224,7 @@ class Worker:
         elif kind == p.WHO:
             self._loans.end_all()  # the new router may have a policy that lends no workers
             self._entrance.reconnect(body.incarnation)
+            self._runners.router_knows_shortages = body.knows_shortages
             self._report()
         elif kind == p.REFUSED:
             sys.stderr.write(f"{self.name}: refused by the router: {body.text}\n")
@@ -386,6 +387,8 @@ class Worker:
     def _on_runner_exit(self, runner: RunnerProcess) -> None:
         if runner is self._runners.current and not self._has_abandoned:
             self._settle_tasks(runner)
+        if shortage := runner.shortage():
+            self._runners.hand_back_unstartable(runner.program.key, shortage)
         self._runners.remove(runner)
         self._outbox.flush()
 
@@ -397,7 +400,7 @@ class Worker:
         given = list(self._custody.given.values())
         self._runners.take_back()
         lost = self._custody.end_runner(runner.interrupted or self._record.running())
-        self._failed_starts = self._failed_starts + 1 if given and not lost else 0
+        self._failed_starts = self._failed_starts + 1 if given and not lost and not runner.shortage() else 0
         if self._failed_starts >= FAILED_STARTS_MAX:
             self._runners.refuse(given, ending.text)
         has_program = runner.program.key in self._inbox.definitions or runner.program.name == p.SHARED

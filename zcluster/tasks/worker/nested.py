@@ -39,6 +39,7 @@ def run(
     """Run a call with its timeout and its retries, and again after a death as the router would."""
     options = prepared.context.wire.options
     retried = deaths = 0
+    pauses_ns = iter(p.SHORTAGE_PAUSES_NS)
     while True:
         if options.timeout_ns or startup.actor_id or _needs_initializer(prepared):
             outcome = _run_in_extra_runner(spec, task_id, prepared, data, buffers, flags)
@@ -46,6 +47,11 @@ def run(
             outcome = Program.current().run_here(prepared, data, buffers, flags)
         if interrupt.requested:  # the signal was meant for the waiting task
             raise interrupt.Interrupted
+        if outcome.status == p.LOST and outcome.data.startswith(p.NO_PROCESS.encode()):
+            if (pause_ns := next(pauses_ns, None)) is None:
+                return outcome
+            time.sleep(pause_ns / 1e9)
+            continue
         if outcome.status in (p.RETURNED, p.UNPREPARED) or flags & p.NO_RERUN:
             return outcome
         deaths += outcome.status == p.LOST
@@ -110,6 +116,8 @@ def _supervise(runner: RunnerProcess, record: RunningTask, timeout_ns: Nanosecon
         runner.kill_if_due(now)
     if outcome is not None:
         return outcome
+    if shortage := runner.shortage():
+        return Outcome(p.LOST, f"{p.NO_PROCESS}: {shortage}".encode(), None)
     if runner.ending is not None:
         return Outcome(runner.ending.status, runner.ending.text.encode(), None)
     return Outcome(p.LOST, f"the process that ran it died ({describe_exit(runner.exit_code or 0)})".encode(), None)

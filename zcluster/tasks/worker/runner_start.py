@@ -7,10 +7,12 @@ mode, the watcher. So there a runner begins with an exec, which keeps its pid, i
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import signal
 import sys
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -19,6 +21,7 @@ from zcluster import platform
 from zcluster.platform import peers
 from zcluster.release.starting import same_release
 from zcluster.tasks.worker import runner
+from zcluster.tasks.worker import runner_protocol as rp
 
 _IMPORT_PATH: Final = [os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)]
 """The path on which this process has found zcluster, before a user's directories were put in front of it."""
@@ -38,9 +41,20 @@ class RunnerStart(msgspec.Struct, frozen=True):
     socket_directory: str
 
 
-def die_with_parent(parent: int) -> None:
+def report_shortage(connection: int, error_number: int) -> None:
+    """Tell a worker that its runner cannot start. Do so before the runner's pipes close, which says no reason."""
+    with suppress(OSError), peers.message_socket(os.dup(connection)) as end:
+        end.send(rp.NOTICE + rp.encode(rp.Exited(rp.EXIT_SHORTAGE + error_number)))
+
+
+def die_with_parent(parent: int, connection: int | None = None) -> None:
     """Have this process killed when its parent dies, and exit if that has happened already."""
-    platform.signal_at_parent_death(signal.SIGKILL)
+    try:
+        platform.signal_at_parent_death(signal.SIGKILL)
+    except BlockingIOError:  # portable mode needs a thread for it
+        if connection is not None:
+            report_shortage(connection, errno.EAGAIN)
+        os._exit(rp.EXIT_SHORTAGE + errno.EAGAIN)
     if os.getppid() != parent:
         os._exit(0)
 
@@ -76,7 +90,7 @@ def main() -> None:
     del sys.argv[1:]
     for descriptor in (start.connection, start.cache, start.progress, start.record):
         os.set_inheritable(descriptor, False)
-    die_with_parent(start.parent)
+    die_with_parent(start.parent, start.connection)
     gc.freeze()
     gc.enable()
     run_here(start)

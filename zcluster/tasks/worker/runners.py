@@ -25,6 +25,7 @@ from zcluster.tasks.worker.custody import Custody, Task
 from zcluster.tasks.worker.inbox import Inbox
 from zcluster.tasks.worker.outbox import Outbox
 from zcluster.tasks.worker.runner_process import RunnerProcess
+from zcluster.transport.limits import SHORTAGES
 from zcluster.transport.reactor import Reactor
 
 RUNNERS_MAX: Final = 32
@@ -64,6 +65,7 @@ class Runners:
         self.leaving: dict[RunnerProcess, Nanoseconds] = {}
         self.current: RunnerProcess | None = None
         self.custody = Custody()
+        self.router_knows_shortages = False
         self.socket_directory = spec.socket_directory if spec.settings.transport == "ipc" else ""
         self._spec = spec
         self._worker = worker
@@ -160,6 +162,18 @@ class Runners:
             self.custody.hand_back(task.assignment.id)
             self._outbox.add_error(task.assignment.id, p.DIED, text)
 
+    def hand_back_unstartable(self, program: bytes, shortage: str) -> None:
+        """Return the waiting tasks of a program for which the system refuses a runner; see `router.shortages`."""
+        for task_id, task in list(self.custody.waiting.items()):
+            context = self._inbox.contexts.get(task.assignment.context)
+            if context is None or context.program != program:
+                continue
+            if self.router_knows_shortages:
+                self._outbox.add_recall_reply(task_id, self.custody.hand_back(task_id), shortage=shortage)
+            else:
+                self.refuse([task], f"{p.NO_PROCESS}: {shortage}")
+        self._outbox.flush()
+
     # -- starting -----------------------------------------------------------------------------------------------------
     def start_early(self, program: p.Definition) -> None:
         """Start a runner for a program that has no task yet, if there is room for one."""
@@ -167,13 +181,16 @@ class Runners:
             self.start(program)
 
     def start(self, program: p.Definition) -> None:
-        """Start a runner, which can be given tasks at once. If that fails, refuse all waiting tasks."""
+        """Start a runner, which can be given tasks at once. If that fails, give up the waiting tasks."""
         idle = [runner for runner in self.active.values() if runner.pid and not (runner.keep or self._is_busy(runner))]
         while len(self.active) >= RUNNERS_MAX and idle:
             self.dismiss(idle.pop(0))
         try:
             runner = self.launch(program, self._record)
         except OSError as error:
+            if error.errno in SHORTAGES:
+                self.hand_back_unstartable(program.key, SHORTAGES[error.errno])
+                return
             self.take_back()
             reason = self.explain_failed_launch(error)
             self.refuse(self.custody.waiting.values(), f"{self._worker} cannot start a process for the task: {reason}")

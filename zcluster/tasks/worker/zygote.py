@@ -52,7 +52,7 @@ from zcluster.release.starting import same_release
 from zcluster.tasks.protocol import FORKED, PROTOCOL, Definition
 from zcluster.tasks.worker import fork_safety, runner_start
 from zcluster.tasks.worker import runner_protocol as rp
-from zcluster.transport.limits import restore_open_files
+from zcluster.transport.limits import SHORTAGES, restore_open_files
 from zcluster.transport.reactor import Reactor
 
 IDLE_S: Final = 60.0
@@ -69,6 +69,7 @@ class Request(msgspec.Struct, array_like=True, frozen=True):
     environment: dict[str, str]  # variables that name the cluster
     socket_directory: str  # empty if there are no direct answers
     oom_score_adj: int = 0
+    knows_shortages: bool = False  # see `runner_protocol.EXIT_SHORTAGE`
 
 
 class Descriptors(NamedTuple):
@@ -116,8 +117,8 @@ def receive_request(connection: socket.socket) -> tuple[Request, Descriptors] | 
 
 
 # -- forking -----------------------------------------------------------------------------------------------------------
-def fork_child(run: Callable[[], None]) -> tuple[int, int]:
-    """Call `run` in a child that exits afterwards, or when this process dies.
+def fork_child(run: Callable[[], None], connection: int | None = None) -> tuple[int, int]:
+    """Call `run` in a child that exits afterwards, or when this process dies. A runner has a `connection`.
 
     Returns:
         (pid, a pidfd).
@@ -125,10 +126,15 @@ def fork_child(run: Callable[[], None]) -> tuple[int, int]:
     parent = os.getpid()
     pid = platform.fork()
     if pid:
-        return pid, platform.open_process(pid)
+        try:
+            return pid, platform.open_process(pid)
+        except OSError:
+            kill_child(pid)
+            reap_child(pid)
+            raise
     code = 1
     try:
-        runner_start.die_with_parent(parent)
+        runner_start.die_with_parent(parent, connection)
         run()
         code = 0
     except SystemExit as error:
@@ -237,8 +243,21 @@ class Zygote:
             self._fork(request.program, template)
 
     def _fork(self, key: bytes, template: _TemplateProcess) -> None:
-        template.pid, template.pidfd = fork_child(lambda: self._become(template))
-        self._reactor.watch(template.pidfd, lambda: self._on_exit(key, template))
+        try:
+            template.pid, template.pidfd = fork_child(lambda: self._become(template))
+        except OSError as error:
+            self._refuse_all(key, error.errno or 0)
+        else:
+            self._reactor.watch(template.pidfd, lambda: self._on_exit(key, template))
+
+    def _refuse_all(self, key: bytes, error_number: int) -> None:
+        """Forget a template that cannot start, and answer its requests. The other programs keep their runners."""
+        template = self._templates.pop(key)
+        while platform.readable(template.template_end.fileno()) and (asked := receive_request(template.template_end)):
+            request, descriptors = asked
+            _refuse(request, descriptors, error_number)
+            descriptors.close()
+        template.close()
 
     def _become(self, template: _TemplateProcess) -> None:
         """Run the template, in the child."""
@@ -264,6 +283,9 @@ class Zygote:
         self._reactor.unwatch(template.pidfd)
         os.close(template.pidfd)
         code = reap_child(template.pid)
+        if code - rp.EXIT_SHORTAGE in SHORTAGES:
+            self._refuse_all(key, code - rp.EXIT_SHORTAGE)
+            return
         unread = select.poll()
         unread.register(template.template_end, select.POLLIN)
         if code == EXIT_THREADS:
@@ -319,7 +341,7 @@ class Forker(ABC):
         try:
             pid, pidfd = self._start_runner(request, end, descriptors)
         except OSError as error:
-            _report_no_runner(descriptors, f"no process can be forked for a task: {error}")
+            _refuse(request, descriptors, error.errno or 0)
             end.close()
             return True
         finally:
@@ -345,7 +367,7 @@ class Forker(ABC):
             self._leave_parent()
             self._become(request, end, descriptors)
 
-        return fork_child(run)
+        return fork_child(run, descriptors.connection)
 
     def _kill_runners(self) -> None:
         """Kill and reap all runners, with their process groups."""
@@ -503,6 +525,14 @@ def _ends_its_importer(module: str) -> bool:
     pid, pidfd = fork_child(attempt)
     os.close(pidfd)
     return reap_child(pid) != 0
+
+
+def _refuse(request: Request, descriptors: Descriptors, error_number: int) -> None:
+    """Tell a worker that the fork of its runner has failed."""
+    if request.knows_shortages and error_number in SHORTAGES:
+        runner_start.report_shortage(descriptors.connection, error_number)
+    else:
+        _report_no_runner(descriptors, f"no process can be forked for a task: {os.strerror(error_number)}")
 
 
 def _report_no_runner(descriptors: Descriptors, text: str) -> None:

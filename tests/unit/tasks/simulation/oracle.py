@@ -16,7 +16,7 @@ from functools import partial
 
 import msgspec
 
-from tests.unit.tasks.simulation.kernel import US, Pollable, Process, kernel
+from tests.unit.tasks.simulation.kernel import BOOT, US, Pollable, Process, kernel
 from zcluster import errors
 from zcluster.base.types import MS, SECOND
 from zcluster.tasks import interrupt
@@ -95,6 +95,7 @@ class Oracle:
         self.in_task = {}  # runner -> the runs of its present task
         self.busy_at = {}  # worker -> when a task last ended there
         self.at_start = {}  # a number of starts -> what to call then
+        self.no_forks_until = {}  # by the name of a worker
         self._last_task = {}
         self._news = Pollable()
         self._identities = 0
@@ -112,6 +113,11 @@ class Oracle:
     def kill(self, process):
         self.killed[process] = kernel.now
         kernel.send_signal(process, signal.SIGKILL)
+
+    def refuses_fork(self, worker):
+        is_refused = kernel.now < self.no_forks_until.get(worker.name, 0)
+        self.reached["a fork is refused"] += is_refused
+        return is_refused
 
     def note_over(self, call):
         call.is_over = True
@@ -255,6 +261,12 @@ class Oracle:
             kernel.fail("a timeout comes early", f"{call} ran for {longest_ns} ns of {call.options.timeout_ns}")
 
     def _check_loss(self, call, error):
+        if str(error).startswith(p.NO_PROCESS):
+            lasting = [until for until in self.no_forks_until.values() if until >= BOOT + sum(p.SHORTAGE_PAUSES_NS)]
+            if len(lasting) < kernel.machine.workers:
+                kernel.fail("a call is given up although a worker can fork", call)
+            self.reached["no worker can start a call"] += 1
+            return
         attempts = max(kernel.machine.attempts_max, 1 + call.options.retries)
         faults = self._unseen_attempts(call)
         routers = self._deaths("router", 0)

@@ -74,6 +74,8 @@ class Scenario:
             self.features.append("await")
         if self.programs == 1 and not self.faults and rng.random() < 0.2:
             self.phases.append(self.meeting)
+        elif "await" not in self.features and seed % 5 == 0:  # a refused task loses its place too
+            self.features.append("no forks")
 
     def run(self, is_traced=False):
         """Return how often each path was reached, or raise a `Violation`."""
@@ -83,6 +85,8 @@ class Scenario:
             for number in range(self.programs):
                 main = partial(self.program, rng.choice(["A", "ABC"[number]]))
                 self.world.start_program(f"client{number}", main, rng.randrange(3 * MS))
+            if "no forks" in self.features:
+                self._plan_shortage()
             self._plan_fault(0)
             self.world.finish()
             return +self.world.oracle.reached
@@ -94,6 +98,15 @@ class Scenario:
         return feature in self.features and self.rng.random() < chance
 
     # -- faults -------------------------------------------------------------------------------------------------------
+    def _plan_shortage(self):
+        """Refuse the forks of some workers for good, or those of all workers for a while."""
+        rng = self.rng
+        workers = self.machine.workers
+        short = rng.sample(range(workers), rng.randint(1, workers))
+        until = kernel.now + rng.choice([20 * MS, 1500 * MS, 7000 * MS if len(short) == workers else HOUR])
+        for number in short:
+            kernel.after(rng.choice([0, 0, 8 * MS]), self.world.refuse_forks, number, until)
+
     def _plan_fault(self, index):
         """Strike a few starts from now: where a process of the role stalls, or else a moment later."""
         if index == len(self.faults):

@@ -150,8 +150,15 @@ def request_runner(connection, request, descriptors):
     """Do the zygote's work: start a runner, report its exit, and kill it when its worker hangs up."""
     worker = kernel.system_call("fork")
     end = worker.descriptors[descriptors.connection]
+    is_refused = kernel.observer.refuses_fork(worker)
+    if is_refused and kernel.random() < 0.3:
+        raise BlockingIOError(errno.EAGAIN, "the zygote cannot start")
 
     def main():
+        if is_refused:
+            code = rp.EXIT_SHORTAGE + errno.EAGAIN
+            end.peer.put(rp.NOTICE + rp.encode(rp.Exited(code)))
+            return code
         files = descriptors.cache, descriptors.progress, descriptors.record
         try:
             runner.main(

@@ -231,6 +231,11 @@ class World:
                 self.oracle.note_over(call)
 
     # -- faults -------------------------------------------------------------------------------------------------------
+    def refuse_forks(self, number, until):
+        """Let the forks of one worker, and of its successors, fail until that time."""
+        self.oracle.no_forks_until[f"n1.w{number + 1}"] = until
+        self._calm_at = max(self._calm_at, until + 3 * SECOND)
+
     def strike(self, verb, process):
         """Kill a process, pause it, or stop a worker gracefully."""
         if not self._programs or process.exit_code is not None or process.is_stopped or not process.greenlet:

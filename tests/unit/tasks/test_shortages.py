@@ -1,0 +1,46 @@
+"""What the router does with a task for which a worker cannot start a process."""
+
+from __future__ import annotations
+
+from tests.unit.tasks.dispatcher_bench import Bench
+from zcluster.base.types import SECOND
+from zcluster.tasks.protocol import LOST, NO_RERUN, Done, RecallReply, Result
+
+
+def refuse(bench: Bench, keys: list[int], seconds: int) -> tuple[int, list[Result]]:
+    """Let these workers return all tasks for a while. Return the number of refusals, and the results."""
+    end = bench.now + seconds * SECOND
+    refusals, results = 0, []
+    while bench.now < end and refusals < 1000:
+        results += [result for share in bench.take().clients for result in share.results]
+        held = [(key, task) for key in keys for task in bench.d.workers[key].assigned]
+        for key, task in held:
+            bench.d.done(key, Done(0, recalled=[RecallReply(task, True, shortage="the limit")]), [], bench.now)
+        refusals += len(held)
+        if not held:
+            bench.now = min(end, bench.d.next_deadline())
+    return refusals, results
+
+
+def two_workers(tasks: int) -> Bench:
+    bench = Bench(attempts_max=1)
+    bench.client()
+    bench.worker(1)
+    bench.worker(2)
+    bench.submit(*range(1, tasks + 1), flags=NO_RERUN)
+    return bench
+
+
+def test_tasks_wait_for_the_worker_that_has_a_process() -> None:
+    bench = two_workers(20)
+    assert refuse(bench, [2], seconds=60) == (240, [])
+    bench.done(1, 1)
+    assert [(task.id.number, task.attempt) for task in bench.d.workers[1].assigned.values()] == [(2, 1)]
+
+
+def test_tasks_that_no_worker_can_start_fail_together_after_their_pauses() -> None:
+    bench = two_workers(20)
+    assert refuse(bench, [1, 2], seconds=4)[1] == []
+    _, results = refuse(bench, [1, 2], seconds=2)
+    assert [result.status for result in results] == [LOST] * 20
+    assert b"the limit" in results[0].payload

@@ -1,0 +1,61 @@
+"""What follows when a worker returns a task because the system refuses it a process. Pure.
+
+The task has not started, so it uses no attempt.
+
+    another worker may be able to run it     it is queued again, and this worker rests, or it would get the task back
+    all workers have refused its program     it pauses, while the workers serve other programs; in the end it fails
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Final
+
+from zcluster.base.types import MS, NEVER, Nanoseconds
+from zcluster.tasks.protocol import SHORTAGE_PAUSES_NS
+from zcluster.tasks.router.placement import Placement
+from zcluster.tasks.router.task import Task, Worker
+
+REST_NS: Final = 250 * MS
+RECENT_NS: Final = 2 * REST_NS
+"""For this long, a worker's refusal also counts for the program's other tasks."""
+
+
+class Shortages:
+    """Judges refused tasks, and keeps the workers that rest."""
+
+    def __init__(self, workers: Mapping[int, Worker], placement: Placement) -> None:
+        self._workers = workers
+        self._placement = placement
+        self._resting: deque[tuple[Nanoseconds, Worker]] = deque()
+
+    def maybe_retry(self, task: Task, worker: Worker, now: Nanoseconds) -> bool:
+        """Note a refusal. Let the worker rest or set the task's pause, or else return False: the task must fail."""
+        assert task.context is not None
+        program = task.context.program
+        worker.refused_at[program] = now
+        self._placement.remove_runners(worker, [program])
+        task.refused_since = min(task.refused_since, now)
+        since = min(task.refused_since, now - RECENT_NS)
+        if any(not other.silent and other.refused_at.get(program, -NEVER) < since for other in self._workers.values()):
+            if not worker.is_resting:
+                worker.is_resting = True
+                self._resting.append((now + REST_NS, worker))
+            return True
+        if task.pauses == len(SHORTAGE_PAUSES_NS):
+            return False
+        task.backoff_ns = SHORTAGE_PAUSES_NS[task.pauses]
+        task.pauses += 1
+        task.refused_since = NEVER
+        return True
+
+    def next_due(self) -> Nanoseconds:
+        return self._resting[0][0] if self._resting else NEVER
+
+    def end_rests(self, now: Nanoseconds) -> None:
+        while self._resting and self.next_due() <= now:
+            _, worker = self._resting.popleft()
+            worker.is_resting = False
+            if worker.key in self._workers:
+                self._placement.update(worker)
