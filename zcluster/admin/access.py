@@ -27,7 +27,7 @@ from zcluster.base import wire
 from zcluster.base.internals import HidesInternals
 from zcluster.base.problems import ChangeStep, ClusterStatus, text
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.errors import Conflict, Degraded, Error, InvalidInput, NotRunning, Timeout
+from zcluster.errors import Conflict, Degraded, Error, InvalidInput, LimitReached, NotRunning, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
 from zcluster.system import deployments, fence, guests, run_files
@@ -37,6 +37,7 @@ from zcluster.system.ask import Connections, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
 from zcluster.system.process import Process
 from zcluster.system.shared_data import Addresses
+from zcluster.system.thread_room import check_thread_room
 from zcluster.text.formatting import duration_text
 from zcluster.transport.sockets import Security, SocketPoller, make_socket, open_context
 
@@ -187,7 +188,18 @@ class Control:
             InvalidInput: A setting is unknown or out of range.
             Error: The supervisor could not start.
         """
-        return self._prepare_stopped(settings_given, lambda: self.start(owner=owner), data)
+
+        def start() -> bool:
+            spec = load_spec(self.directory)
+            try:
+                check_thread_room(spec.settings, is_owned=owner is not None)
+            except LimitReached:
+                with suppress(OSError):
+                    os.rmdir(spec.socket_directory)
+                raise
+            return self.start(owner=owner)
+
+        return self._prepare_stopped(settings_given, start, data)
 
     def change_stopped(self, settings_given: Mapping[str, Any]) -> bool:
         """Change settings of a stopped cluster, and leave it stopped. Returns and raises as `start_stopped` does."""

@@ -51,6 +51,7 @@ from zcluster.system.cleanup import end_processes
 from zcluster.system.deployments import ARCHIVER
 from zcluster.system.setting_changes import with_changes
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
+from zcluster.system.thread_room import check_thread_room
 
 NOTICEABLE_S: Final = 0.5
 DAMAGED: Final = "damaged"
@@ -270,8 +271,10 @@ def up_report(status: dict[str, Any], *, seconds: float, found: bool, created: b
 
 def _create_or_find(name: str, settings_given: Mapping[str, Any]) -> ClusterSpec:
     """Create a cluster, or return the one that another command has just created."""
+    settings = make_settings(**settings_given)
+    check_thread_room(settings)
     try:
-        return create(name, make_settings(**settings_given))
+        return create(name, settings)
     except Conflict:
         if (config.cluster_directory(name) / "cluster.json").exists():
             return load_spec(config.cluster_directory(name))

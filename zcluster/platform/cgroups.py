@@ -20,7 +20,7 @@ def cgroup_directories(process: Path, controller: str) -> Iterator[Path]:
 
     Args:
         process: its directory in /proc.
-        controller: "cpu" or "memory".
+        controller: "cpu", "memory" or "pids".
     """
     try:
         memberships, mounts = (os.fsdecode((process / name).read_bytes()) for name in ("cgroup", "mountinfo"))
@@ -90,3 +90,19 @@ def limited_memory(root: Path, pid: int) -> dict[int, int]:
     except OSError:
         return {}
     return {resource.RLIMIT_AS: int(pages[0]) * mmap.PAGESIZE, resource.RLIMIT_DATA: int(pages[5]) * mmap.PAGESIZE}
+
+
+def near_thread_limits(needed: int) -> list[str]:
+    """Describe the limits that may refuse this process `needed` more processes or threads."""
+    limits = []
+    with suppress(OSError, ValueError, IndexError):
+        of_all_users = int(Path("/proc/loadavg").read_text().split()[3].partition("/")[2])
+        limit, _ = resource.getrlimit(resource.RLIMIT_NPROC)
+        if 0 <= limit < of_all_users + needed:
+            limits.append(f"ulimit -u is {limit}")
+    for directory in cgroup_directories(SELF, "pids"):
+        with suppress(OSError, ValueError):  # no such controller, or "max"
+            limit = int((directory / "pids.max").read_text())
+            if limit < int((directory / "pids.current").read_text()) + needed:
+                limits.append(f"{directory}/pids.max (the container's limit, or systemd's TasksMax) is {limit}")
+    return limits

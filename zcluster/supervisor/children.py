@@ -8,6 +8,7 @@ Not here: the loop, the control socket, replies (`main`). One thread.
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import time
@@ -49,6 +50,7 @@ from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS, Declared, Deplo
 from zcluster.system.forking import Forker
 from zcluster.system.process import Process
 from zcluster.system.run_files import has_room
+from zcluster.transport.limits import SHORTAGES, blames_threads
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
 
 ROUTER: Final = "router"
@@ -523,6 +525,8 @@ class Fleet:
 
     def _schedule_after_crash(self, child: Child, code: int | None, now: int) -> None:
         """Restart a crashed child after a back-off. Record a failure instead if it would only crash again."""
+        if code in (1, -signal.SIGABRT) and blames_threads(self._last_words(child)):
+            child.exit_text = f"{child.exit_text}: {SHORTAGES[errno.EAGAIN]}"
         error_text = self.error_text(child.name)
         child.disk_full = is_disk_full(child.kind, code, error_text)
         died_quickly = now - child.started < QUICK_DEATH_MS * MS

@@ -26,6 +26,7 @@
     mounts       the kind of file system that a path is on
     guests       processes of another user or PID namespace
     processors   the number of processors that a process may use
+    thread_room  whether the limit of processes and threads leaves room for a cluster
     entry        a cluster's process's name in `ps`, and what it says when it is wrongly started by hand
     shared_data  the addresses of the servers that hold the data, after `up --kv`
     libpq_variables

@@ -7,6 +7,7 @@ The requests are in `supervisor.requests`. This module must stay cheap to import
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 from contextlib import suppress
@@ -20,6 +21,7 @@ from zcluster.errors import Error
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.system.process import Process
+from zcluster.transport.limits import SHORTAGES, blames_threads
 
 Commands = dict[str, tuple[str, ...]]
 
@@ -106,6 +108,8 @@ def spawn_supervisor(
     code = process.reap()
     if text:
         raise typed_error(*text.split(": ", 1))
+    if blames_threads(run_files.log_tail(log, 1)):
+        raise errors.LimitReached(f"the supervisor cannot start: {SHORTAGES[errno.EAGAIN]}")
     raise Error(
         f"the supervisor did not start ({system.describe_exit(code)}); the end of {log}:\n{run_files.log_tail(log, 5)}"
     )

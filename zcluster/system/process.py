@@ -10,6 +10,7 @@ Threads: functions are safe from any; a `Process` belongs to its creator.
 
 from __future__ import annotations
 
+import errno
 import signal
 import site
 import sys
@@ -29,7 +30,7 @@ from zcluster.platform import Stat
 from zcluster.platform.clock import monotonic
 from zcluster.release.starting import same_release
 from zcluster.transport import marks
-from zcluster.transport.limits import check_closable
+from zcluster.transport.limits import SHORTAGES, check_closable
 from zcluster.transport.liveness import works_in
 
 boot_id, poll_ms, read_stat, readable = platform.boot_id, platform.poll_ms, platform.read_stat, platform.readable
@@ -368,6 +369,8 @@ def spawn(
             # -P: never import from the directory that happens to be current.
             command = [python or sys.executable, "-P", *arguments]
             pid = platform.spawn_session(command, {**environment, "ZCLUSTER_RUN_ID": run_id}, actions)
+    except BlockingIOError:
+        raise BlockingIOError(errno.EAGAIN, f"{name} cannot start: {SHORTAGES[errno.EAGAIN]}") from None
     except FileNotFoundError:
         if python or os.path.exists(sys.executable):
             raise

@@ -240,19 +240,31 @@ def check_context() -> None:
         LimitReached: The process has too few of either left.
     """
     check_descriptors(CONTEXT_DESCRIPTORS)
+    if count_startable_threads(CONTEXT_THREADS) < CONTEXT_THREADS:
+        raise no_threads()
+
+
+def count_startable_threads(wanted: int) -> int:
+    """Return how many of `wanted` further threads the system allows, by starting them."""
     gate = threading.Event()
     started: list[threading.Thread] = []
     try:
-        for _ in range(CONTEXT_THREADS):
+        for _ in range(wanted):
             thread = threading.Thread(target=gate.wait, name="zcluster-probe", daemon=True)
             thread.start()
             started.append(thread)
     except (RuntimeError, MemoryError):
-        raise no_threads() from None
+        pass
     finally:
         gate.set()
         for thread in started:
             thread.join()
+    return len(started)
+
+
+def blames_threads(last_words: str) -> bool:
+    """Return whether the end of a log shows that Python or ZeroMQ was refused a thread."""
+    return NO_THREAD in last_words or (os.strerror(errno.EAGAIN) in last_words and "thread.cpp" in last_words)
 
 
 def no_threads() -> LimitReached:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import psutil
 import pytest
 
 import zcluster
 from tests.e2e.cli.commands import z
 from tests.polling import until
 from tests.skips import linux_only
+from zcluster.system.thread_room import threads_needed
 
 SCORE = Path("/proc/self/oom_score_adj")
 MODULE = """
@@ -117,5 +119,15 @@ def test_overlapping_job_waits_for_each_of_its_threads(limits: Path) -> None:
         for thread in threads:
             job = client.jobs.enqueue("limited:overlapping")
             until(lambda job=job: "ulimit -u" in str(job.info().error))
+            job.cancel()  # or it would keep the next one from being tried
             thread.unlink()
-        assert job.result(timeout=60) == 1
+        assert client.jobs.enqueue("limited:overlapping").result(timeout=60) == 1
+
+
+@linux_only("the count of threads")
+def test_the_check_before_a_start_knows_the_threads_of_a_cluster() -> None:
+    with zcluster.LocalCluster(nodes=1, transport="tcp") as cluster:
+        names = ("supervisor", "n1", "n1.w1", "router")
+        processes = [psutil.Process(cluster.identity(name).pid) for name in names]
+        needed = threads_needed(cluster.spec.settings, is_owned=True) - 1  # the guardian is in this process
+        until(lambda: sum(process.num_threads() for process in processes) == needed)

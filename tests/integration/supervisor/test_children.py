@@ -52,6 +52,14 @@ def test_quick_deaths_back_off(home: Path) -> None:
     assert pauses == [0, 50_000_000, 100_000_000]
 
 
+@pytest.mark.parametrize("words", ["can't start new thread", "Resource temporarily unavailable (src/thread.cpp:241)"])
+def test_crash_for_lack_of_a_thread_names_the_limit(home: Path, words: str) -> None:
+    spec = directory.create("c", make_settings(nodes=1))
+    fleet = Fleet(spec, owner=None, commands={"router": ("-Sc", f"raise SystemExit({words!r})")})
+    die(fleet, "router", 0)
+    assert "ulimit -u" in str(fleet.children["router"].exit_text)
+
+
 def test_fresh_start_without_back_off(home: Path) -> None:
     fleet = dying("worker", 75)
     worker = fleet.children["n1.w1"]
