@@ -31,7 +31,13 @@ class DiskThread:
     def submit(self, job: Callable[[], T], done: Callable[[T | StorageError], None]) -> None:
         """Run `job` in the thread. `deliver` passes its result, or the `StorageError` that it raised, to `done`."""
         if self._thread.ident is None:
-            self._thread.start()
+            try:
+                self._thread.start()
+            except RuntimeError:  # tasks may have used up the system's threads; the loop then does this job itself
+                self._thread = threading.Thread(target=self._run, name=self._thread.name, daemon=True)
+                self._finished.append(_attempt(job, done))
+                self._notify()
+                return
         self._jobs.put(partial(_attempt, job, done))
 
     def deliver(self) -> None:

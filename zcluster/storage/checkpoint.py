@@ -545,7 +545,10 @@ class BackgroundCheckpoint:
         self._error: StorageError | None = None
         self._writer_arguments = (disk, directory, meta, cluster_id, files)
         self._thread = threading.Thread(target=self._run, name="zcluster-checkpoint", daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError as error:  # tasks may have used up the system's threads
+            self._fail(error)
 
     def room(self) -> int:
         """How many chunks `put` takes now; grows again with every `notify`. After a failure it stays generous: see
@@ -557,7 +560,8 @@ class BackgroundCheckpoint:
         assert not self._ended, "no chunk after the last"
         assert self.room() > 0, "ask room() first"
         self._put += 1
-        self._queue.put(chunk)
+        if self._error is None:
+            self._queue.put(chunk)
 
     def finish(self) -> None:
         """No more chunks; the file is completed and `result` follows."""
@@ -572,7 +576,8 @@ class BackgroundCheckpoint:
         if not self._ended:
             self._ended = True
             self._queue.put(None)
-        self._thread.join()
+        if self._thread.ident is not None:
+            self._thread.join()
 
     def result(self) -> Path | None:
         """Return the path of the completed checkpoint, or None while it is being written.

@@ -131,3 +131,13 @@ def test_the_check_before_a_start_knows_the_threads_of_a_cluster() -> None:
         processes = [psutil.Process(cluster.identity(name).pid) for name in names]
         needed = threads_needed(cluster.spec.settings, is_owned=True) - 1  # the guardian is in this process
         until(lambda: sum(process.num_threads() for process in processes) == needed)
+
+
+def test_node_survives_a_checkpoint_without_a_thread(limits: Path) -> None:
+    (limits / "zcluster-checkpoint").touch()
+    with zcluster.LocalCluster(nodes=1, workers=0, checkpoint_bytes=4096) as cluster, cluster.connect() as client:
+        node = cluster.identity("n1")
+        client.kv.put("large", bytes(10_000))
+        until(lambda: "checkpoint_failed" in (cluster.directory / "logs" / "events.jsonl").read_text())
+        client.kv.put("later", b"")
+        assert cluster.identity("n1") == node

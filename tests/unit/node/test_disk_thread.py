@@ -36,3 +36,14 @@ def test_loop_is_woken_when_the_outcome_is_there():
     thread.submit(lambda: 1, outcomes.append)
     assert at_wake_up.get(timeout=60) == [1]
     thread.close()
+
+
+def test_job_is_done_although_the_system_refuses_the_thread(monkeypatch):
+    thread, outcomes = DiskThread("test", lambda: None), []
+    with monkeypatch.context() as limited:
+        limited.setattr("threading.Thread.start", lambda self: fail(RuntimeError()))
+        thread.submit(lambda: 1, outcomes.append)
+    thread.submit(lambda: 2, outcomes.append)
+    thread.close()
+    thread.deliver()
+    assert outcomes == [1, 2]
