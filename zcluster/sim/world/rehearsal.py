@@ -182,7 +182,10 @@ class Rehearsal:
 
     def _unpack_copy_over(self) -> None:
         """Check that a copy which is put over the newer files is restored, or that the start says otherwise."""
-        copy = self._draw.choice(self._node.copies).disk
+        chosen = self._draw.choice(self._node.copies)
+        if chosen.incarnation == self._node.log_model.incarnation:
+            return  # the result can be exactly what a crash leaves
+        copy = chosen.disk
         self._story.append("a copy unpacked over the files")
         self._disk.unpack(copy, "/")
         with suppress(start.Refused, ForkedCopy):
