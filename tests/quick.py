@@ -117,7 +117,14 @@ CHOSEN = {
     "adapters.md": ["adapters/test_promises.py::test_backend_keeps_promise[dask-submit]"],
 }
 """For each guide of the manual, the end-to-end tests that show its feature at work. An id covers all its cases."""
-ABOVE_THE_PLATFORM = ("adapters/", "e2e/manual/test_moving.py", "e2e/testing/", "integration/test_fixtures.py")
+ABOVE_THE_PLATFORM = (
+    "adapters/",
+    "crash/",
+    *(f"e2e/power/test_power_cut.py::test_{name}" for name in ("settings", "backups", "changes")),
+    "e2e/manual/test_moving.py",
+    "e2e/testing/",
+    "integration/test_fixtures.py",
+)
 """Portable mode's quick run leaves these out. They are slow, and reach the platform only as its other tests do."""
 
 _outcomes: dict[str, bool] = {}

@@ -20,7 +20,7 @@ from tests.skips import needs_proc
 pytestmark = needs_proc
 
 DISPENSABLE = (
-    *("run/*", "logs/*", "*lock", ".create", "__pycache__"),
+    *("run/*", "logs/*", "*lock", "marks", ".create", "__pycache__"),
     *(".planting-*", ".zcluster-mapreduce-*", "archive-????????????????.json", ".archive-*"),
 )
 """Run files, logs and locks; temporary directories, which the next command removes; the archiver's reports."""

@@ -218,7 +218,7 @@ def test_replica_hears_the_truth_about_a_peers_clock_and_death(server, shares_cl
     inputs = server._wait(0)
     server.feed_events(inputs.now)
     assert not inputs.is_plain
-    assert met == [(2, 3, shares_clock)]
+    assert met == [(2, 3, shares_clock and bool(clock_id()))]
     assert lost == [(2, 5, inputs.now)] * is_dead
     assert server.replica._verify_death(2, 5) == is_dead
 

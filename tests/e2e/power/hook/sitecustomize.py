@@ -7,7 +7,6 @@ import builtins
 import io
 import os
 import runpy
-import socket
 import sys
 
 PLACE = os.environ["ZCLUSTER_TEST_MACHINE"]
@@ -16,6 +15,8 @@ real_open = io.open
 
 def reporting(sync):
     def report_and_sync(file):
+        import socket  # not before portable mode has removed its names
+
         with socket.socket(socket.AF_UNIX) as machine:
             machine.connect(f"{PLACE}/syncs")
             socket.send_fds(machine, [b"?"], [file if isinstance(file, int) else file.fileno()])
