@@ -37,7 +37,7 @@ from zcluster.admin.directory import (
     remove_unfinished,
 )
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway, wait_gateway
-from zcluster.admin.loading import loading_warning, wait_loaded
+from zcluster.admin.loading import is_empty, loading_warning, wait_loaded
 from zcluster.admin.operations import Progress, read_status, wait_healthy
 from zcluster.admin.settings import change_archiver, change_setting
 from zcluster.config import AUTO_BALANCE, STORED_AUTO_BALANCE, ClusterSpec, find_directory, load_spec, make_settings
@@ -119,8 +119,10 @@ def up(
     except NotRunning:  # another process has just stopped or removed it
         return up(name, settings_given, wait_s, progress, measured=measured, data=data)
     give_up = monotonic() + wait_s
-    status = plain(wait_healthy(cluster, wait_s, progress, measured=measured, began=began))
-    loading = [] if created else _wait_for_store(cluster, give_up, tell)
+    healthy = wait_healthy(cluster, wait_s, progress, measured=measured, began=began)
+    assert healthy is not None
+    status = plain(healthy)
+    loading = [] if created or is_empty(healthy) else _wait_for_store(cluster, give_up, tell)
     _apply(cluster, {setting: settings_given[setting] for setting in changes}, warn)
     if settings_given.get("gateway") and found and not guests.is_guest(directory):
         start_gateway(cluster.control)

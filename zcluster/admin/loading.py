@@ -14,14 +14,24 @@ from zcluster import config
 from zcluster.admin.access import Access
 from zcluster.base import wire
 from zcluster.platform.clock import monotonic
+from zcluster.status.records import Status
 from zcluster.system.ask import ask
 
 ASK_S_MIN: Final = 0.5
 """The nodes get this long to answer, even if the caller's time is used up."""
+NO_OPS_MAX: Final = 3
+"""Even an empty cluster may have this many entries to apply: one for each new leader during its stop and its start."""
 PAUSE_S: Final = 0.02
 PROBE: Final = [[wire.OP_LIST, "zcluster/no such key", None, 1], [wire.OP_INDEX]]
 
 OnWait = Callable[[list[str]], None]
+
+
+def is_empty(status: Status) -> bool:
+    """Whether the status already shows that no node has anything to load."""
+    replies = status.replies.values()
+    last_index = max(reply.last_index for reply in replies)
+    return all(reply.store_bytes == 0 and last_index - reply.last_applied <= NO_OPS_MAX for reply in replies)
 
 
 def wait_loaded(access: Access, nodes: list[str], give_up: float, on_wait: OnWait = lambda nodes: None) -> list[str]:

@@ -78,6 +78,20 @@ def test_up_waits_until_all_nodes_have_replayed_and_sorted(cluster: Cluster) -> 
     assert (holds, told[-1], report["loading"]) == ([], "loaded", [])
 
 
+@pytest.mark.usefixtures("held_nodes", "private_home")
+def test_store_that_is_not_replayed_is_not_taken_for_empty() -> None:
+    cluster, _ = lifecycle.up("default", {"nodes": 1, "workers": 0})
+    try:
+        assert loading.is_empty(cluster.describe())
+        fill(cluster)
+        cluster.kill("n1")
+        (cluster.directory / "n1.replay").touch()
+        cluster.start(wait=True)
+        assert not loading.is_empty(cluster.describe())
+    finally:
+        lifecycle.down("default", 0)
+
+
 @pytest.mark.usefixtures("held_nodes")
 def test_local_cluster_and_restart_wait_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
