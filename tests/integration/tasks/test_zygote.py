@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -233,6 +233,12 @@ def test_task_goes_back_if_the_zygote_cannot_start(
     done = p.unpack(bytes(sent.frames[0]))[1]
     assert (len(done.recalled), len(done.results)) == (is_new_router, not is_new_router)
     assert "the limit of memory" in str(done)
+
+
+def test_portable_worker_asks_for_no_runner_that_it_cannot_watch(worker: Worker) -> None:
+    with patch.multiple(platform, PORTABLE=True, open_process=Mock(side_effect=OSError(errno.EAGAIN, "no thread"))):
+        give(worker, 1)
+    assert not worker._runners.active
 
 
 def test_runner_without_its_thread_tells_its_worker(monkeypatch: pytest.MonkeyPatch) -> None:
