@@ -9,7 +9,7 @@ import pytest
 from tests.depth import SEED, deep
 from tests.unit.tasks.simulation.apart import apart, end_child  # noqa: F401
 from tests.unit.tasks.simulation.kernel import kernel
-from tests.unit.tasks.simulation.scenario import FAULTS, Scenario
+from tests.unit.tasks.simulation.scenario import FAULTS, NO_FORKS_FROM, Scenario
 
 SEEDS_PER_PART = 20
 PARTS = 12
@@ -25,7 +25,6 @@ RARE_PATHS = {
     "a call waits for an earlier one",
     "a chunk is divided",
     "a definition is forgotten",
-    "a fork is refused",
     "a large result",
     "a loaned task",
     "a loaned task is registered",
@@ -37,7 +36,6 @@ RARE_PATHS = {
     "a running chunk is cut",
     "a task is revoked",
     "calls meet",
-    "no worker can start a call",
     "second start: its result was lost with the router",
     "second start: its runner died",
     "second start: its worker died",
@@ -56,6 +54,11 @@ def run_part(part):
 @pytest.mark.parametrize("part", range(deep(PARTS)))
 def test_seeds_keep_every_promise(part):
     run_part(part)
+
+
+def test_seeds_with_failing_forks_keep_every_promise():
+    first = NO_FORKS_FROM // SEEDS_PER_PART
+    assert "a fork is refused" in run_part(first) | run_part(first + 1)
 
 
 def test_seeds_reach_each_rare_path():

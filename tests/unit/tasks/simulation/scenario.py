@@ -31,6 +31,8 @@ DURATIONS = (
     [TINY] * 20 + [5 * MS, 150 * MS],
 )
 TIMEOUT_NS = 10 * MS
+NO_FORKS_FROM = 800
+"""In each thousand seeds, forks may fail from this one on."""
 
 
 def draw_machine(rng):
@@ -74,7 +76,7 @@ class Scenario:
             self.features.append("await")
         if self.programs == 1 and not self.faults and rng.random() < 0.2:
             self.phases.append(self.meeting)
-        elif "await" not in self.features and seed % 5 == 0:  # a refused task loses its place too
+        elif "await" not in self.features and seed % 1000 >= NO_FORKS_FROM:  # a refused task loses its place too
             self.features.append("no forks")
 
     def run(self, is_traced=False):
