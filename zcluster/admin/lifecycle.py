@@ -44,7 +44,7 @@ from zcluster.config import AUTO_BALANCE, STORED_AUTO_BALANCE, ClusterSpec, find
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
 from zcluster.platform.clock import monotonic
 from zcluster.status.plain import plain
-from zcluster.status.records import FORMAT
+from zcluster.status.records import FORMAT, Status
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.cleanup import end_processes
@@ -122,6 +122,7 @@ def up(
     healthy = wait_healthy(cluster, wait_s, progress, measured=measured, began=began)
     assert healthy is not None
     status = plain(healthy)
+    _warn_of_stall(healthy, warn)
     loading = [] if created or is_empty(healthy) else _wait_for_store(cluster, give_up, tell)
     _apply(cluster, {setting: settings_given[setting] for setting in changes}, warn)
     if settings_given.get("gateway") and found and not guests.is_guest(directory):
@@ -134,6 +135,12 @@ def up(
     report["gateway_changed"] = any(setting in changes for setting in GATEWAY_SETTINGS)
     report |= {"archive": cluster.spec.settings.archive or None, "archive_changed": changes_archive}
     return cluster, {**report, "ready": not loading, "loading": loading, "started": [], "resumed": [], **changed}
+
+
+def _warn_of_stall(status: Status, warn: Warn) -> None:
+    for problem, sentence in zip(status.problem_details, status.problems, strict=True):
+        if problem.code == "disk_stalled":
+            warn(sentence)
 
 
 def _wait_for_store(cluster: Cluster, give_up: float, progress: Progress) -> list[str]:

@@ -24,6 +24,7 @@ from zcluster.platform.clock import monotonic
 from zcluster.status import overview
 from zcluster.status.archive import ArchiveStatus
 from zcluster.status.judge import BUSY_ADVICE, judge_processes, may_have_quorum
+from zcluster.status.open_problems import explain_unrestored_copy
 from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
 from zcluster.status.replies import ChildProcess, RouterReply, SupervisorReply
 from zcluster.system import guests, receipt_ledger, run_files
@@ -282,6 +283,8 @@ def wait_healthy(
             if now >= give_up:
                 judged = status.summary
                 why = text(judged, config.command(access.directory))
+                for problem, fixes in explain_unrestored_copy(status):
+                    why += f". Probable cause: {text(problem)}; {text(fixes[0], config.command(access.directory))}"
                 raise Timeout(f"{spec.name!r} is not ready after {duration_text(timeout)}: {why}").because(judged)
             look_at = monotonic() + LOOK_HEALTHY_S
             if seems_ready:  # the announcements are outdated: wait for new ones

@@ -32,7 +32,8 @@ Explained = Iterator[tuple[Problem, list[Fix]]]
 
 def explain_further(status: Status) -> Explained:
     """Yield each problem of a running cluster that `problem_details` lacks, with its fixes."""
-    yield from _of_copies(status)
+    yield from explain_unrestored_copy(status)
+    yield from _of_rollback(status)
     yield from _of_stuck_followers(status)
     yield from _of_servers(status.shared_data)
     if status.queued and not status.workers_expected:
@@ -56,12 +57,18 @@ def is_storing_first_base(archive: ArchiveStatus | None) -> bool:
     return not archive.index and archive.lag_seconds <= FIRST_BASE_S
 
 
-def _of_copies(status: Status) -> Explained:
-    recent = {name: reply for name, reply in status.replies.items() if reply.uptime_ms < 1000 * WENT_BACK_S}
-    if mixed := tuple(name for name, reply in recent.items() if reply.unpacked_over):
-        yield Problem("copy_not_restored", mixed), [Fix("up", (), "replace_directory", {"directory": status.directory})]
-    if older := tuple(name for name, reply in recent.items() if reply.rolled_back):
-        yield Problem("data_rolled_back", older), [Fix("", first="accept_rollback")]
+def explain_unrestored_copy(status: Status) -> Explained:
+    replies = status.replies.items()
+    nodes = tuple(name for name, reply in replies if reply.unpacked_over and reply.uptime_ms < 1000 * WENT_BACK_S)
+    if nodes:
+        yield Problem("copy_not_restored", nodes), [Fix("up", (), "replace_directory", {"directory": status.directory})]
+
+
+def _of_rollback(status: Status) -> Explained:
+    replies = status.replies.items()
+    nodes = tuple(name for name, reply in replies if reply.rolled_back and reply.uptime_ms < 1000 * WENT_BACK_S)
+    if nodes:
+        yield Problem("data_rolled_back", nodes), [Fix("", first="accept_rollback")]
 
 
 def _of_stuck_followers(status: Status) -> Explained:

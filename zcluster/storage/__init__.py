@@ -15,6 +15,7 @@ and never drops any silently.
     files            immutable files that services own, such as stream segments: write, read, delete
     recover          a data directory: `open_store` creates or opens it, and says what it remembers
     salvage          keeps the intact log behind damage that a checkpoint covers
+    overlay          evidence that a copy was put over newer files
     witness          evidence outside the data directory, which shows that it is an older copy
     backup_file      a checkpoint and its files behind a manifest, for taking away
 

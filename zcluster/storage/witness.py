@@ -3,7 +3,7 @@
     <cluster>/witness/<replica id>            a copy of the replica's sync watermark, which its log keeps up to date,
                                               and behind it the file's own inode number
     <cluster>/witness/<replica id>.together   the witnesses of the peers that were put back together with it
-    <cluster>/witness/<replica id>.partial    the same, if its files in a copy of a running cluster were damaged
+    <cluster>/witness/<replica id>.partial    the same, if its files in a copy of the cluster were damaged
     <cluster>/witness/<replica id>.loss       its last incarnation before the cluster may have given up committed writes
 
 An older copy is consistent in itself, but lacks votes and entries that the replica has acknowledged. The witness gives
@@ -18,10 +18,10 @@ is refused, unless all replicas are put back from before it.
 
 A witness in its place is never ahead of the log. One that is behind, missing or damaged proves less, and nothing false.
 
-**A witness that was itself copied** may be ahead, because a running cluster is copied file by file. It does not prove
-that the other replicas are complete, so no replica waits for a repair because of it. Each one that lacks anything
-starts as suspect. That is also safe if the witness only looks copied, as after `chown -R`: a suspect vote decides no
-election that leaves out a voter.
+**A witness that was itself copied** may be ahead or behind, because a running cluster is copied file by file. It proves
+of no replica that it is complete. So none waits for a repair, and each one without a clean stop starts as suspect. That
+is also safe if the witness only looks copied, as after `chown -R`: a suspect vote decides no election that leaves out a
+voter.
 """
 
 from __future__ import annotations
@@ -114,32 +114,28 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
     def _noted_inode(self) -> bytes:
         return self.disk.read(self.path)[WATERMARK_BYTES:]
 
-    def count_voters_left(self) -> int:
-        """Count today's voters, but for those whose files a copy of the cluster lacks."""
-        if not self.is_copied():
-            return 1 + len(self.peers)
-        return 1 + sum(disk.exists(wal) for disk, wal in self.peers.values())
+    def is_in_whole_copy(self) -> bool:
+        """Return whether the witness was copied, and all voters can join the first election."""
+        return self.is_copied() and all(read_watermark(disk, wal, self.digest) for disk, wal in self.peers.values())
 
-    def decide_live_copy(self, witnessed: SyncWatermark, *, is_older: bool, is_damaged: bool) -> bool:
-        """Return whether a replica that lacks something goes on as part of a copy of a running cluster.
+    def decide_live_copy(self, witnessed: SyncWatermark, end: SyncWatermark | None) -> bool:
+        """Return whether the cluster was writing while it was copied. This replica's files end at `end`."""
+        differs = end is not None and end != witnessed
+        if not (differs or any(map(self._copy_if_older, self.peers)) or self._count_in_notes(witnessed)):
+            return False
+        self._tell_peers("together")
+        return True
 
-        Args:
-            witnessed: its own witness.
-            is_older: its files are behind that.
-            is_damaged: they lack more than the end of the log. Enough replicas for an election must be free of that,
-                or writes from before the copy could be lost.
-        """
-        if not self.is_copied() or self.count_voters_left() <= len(self.peers):
-            return False
-        if not (is_older or any(map(self._copy_if_older, self.peers)) or self._count_in_notes(witnessed)):
-            return False
-        of_peers = [mark for mark in map(self._witness_of, self.peers) if mark is not None]
-        self._write(self._note_path(self.replica), of_peers)
-        if not is_damaged:
-            return True
-        self._write(self._note_path(self.replica, "partial"), of_peers)  # first: a peer may be deciding too
+    def decide_damaged_copy(self, witnessed: SyncWatermark) -> bool:
+        """Return whether a damaged replica of a copy may vote, because enough others have all older writes."""
+        self._tell_peers("partial")  # first: a peer may be deciding too
         own = encode_watermark(witnessed, self.digest)
         return sum(own not in self._note_of(peer, "partial") for peer in self.peers) >= self.election_quorum
+
+    def _tell_peers(self, kind: str) -> None:
+        """Leave a note that holds for each peer until it has started, which changes its witness."""
+        of_peers = [mark for mark in map(self._witness_of, self.peers) if mark is not None]
+        self._write(self._note_path(self.replica, kind), of_peers)
 
     def note_loss(self, state: WalState) -> None:
         """Record that the replica starts as suspect, from this hard state."""

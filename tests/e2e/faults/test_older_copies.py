@@ -96,8 +96,11 @@ def test_copy_of_a_running_cluster_starts_and_survives_its_leader(private_home: 
         write()
         shutil.copy2(cluster.directory / "data/n1/wal/proof", copy / "data/n1/wal/proof")
         write()
+        cluster.checkpoint()
+        put_back(cluster.directory / "data/n3/checkpoints", copy / "data/n3/checkpoints")
         put_back(cluster.directory / "witness", copy / "witness")
-    assert "started from older copies" in z("-c", "copy", "up").stderr
+    warnings = z("-c", "copy", "up").stderr
+    assert "started from older copies" in warnings and "not restored" not in warnings
     z("-c", "copy", "kill", "leader")
     assert z("-c", "copy", "get", "k").stdout.strip() == "old"
 

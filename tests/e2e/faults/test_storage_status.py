@@ -12,6 +12,7 @@ import zcluster
 from tests.e2e.cli.commands import z
 from tests.e2e.judging import both_engines, state, wait_applied
 from tests.polling import until
+from zcluster.admin import lifecycle
 from zcluster.metrics.collect import collect
 
 pytestmark = pytest.mark.slow
@@ -76,6 +77,9 @@ def test_stalled_disk_is_a_problem_until_it_answers(tmp_path: Path, monkeypatch,
         samples = list(collect(cluster))
         assert max(sample.value for sample in samples if sample.metric == "zcluster_disk_wait_seconds") >= 1
         assert ("zcluster_state", ("degraded",), 1) in samples
+        told = []
+        lifecycle.up(str(cluster.directory), {}, progress=lambda event, facts: told.append(facts.get("text", "")))
+        assert any("has not finished a sync" in text for text in told)
         (tmp_path / "sitecustomize.py.stalled").unlink()
         until(lambda: not cluster.status()["open_problems"])
 

@@ -225,8 +225,7 @@ def live_copy(count, *, torn=(), damaged=(), current=()):
 def test_no_node_of_a_live_copy_waits_for_a_repair(faults):
     for order in permutations((1, 2, 3)):
         nodes = live_copy(3, **faults)
-        for number in order:
-            assert nodes.live(number) == ("current" if number in faults.get("current", ()) else "suspect")
+        assert [nodes.live(number) for number in order] == ["suspect"] * 3
 
 
 @pytest.mark.parametrize(("count", "damaged"), [(1, [1]), (3, [1, 2])])
@@ -236,20 +235,29 @@ def test_live_copy_with_a_damaged_majority_elects_no_leader(count, damaged):
         assert "repair" in [nodes.live(number) for number in order]
 
 
-def test_live_copy_does_not_wait_for_the_node_that_it_lacks():
+def test_older_nodes_of_a_copy_wait_for_a_node_whose_files_may_return():
     nodes = live_copy(3)
-    del nodes.disk.directories[str(nodes.spec.data_directory("n3") / "wal")]
     nodes.disk.lose(str(nodes.spec.data_directory("n3") / "wal" / "proof"))
-    assert [nodes.live(1), nodes.live(2)] == ["current"] * 2
+    assert [nodes.live(1), nodes.live(2)] == ["suspect"] * 2
 
 
-def test_damage_in_a_copy_of_a_stopped_cluster_is_repaired():
-    assert live_copy(3, current=[1, 2, 3], damaged=[2]).live(2) == "repair"
+def test_nodes_that_match_their_copied_witnesses_do_not_elect_without_the_third():
+    """It may have been copied later than they and all witnesses, and have applied more."""
+    nodes = live_copy(3, current=[1, 2, 3])
+    for number in (1, 2):
+        assert (nodes.live(number), nodes.found.older_copy) == ("suspect", False)
+
+
+def test_short_logs_are_damage_unless_the_cluster_was_writing():
+    nodes = live_copy(3, torn=[1, 2], current=[3])
+    assert [nodes.live(number) for number in (3, 1, 2)] == ["suspect", "suspect", "repair"]
 
 
 def test_copied_witness_counts_again_after_a_start():
     nodes = live_copy(3, current=[1, 2, 3])
-    assert nodes.live(2) == "current"
+    nodes.live(2)
+    nodes.copy = nodes.disk.copy(Random(0))
+    nodes.live(2)
     nodes.put_back(2)
     assert nodes.live(2) == "repair"
 

@@ -130,6 +130,7 @@ class SimulatedDisk:
         self._handles: dict[int, tuple[Inode, str]] = {}
         self._locks: dict[int, str] = {}
         self._next_handle = 3
+        self._left_over: set[Inode] = set()  # by the last `unpack`
 
     def paths(self, suffix: str) -> list[str]:
         return sorted(path for path in self.current if path.endswith(suffix))
@@ -241,6 +242,7 @@ class SimulatedDisk:
 
     def unpack(self, copy: SimulatedDisk, part: str) -> None:
         """Put the files of `copy` whose paths contain `part` over those that are here, as `tar x` does."""
+        self._left_over = set(self.current.values())
         for path in copy.paths(""):
             if part in path:
                 self._persist_names(path.rsplit("/", 1)[0])
@@ -349,7 +351,8 @@ class SimulatedDisk:
         return name in self.current or name in self.directories
 
     def origin(self, path: Path) -> FileOrigin:
-        return FileOrigin(1, self.current[str(path)].is_copied)
+        inode = self.current[str(path)]
+        return FileOrigin(1, inode.is_copied, 0 if inode in self._left_over else 1)
 
     def listdir(self, directory: Path) -> list[str]:
         name = str(directory)

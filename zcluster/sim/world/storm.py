@@ -305,17 +305,19 @@ class Storm(Faults):
             self._restart_harmed(node, fault, draw)
 
     def _copy_live(self, fault: Fault, draw: Random) -> None:
-        """Copy the running cluster file by file and its witnesses last, as `rsync` does. Then go on from that copy."""
+        """Copy the running cluster file by file, as `rsync` does. Then go on from that copy."""
         cluster, nodes = self._cluster, list(self._cluster.nodes.values())
         self._calm(fault, draw)
-        if self._operator.has_acted or self._loss_window is not None or not self._is_whole():
+        if self._operator.has_acted or not self._is_whole():
             return
         stable, lives = self._checkers.highest, cluster.lives()
         copies = {}
         for node in draw.sample(nodes, len(nodes)):
             copies[node.id] = node.disk.copy(draw)
             self._write_several(fault, draw)
-            if draw.random() < 0.4:  # the log is torn: its watermark is from a later moment
+            if (
+                draw.random() < 0.4 and self._loss_window is None
+            ):  # the log is torn: its watermark is from a later moment
                 copies[node.id].unpack(node.disk, f"/{WATERMARK}")
         written = max(core_of(life).log.last_index for life in lives)
         self._write_several(fault, draw)
