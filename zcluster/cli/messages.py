@@ -53,9 +53,11 @@ def messages(
         if seen is None:
             raise
         app.outcome = INTERRUPTED
-    if svg is not None:
-        write_text(svg, seen.svg())
-    app.show(f"\n{seen}" if command else str(seen))
+    try:
+        app.show(f"\n{seen}" if command else str(seen))
+    finally:  # also after `| head`
+        if svg is not None:
+            write_text(svg, seen.svg())
     if svg not in (None, STREAM):
         app.say(f"wrote the diagram to {svg}")
     app.emit({"cluster": cluster.name, "exit_code": app.outcome, **seen.to_json()})

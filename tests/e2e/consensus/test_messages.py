@@ -161,6 +161,9 @@ def test_paused_restarted_stalled_and_cut_nodes_record(tmp_path: Path, monkeypat
             gate.unlink()
             cluster.checkpoint()
             cluster.isolate(restarted)
+        with cluster.messages(settle=False) as later:
+            pass
+    assert "cut off from each other" in " ".join(str(later).split())
     assert [one for one in stalled.messages if one.receiver == paused and one.detail == "" and one.received_ms]
     for node in (paused, restarted):
         assert all(one.sent_ms is not None for one in seen.messages if one.sender == node and one.index)
@@ -224,6 +227,9 @@ def test_the_command_passes_on_the_output_and_the_exit_code(single: zcluster.Loc
     assert (first["kind"], first["from"], first["to"]) == ("Read", "clients", "n1")
     assert "Read" in ElementTree.parse(tmp_path / "a.svg").getroot().itertext()
     assert in_process(*options, "--for", "1ms").returncode == 0
+    (tmp_path / "b.svg").symlink_to("b.svg")
+    failed = in_process(*options[:3], "--svg", str(tmp_path / "b.svg"), "--for", "1ms")
+    assert failed.returncode and "syncs:" in failed.stdout
     for mistake in ([], ["--for", "1s", "true"], [str(tmp_path / "absent")]):
         assert in_process(*options, *mistake).returncode == 2
     assert pipes(single) == []

@@ -66,3 +66,19 @@ def test_a_long_diagram_says_what_it_leaves_out(nodes: int) -> None:
     diagram = Diagram(Settings(), roles, messages, [], [], False)
     for text in (diagram.text(), "".join(ElementTree.fromstring(diagram.svg()).itertext())):
         assert "3 more rows are not drawn" in text
+
+
+def test_repeats_share_a_row_until_the_network_changes() -> None:
+    messages = [Message("Prepare", "n1", "n2", time, time + 1, "arrived") for time in (1, 2, 3, 5)]
+    messages.append(Message("Prepare", "n1", "n2", None, 0, "arrived"))
+    roles = {"n1": "pre_candidate", "n2": "follower"}
+    diagram = Diagram(Settings(engine="paxos"), roles, messages, [Mark("heal", None, 4, detail="healed")], [], False)
+    assert [line.rpartition("  ")[2] for line in diagram.text().split("\n\n")[1].splitlines()[1:]] == [
+        "Prepare: read now, sent before n1 recorded",
+        "Prepare (3 times in 2 ms)",
+        "healed",
+        "Prepare",
+    ]
+    assert "messages: 5 Prepare" in diagram.text()
+    for said in ("n1 is asking", "Heartbeats are hidden", "A ballot is", "Pink", "Orange"):
+        assert said in diagram.svg()

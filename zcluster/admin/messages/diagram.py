@@ -10,7 +10,7 @@ import math
 import textwrap
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -27,6 +27,7 @@ COLUMN_WIDTH: Final = 6
 TIMES_RIGHT, COLUMNS_LEFT, COLUMNS_RIGHT, WORDS_LEFT = 68, 104, 372, 408
 
 BLUE, ORANGE, GREEN, PURPLE, PINK, GREY = range(6)
+KEY: Final = "Pink: clients. Purple: election. Blue: replication. Green: disk. Orange: fault, or not on disk."
 REPLICATION: Final = frozenset({"AppendRequest", "AppendReply", "Accept", "Accepted", "InstallSnapshot"})
 SIGNS: Final = {
     "sync": ("■", GREEN),
@@ -51,7 +52,7 @@ class _Row(NamedTuple):
 
 
 class Diagram:
-    """`roles` has each node's role at the beginning, or "down" or "paused"."""
+    """`roles` has each node's role at the beginning, or "down" or "paused". `faults` are the network's then."""
 
     def __init__(
         self,
@@ -61,6 +62,7 @@ class Diagram:
         marks: Sequence[Mark],
         warnings: Sequence[str],
         heartbeats: bool,
+        faults: Sequence[str] = (),
     ) -> None:
         self._engine = settings.engine
         self._is_paxos = settings.engine == words.PAXOS
@@ -71,9 +73,12 @@ class Diagram:
         self._title = f"{name}, {plural(len(roles), 'node')}, durability {settings.durability}"
         notable = [f"{node} is {self._role(role)}" for node, role in roles.items() if role != "follower"]
         self._beginning = f"At first, {', '.join(notable) or 'no node leads'}."
+        if faults:
+            self._beginning += f" The network already has faults: {'; '.join(faults)}."
+        self._notes = list(self._explain(messages, heartbeats))
         items: list[Message | Mark] = [*marks, *messages]
         items.sort(key=lambda item: item.at_ms)
-        rows = list(self._fold(items, heartbeats))
+        rows = list(_fold_repeats(self._fold(items, heartbeats)))
         self._rows = rows[:ROWS_MAX]
         self._times = [row.at_ms for row in self._rows]
         self._warnings = list(warnings)
@@ -106,7 +111,19 @@ class Diagram:
                 yield _Row(item.at_ms, item, text, states)
                 previous = item.kind
 
+    def _explain(self, messages: Sequence[Message], heartbeats: bool) -> Iterator[str]:
+        """Yield what the reader of a picture cannot tell from its rows."""
+        leader, follower = self._role("leader"), self._role("follower")
+        if not heartbeats and len(self._roles) > 1:
+            yield f"Heartbeats are hidden (--heartbeats draws them). They also tell the {follower}s of commits."
+        if len({one.receiver for one in messages if one.kind in ("AppendRequest", "Accept") and one.received_ms}) > 1:
+            yield f"The {leader} may send an entry later to {follower}s that its quorum does not need, to save work."
+        if self._is_paxos:
+            yield "A ballot is a round and its proposer's number: ballot 3.2 is round 3, begun by replica 2."
+
     def _role(self, role: str) -> str:
+        if role == "pre_candidate":
+            return "asking if it could win"
         return words.role_word(self._engine, role)
 
     def _span(self, item: Message | Mark) -> str:
@@ -122,6 +139,8 @@ class Diagram:
     def _message_words(self, message: Message) -> str:
         term = "" if message.term is None else words.term_phrase(self._engine, message.term)
         fate = {"arrived": "", "unknown": "no receipt"}.get(_fate(message), message.fate)
+        if message.sent_ms is None and message.sender != CLIENTS:
+            fate = f"read now, sent before {message.sender} recorded"
         facts = ", ".join(filter(None, [term, self._span(message), message.detail, fate]))
         return f"{message.kind}: {facts}" if facts else message.kind
 
@@ -205,9 +224,9 @@ class Diagram:
             elif item is not None:
                 picture.polyline(ORANGE, [(self._x(self._columns[1]) - 12, y), (COLUMNS_RIGHT + 12, y)])
         picture.baseline += 8
-        for total in self._totals:
-            picture.write(total)
-        return picture.finish("Purple: election. Blue: replication. Green: disk. Time runs down, not to scale.")
+        for paragraph in [*self._totals, *self._notes, "Time runs down, not to scale."]:
+            picture.write(paragraph)
+        return picture.finish(KEY)
 
     def _write_row(self, picture: Picture, row: _Row, *, is_shaded: bool) -> float:
         """Add a row's time, words and lifelines, and return its level."""
@@ -234,6 +253,26 @@ class Diagram:
             return levels[max(0, after - 1)]
         share = (at_ms - self._times[after - 1]) / (self._times[after] - self._times[after - 1])
         return levels[after - 1] + share * (levels[after] - levels[after - 1])
+
+
+def _fold_repeats(rows: Iterable[_Row]) -> Iterator[_Row]:
+    """Yield one row for equal messages between two nodes, unless a fault or a new candidacy lies between them."""
+    alike: dict[object, list[_Row]] = {}
+    faults = 0
+    candidacies: Counter[str | None] = Counter()
+    for number, row in enumerate(rows):
+        item = row.item
+        key: object = number
+        if isinstance(item, Mark):
+            faults += item.kind not in SIGNS and item.kind != "peer_exited"
+            candidacies[item.node] += item.detail == "pre_candidate"
+        elif item is not None and item.kind not in HEARTBEATS and CLIENTS not in (item.sender, item.receiver):
+            asker = item.receiver if item.kind in ("PreVoteReply", "TrialPromise") else item.sender
+            key = (item.sender, item.receiver, row.words, faults, candidacies[asker])
+        alike.setdefault(key, []).append(row)
+    for first, *repeats in alike.values():
+        more = f" ({len(repeats) + 1:,} times in {repeats[-1].at_ms - first.at_ms:,.0f} ms)" if repeats else ""
+        yield first._replace(words=first.words + more)
 
 
 def _total(heading: str, names: Sequence[str]) -> str:

@@ -19,11 +19,13 @@ from zcluster.admin.access import ANSWER_S, Access
 from zcluster.admin.messages import matching
 from zcluster.admin.messages.diagram import Diagram
 from zcluster.admin.messages.records import HEARTBEATS, Mark, Message
-from zcluster.base import wire
+from zcluster.base import problems, wire
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.errors import Conflict, NotRunning, NotSupported, StorageError
 from zcluster.guest.unfaked import os
 from zcluster.platform.clock import monotonic_ns
+from zcluster.status.network import describe_network, explain_network
+from zcluster.status.replies import FaultRule
 from zcluster.system import guests
 from zcluster.system.ask import ask
 from zcluster.system.message_notes import CLIENTS, PIPES, Note
@@ -73,6 +75,7 @@ class Messages:
         self._delay: Nanoseconds = 0  # the longest injected one, from node to node
         self._unrecorded: set[str] = set()
         self._roles: dict[str, str] = {}  # at the beginning
+        self._faults: list[str] = []  # of the network, at the beginning
         self._all: list[Message] = []
 
     def __enter__(self) -> Self:
@@ -94,6 +97,9 @@ class Messages:
             raise
         self._unrecorded.update(name for name, role in self._roles.items() if role == "up" and name not in statuses)
         self._roles.update({name: status["role"] for name, status in statuses.items()})
+        rules = {name: msgspec.convert(status.get("faults", []), list[FaultRule]) for name, status in statuses.items()}
+        names = list(self._roles)
+        self._faults = [problems.text(fault) for fault in explain_network(describe_network(names, rules), names)]
         self._earlier_event = events.recent(cluster.directory)[-1:]
         self._began = monotonic_ns()
         return self
@@ -135,7 +141,9 @@ class Messages:
         return self.svg()
 
     def _diagram(self) -> Diagram:
-        return Diagram(self._settings, self._roles, self._all, self.marks, self.warnings, self._heartbeats)
+        return Diagram(
+            self._settings, self._roles, self._all, self.marks, self.warnings, self._heartbeats, self._faults
+        )
 
     # -- the pipe -----------------------------------------------------------------------------------------------------
     def _open(self) -> None:
