@@ -18,7 +18,7 @@ def add_directory(directory: str) -> None:
 
     A file such as `queue.py` must not replace a standard module of the client. So the client is imported first, and
     the directory then goes behind the standard library, for the sake of the runners, which get this path. It stays in
-    front if it also has a module like `statistics.py`, which only the user's code can mean.
+    front if it also has a module like `statistics.py`, which only the user's code can mean, with a warning.
     """
     names: set[str] = set()
     with suppress(OSError):
@@ -33,6 +33,10 @@ def add_directory(directory: str) -> None:
         place = next((index + 1 for index, entry in enumerate(sys.path) if entry.endswith("lib-dynload")), 0)
     if directory not in sys.path[: place + 1]:
         sys.path.insert(place, directory)
+        if not place and (hiding := names & sys.modules.keys()):
+            paths = (os.path.join(directory, name) for name in sorted(hiding))
+            files = ", ".join(path if os.path.isdir(path) else f"{path}.py" for path in paths)
+            sys.stderr.write(f"warning: a standard module is hidden from tasks; rename {files}\n")
 
 
 def _is_namesake(directory: str, entry: str) -> bool:

@@ -49,7 +49,8 @@ def test_namesakes_of_standard_modules_do_no_harm(output_of: Callable[..., str],
 
 def test_namesake_that_zcluster_does_not_use_is_the_users(output_of: Callable[..., str], tmp_path: Path) -> None:
     (tmp_path / "statistics.py").write_text("def mean(): return 'mine'")
-    assert "mine" in output_of("submit statistics:mean")
+    output = output_of("submit statistics:mean")
+    assert "mine" in output and "queue.py" in output and "statistics.py" not in output
 
 
 @pytest.mark.parametrize("place", ["random.py:random", "queue:mine"])
