@@ -32,14 +32,16 @@ QUEUED_S: Final = 10.0
 class FunctionWork(NamedTuple):
     """Calls of `function(*arguments)`. `name` is its `module:function`.
 
-    On temporary clusters, `load_again` imports the function's module anew, in case that holds a client. `function` is
-    None if the import itself needs a cluster.
+    For temporary clusters, `function` is None until `prepare` has called `load`. `first_per_s` is the plain loop's
+    rate on the first of them, which has to do for the others if the module `keeps_client`.
     """
 
     name: str
     function: Callable[..., Any] | None
     arguments: tuple[Any, ...] = ()
-    load_again: Callable[[], Callable[..., Any]] | None = None
+    load: Callable[[str], Callable[..., Any]] | None = None
+    first_per_s: float = 0
+    keeps_client: bool = False
 
 
 class TaskRaised(Error):
@@ -79,13 +81,11 @@ def connecting_to(directory: str) -> Iterator[None]:
                 os.environ[name] = value
 
 
-def close_clients_of(directory: str) -> None:
-    """Close the clients that a function has kept. In the next round they would wait for a cluster that is gone."""
+def kept_clients(own: Any) -> list[Any]:
+    """Return the other open clients of the same cluster, which a function or its module has kept."""
     from zcluster.api import Client
 
-    for client in open_clients():
-        if isinstance(client, Client) and client.address == directory:
-            client.close()
+    return [one for one in open_clients() if isinstance(one, Client) and one is not own and one.address == own.address]
 
 
 def plain_rate(work: FunctionWork, seconds: float) -> float:
@@ -114,17 +114,24 @@ def plain_rate(work: FunctionWork, seconds: float) -> float:
     return successes / max(spent_s, 1e-9)
 
 
-def _loaded_with_plain_rate(work: FunctionWork, seconds: float) -> tuple[FunctionWork, float]:
-    """Return the work and its `plain_rate`. Import its module again if that has no usable client."""
+def prepare(client: Any, load: Load, work: FunctionWork) -> FunctionWork:
+    """Import the function while the first temporary cluster is up. Many a module cannot be imported twice."""
+    assert work.load is not None
+    with redirect_stdout(sys.stderr), connecting_to(client.address):
+        work = work._replace(function=work.load(work.name))
+    with _dropping_output(), connecting_to(client.address):
+        first_per_s = _plain_rate_or_first(work, load)
+    return work._replace(first_per_s=first_per_s, keeps_client=bool(kept_clients(client)))
+
+
+def _plain_rate_or_first(work: FunctionWork, load: Load) -> float:
+    """Measure the plain loop, unless it needs a client of the first cluster, or what the import has stored there."""
     try:
-        if work.function is not None:
-            return work, plain_rate(work, seconds)
-    except InvalidInput as refusal:
-        if work.load_again is None or not isinstance(refusal.__cause__, Error):
+        return work.first_per_s if work.keeps_client else plain_rate(work, min(PLAIN_S, load.duration_s / 4))
+    except InvalidInput:
+        if not work.first_per_s:
             raise
-    assert work.load_again is not None
-    work = work._replace(function=work.load_again())
-    return work, plain_rate(work, seconds)
+        return work.first_per_s
 
 
 def _start_runners(client: Any, work: FunctionWork, workers: int) -> int:
@@ -157,7 +164,7 @@ def run_function(client: Any, load: Load, work: FunctionWork, on_progress: OnPro
 
     workers = client.spec.settings.workers * client.spec.settings.nodes
     with _dropping_output(), connecting_to(client.address):
-        work, plain_per_s = _loaded_with_plain_rate(work, min(PLAIN_S, load.duration_s / 4))
+        plain_per_s = _plain_rate_or_first(work, load)
         call_bytes = _start_runners(client, work, workers)
         load = load.limited_to(max(2 * workers, min(int(QUEUED_S * plain_per_s), UNDER_WAY_BYTES_MAX // call_bytes)))
         load = replace(load, backlog_s=max(load.callers, load.under_way_max) / plain_per_s)

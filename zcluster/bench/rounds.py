@@ -22,13 +22,13 @@ import msgspec
 from zcluster.bench import balancing, variants
 from zcluster.bench.caveats import caveats_of
 from zcluster.bench.failover import Outage, kill_leader
-from zcluster.bench.function import close_clients_of
-from zcluster.bench.loops import OnProgress, Result, result_so_far
+from zcluster.bench.function import FunctionWork, kept_clients, prepare
+from zcluster.bench.loops import Load, OnProgress, Result, result_so_far
 from zcluster.bench.recorder import Summary
 from zcluster.bench.report import to_json
 from zcluster.bench.scratch import PRIVATE_PREFIX
 from zcluster.bench.timeline import Timeline, await_checkpoints, read_events, timeline_of
-from zcluster.bench.variants import Variant
+from zcluster.bench.variants import Variant, Work
 from zcluster.bench.workload import KvWork, run_kv_under
 from zcluster.errors import InvalidInput
 
@@ -188,15 +188,17 @@ def run_rounds(plan: Plan, measured: list[Measured], watcher: Watcher) -> None:
         Exception: The errors of starting a cluster. Failed requests are counted.
     """
     measured.extend(Measured(variant.label, variant.values, caveats=list(variant.caveats)) for variant in plan.variants)
+    works = {variant.label: variant.work for variant in plan.variants}
     turns = list(zip(plan.variants, measured, strict=True))
     for number in range(1, plan.rounds + 1):
         for variant, into in turns:
-            _run_round(plan, variant, into, watcher, watcher.starts(number, variant))
+            _run_round(plan, variant, works, into, watcher, watcher.starts(number, variant))
         turns.reverse()
 
 
-def _run_round(plan: Plan, variant: Variant, into: Measured, watcher: Watcher, on_progress: OnProgress) -> None:
-    load, work = variant.load, variant.work
+def _run_round(
+    plan: Plan, variant: Variant, works: dict[str, Work], into: Measured, watcher: Watcher, on_progress: OnProgress
+) -> None:
     with (
         variants.start_private(variant.settings) as cluster,
         cluster.connect() as client,
@@ -204,6 +206,10 @@ def _run_round(plan: Plan, variant: Variant, into: Measured, watcher: Watcher, o
     ):
         if variant.delay_ms:
             variants.delay_messages(cluster, variant.delay_ms)
+        _prepare_functions(client, variant.load, works)
+        load, work = variant.load, works[variant.label]
+        if isinstance(work, FunctionWork) and work.keeps_client and len(works) > 1 and not into.results:
+            into.caveats.append("the plain loop ran only on the first cluster, because its module keeps a client")
         if isinstance(work, KvWork):
             result = run_kv_under(PRIVATE_PREFIX, client, load, work, on_progress)
         else:
@@ -220,7 +226,16 @@ def _run_round(plan: Plan, variant: Variant, into: Measured, watcher: Watcher, o
             into.round_trips.append(balancing.run_round_trips(client, load))
         if result.kind == "tasks":
             into.policy_error = balancing.policy_error(cluster) or into.policy_error
-            close_clients_of(client.address)
+            for kept in kept_clients(client):  # in the next round, it would wait for a cluster that is gone
+                kept.close()
+
+
+def _prepare_functions(client: Any, load: Load, works: dict[str, Work]) -> None:
+    """Replace the functions of all variants by prepared ones. That happens once, on the first cluster."""
+    for work in works.values():
+        if isinstance(work, FunctionWork) and work.function is None:
+            alike = [label for label, other in works.items() if repr(other) == repr(work)]  # 1 is not 1.0 or True
+            works.update(dict.fromkeys(alike, prepare(client, load, work)))
 
 
 def to_json_of(measured: Measured) -> dict[str, Any]:

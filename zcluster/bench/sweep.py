@@ -251,6 +251,8 @@ def _knee_lines(steps: Sequence[Result]) -> list[str]:
         answer = f"about {saturation.throughput_per_s:,.0f}/s: {saturation_text(steps)}"
     if knee is None:
         return [answer, f"last  {_figures(peak)} (no knee: throughput was still rising)"]
+    if saturation is None:
+        return [answer, f"peak  {_figures(peak)} (no knee: throughput may still rise)"]
     lines = [answer, f"knee  {_figures(knee)} (the most throughput per latency)"]
     return lines if knee is peak else [*lines, f"peak  {_figures(peak)}"]
 

@@ -7,7 +7,7 @@ import json
 import math
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout
 from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
@@ -30,9 +30,8 @@ from zcluster.cli.shared.arguments import DURATION
 from zcluster.cli.shared.settings import Sourced, as_toml, gather, parse_value
 from zcluster.cli.submit import load_function, parse_argument
 from zcluster.config import ENGINES, NodeSpec, Settings, check_accept_quorum, find_directory, make_settings
-from zcluster.errors import InvalidInput, NotRunning
+from zcluster.errors import InvalidInput
 from zcluster.node.memory import default_quota
-from zcluster.shipping.setup import own_modules
 from zcluster.status.records import Capacity
 from zcluster.system.setting_changes import check_preferred
 
@@ -42,7 +41,6 @@ LOAD_OPTIONS: Final = (
     *("consistency", "batch", "function", "arg"),
 )
 VARIANTS_MAX: Final = 32
-NO_CLUSTER: Final = "/nonexistent/zcluster-bench"
 VARIED_LOAD: Final = Load(duration_s=2.0, warmup_s=0.5)
 """Clusters differ more than the seconds of one cluster do, so many short rounds tell more than a few long ones."""
 
@@ -120,6 +118,8 @@ def make_variants(kind: str, options: Options, choices: Mapping[str, Sequence[Ch
     configured = {name: sourced for name, sourced in _configured(options).items() if name not in choices}
     if "use_settings" in options:
         usual = {name: sourced.value for name, sourced in configured.items() if name != "archive"}
+        if kind == "tasks" and usual.get("workers") == 0:
+            raise InvalidInput(f"no task would run with workers = 0 in {configured['workers'].origin}; add --workers 1")
     variants = []
     labels: Counter[str] = Counter()
     for combination in itertools.product(*choices.values()):
@@ -135,8 +135,10 @@ def make_variants(kind: str, options: Options, choices: Mapping[str, Sequence[Ch
         work = fitted(work, load, own_options, settings)
         delay_ms = _checked_delay_ms(values.get("delay", 0), settings)
         variants.append(Variant(label, values, settings, load, work, delay_ms, _left_out(configured, settings)))
-    if "delay" in choices and all(each.settings.nodes == 1 or isinstance(each.work, OwnTasks) for each in variants):
-        raise InvalidInput("delay slows the replicas' messages, so it needs several nodes, and a load that uses data")
+    if "delay" in choices and any(isinstance(each.work, OwnTasks) for each in variants):
+        raise InvalidInput("delay slows only the replicas' messages; add a --function that uses data")
+    if "delay" in choices and all(each.settings.nodes == 1 for each in variants):
+        raise InvalidInput("delay slows the replicas' messages, so it needs several nodes; use --vary nodes=3")
     return variants
 
 
@@ -218,27 +220,14 @@ def _work(kind: str, options: Options) -> Work:
 
 
 def _function_work(options: Options) -> FunctionWork:
-    """Import --function. Its module reaches the running cluster if that is measured, and otherwise none yet."""
+    """Import --function for the running cluster. For temporary ones, that waits until the first of them is up."""
     ctx = click.get_current_context()
     name = options["function"]
-    earlier_modules = ctx.meta.setdefault("zcluster.bench.modules", set(sys.modules))
-
-    def load_again() -> Callable[..., Any]:
-        for module in own_modules.loaded().keys() - earlier_modules:
-            del sys.modules[module]
-        return load_function(name)
-
-    is_temporary = "vary" in options
-    directory = NO_CLUSTER if is_temporary else str(find_directory(ctx.ensure_object(App).name).absolute())
-    function = None
-    try:
-        with redirect_stdout(sys.stderr), connecting_to(directory):
-            function = load_function(name)
-    except InvalidInput as error:
-        if not is_temporary or not isinstance(error.__cause__, NotRunning):
-            raise
     arguments = tuple(map(parse_argument, options.get("arg", ())))
-    return FunctionWork(name, function, arguments, load_again if is_temporary else None)
+    if "vary" in options:
+        return FunctionWork(name, None, arguments, load_function)
+    with redirect_stdout(sys.stderr), connecting_to(str(find_directory(ctx.ensure_object(App).name).absolute())):
+        return FunctionWork(name, load_function(name), arguments)
 
 
 def fitted(work: Work, load: Load, options: Options, settings: Settings, capacities: Sequence[Capacity] = ()) -> Work:

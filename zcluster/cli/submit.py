@@ -35,6 +35,8 @@ def load_function(place: str) -> Callable[..., Any]:
     if module_name.endswith(".py") and not os.path.isfile(f"{module_name.replace('.', os.sep)}.py"):
         file = module_name
         module_name, directory = locate_module(file)
+        if "." in os.path.basename(file).removesuffix(".py"):
+            raise InvalidInput(f"{file} cannot be imported, because its name has a dot before .py; rename your file")
         add_directory(str(directory))
     try:
         found: Any = importlib.import_module(module_name)

@@ -15,8 +15,14 @@ from tests.polling import until
 from zcluster.bench.variants import start_private
 from zcluster.config import Settings
 
+AT_IMPORT = """import os
+open(f"imported-by-{os.getpid()}", "x").close()  # a second import fails
+client = zcluster.connect()
+client.kv.increment("visits")
+def connect(): return client
+"""
 MODULES = {
-    "at import": "client = zcluster.connect()\nclient.kv.increment('visits')\ndef connect(): return client",
+    "at import": AT_IMPORT,
     "kept": "import functools\n@functools.cache\ndef connect(): return zcluster.connect()",
     "lazy": "client = zcluster.LazyClient()\ndef connect(): return client",
 }

@@ -157,3 +157,7 @@ def test_ticks_enclose_what_is_shown(low: float, high: float) -> None:
 )
 def test_rising_or_falling_end_is_named(rates: list[int], said: str) -> None:
     assert said in summary_lines([Curve("", [step(2**power, rate) for power, rate in enumerate(rates)])])[0]
+
+
+def test_no_knee_is_printed_without_saturation() -> None:
+    assert "no knee" in summary_lines([Curve("", CURVE[:4])])[1]

@@ -194,7 +194,7 @@ def test_each_round_has_its_own_cluster_and_kills(run: Run, world: World) -> Non
         ("tasks --vary workers=1,0", "at least 1"),
         ("tasks --vary balance=random,best", "round_robin"),
         ("tasks --vary arg=1,2", "needs --function"),
-        ("tasks --vary workers=1,2 --function math:absent", "absent"),
+        ("tasks --vary delay=0,5ms --function os:getpid", "--vary nodes=3"),
         ("streams --vary batch=1,0", "batch must be"),
     ],
 )
@@ -389,3 +389,19 @@ def test_files_of_0_7_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch, name:
     found = json.loads(run("bench", "compare", old, "out.json", "--json").stdout)
     assert (found["alike"], len(found["runs"])) == (True, runs), found["differences"]
     assert run("bench", "compare", old, old, "--tolerance", "1%").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("--function math:absent", "has no 'absent'"),
+        ("--function work.v2.py:f", "rename your file"),
+        ("--use-settings", "no task would run with workers = 0 in"),
+    ],
+)
+@pytest.mark.usefixtures("work")
+def test_refusal_names_its_cause(run: Run, words: str, said: str) -> None:
+    Path("work.v2.py").touch()
+    Path("zcluster.toml").write_text("workers = 0")
+    done = run("bench", "tasks", "--vary=nodes=1", *words.split())
+    assert done.exit_code == 2 and said in done.stderr
