@@ -284,6 +284,7 @@ ARGUMENTS = {
     "backup": ["FILE"],
     "config": ["set", "leases_max", "5"],
     "kill": ["n1"],
+    "transfer": ["followers"],
     "put": ["k", "v"],
     "scale": ["3"],
     "del": ["--prefix", "p"],

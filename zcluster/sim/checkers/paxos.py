@@ -139,9 +139,13 @@ class PaxosCheckers(Checkers):
         return max((index for index, ballot in self.committed.items() if ballot <= term), default=0)
 
     def _is_committed(self, entry: Entry) -> bool:
-        """Compare values, since a chosen value may be held under any ballot."""
+        """Compare values, since a chosen value may be held under any ballot.
+
+        A disk may still know of a value that was chosen before a power cut. It counts until the slot is chosen again.
+        """
         written = self._written.get((entry.index, entry.epoch))
-        return written is not None and self._values.get(entry.index) == (written.kind, written.data)
+        chosen = self._values.get(entry.index, self._former_values.get(entry.index))
+        return written is not None and chosen == (written.kind, written.data)
 
     # -- messages -----------------------------------------------------------------------------------------------------
 
