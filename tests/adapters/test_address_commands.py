@@ -34,6 +34,7 @@ ARGUMENTS = {
     "actors end": "--all",
     "tasks cancel": "1",
     "scale": "3",
+    "messages": "--for 1s",
     "slow": "n1 5ms",
     "flaky": "n1 1%",
     "partition": "n1 n2",
