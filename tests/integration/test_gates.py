@@ -103,6 +103,7 @@ def test_help_of_the_tests_needs_no_set_up_and_lists_every_setting(tmp_path: Pat
     read = re.compile(r"environ(?:\.get\(|\[)\"(ZCLUSTER_TEST_[A-Z]+)\"")
     settings = {name for path in (ROOT / "tests").rglob("*.py") for name in read.findall(path.read_text())}
     settings.remove("ZCLUSTER_TEST_DYING")  # which the tests set for the processes they start
+    settings.remove("ZCLUSTER_TEST_MACHINE")  # likewise
     assert len(settings) >= 4
     assert settings <= set(re.findall(r"^    (ZCLUSTER_TEST_[A-Z]+)=", done.stdout, re.MULTILINE))
 
