@@ -634,7 +634,8 @@ class CheckpointTransfer:
             self._end_sending(life, to, outgoing, False)
             self._driver.poke(life)
         else:
-            self._world.after(transfer.SILENCE_MAX // 4, self._check_silence, life, to, outgoing)
+            left = outgoing.heard + transfer.SILENCE_MAX - self._driver.local_time(life.node)
+            self._world.after(left + MS, self._check_silence, life, to, outgoing)
 
     def _piece_arrived(
         self, sender: Life, to: ReplicaId, piece: transfer.Piece, data: bytes, outgoing: transfer.Outgoing
