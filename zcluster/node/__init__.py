@@ -24,7 +24,7 @@
       log_export        gives committed entries to an archive
       peers             addresses and deaths of peers, network faults
       observe           log lines, events, status
-      tap               notes messages and syncs, while somebody records them
+      tap               notes messages and syncs during a recording
       meter             counters for metrics
       catch_up          notices followers that do not catch up, for the status
     files               writes, reads, repairs and deletes the files that services own

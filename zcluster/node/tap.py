@@ -1,4 +1,4 @@
-"""Notes what enters and leaves a replica's loop, while somebody records its messages (`system.message_notes`).
+"""Notes a replica's messages and syncs during a recording (`system.message_notes`).
 
 The tap only observes, and never waits or raises. The server calls it only while `is_on`, except for `look`. A message
 is noted just before it is sent, and when the loop gets it, so injected faults lie between its two notes.

@@ -193,7 +193,7 @@ class Messages:
         return statuses
 
     def _wait_until_settled(self) -> None:
-        """Wait until a quorum has confirmed a leader anew, the others have its commits, and all have synced."""
+        """Wait until a quorum has confirmed a leader again, the others have its commits, and all have synced."""
         since = monotonic_ns()
         give_up = since + self._patience
         statuses: Statuses = {}

@@ -1,4 +1,4 @@
-"""What a recording consists of. Times are milliseconds since it began, on the clock that all nodes share."""
+"""A recording's messages and marks. Times are milliseconds since it began, on the clock that all nodes share."""
 
 from __future__ import annotations
 

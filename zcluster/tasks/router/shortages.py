@@ -1,4 +1,4 @@
-"""What follows when a worker returns a task because the system refuses it a process. Pure.
+"""The rules for a task that a worker returns because the system refuses it a process. Pure.
 
 The task has not started, so it uses no attempt.
 
