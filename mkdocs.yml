@@ -90,6 +90,7 @@ nav: # in the order of docs/README.md
       - docs/reference/etcd-and-nats.md
       - docs/reference/testing.md
       - docs/reference/faults.md
+      - docs/reference/benchmarking.md
       - docs/reference/your-process.md
   - Internals:
       - docs/internals/architecture.md
