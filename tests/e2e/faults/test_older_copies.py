@@ -127,6 +127,7 @@ def test_copy_over_newer_files_is_reported_and_can_be_restored(tmp_path: Path, c
     shutil.copytree(cluster.directory, tmp_path / "copy")
     lifecycle.up("default", {})
     z("put", "k", "new")
+    cluster.checkpoint()  # the newer file: on a slow disk, a stop gives up its own checkpoint
     cluster.down()
     shutil.copytree(tmp_path / "copy", cluster.directory, copy_function=copy_file, dirs_exist_ok=True)
     assert f"move {cluster.directory} away" in z("up").stderr
