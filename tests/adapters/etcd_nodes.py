@@ -51,6 +51,7 @@ class EtcdNodes:
         self.ports, peers = ports[:count], ports[count:]
         self.address = "etcd://" + ",".join(f"127.0.0.1:{port}" for port in self.ports) + files
         initial = ",".join(f"e{number}=http://127.0.0.1:{port}" for number, port in enumerate(peers))
+        self._addresses = [f"etcd://127.0.0.1:{port}{files}" for port in self.ports]
         self._directory = directory
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._commands = [
@@ -74,7 +75,11 @@ class EtcdNodes:
     def restart(self, number: int) -> None:
         """Returns when it takes part again."""
         self.start(number)
-        with self._connected(f"etcd://127.0.0.1:{self.ports[number]}") as client:
+        self.wait_caught_up(number)
+
+    def wait_caught_up(self, number: int) -> None:
+        """Wait until this node serves clients, and has applied every acknowledged write."""
+        with self._connected(self._addresses[number]) as client:
             client.kv.get("ready", timeout=60)
 
     def kill(self, number: int) -> None:
@@ -101,6 +106,8 @@ class EtcdNodes:
             self.start(number)
         try:
             self.wait_ready()
+            for number in range(len(self._commands)):  # a majority acknowledges writes before the last node has joined
+                self.wait_caught_up(number)
         except BaseException:
             self.close()
             raise

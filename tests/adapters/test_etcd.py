@@ -55,6 +55,7 @@ def test_nodes_that_die_one_after_the_other_lose_nothing(nodes: EtcdNodes) -> No
 def test_write_without_a_majority_is_known_not_to_be_applied(nodes: EtcdNodes) -> None:
     with zcluster.connect(nodes.address) as client:
         client.kv.put("k", b"1")
+        nodes.wait_caught_up(2)
         nodes.kill(0)
         nodes.kill(1)
         error: zcluster.Error | None = None
