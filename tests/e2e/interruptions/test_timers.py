@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from unittest.mock import patch
 
 import pytest
 
@@ -17,6 +18,8 @@ import zcluster
 from tests.depth import PACE_S, SEED, deep
 from tests.e2e.interruptions.calls import WAIT_S
 from tests.polling import until
+from zcluster.base import wire
+from zcluster.client.connection import ThreadConnection
 from zcluster.coordination import Lock
 
 pytestmark = pytest.mark.slow
@@ -183,6 +186,47 @@ def test_such_an_exception_leaves_no_lock_held_while_a_lane_is_opened(directory)
             if connection._lanes._opening or connection._lanes._calls_without > 0:  # portable mode gets no lane
                 break
     assert step > 10
+
+
+class LeakingLock:
+    """Raises once between the acquiring of `with lock` and its block, as Python 3.14 can."""
+
+    def __init__(self, lock, step):
+        self.lock = lock
+        self.steps_left = step
+        self.thread = threading.current_thread()
+
+    def __getattr__(self, name):
+        return getattr(self.lock, name)
+
+    def __enter__(self):
+        self.lock.acquire()
+        if threading.current_thread() is self.thread:
+            self.steps_left -= 1
+            if self.steps_left == 0:
+                raise TimeIsUpError
+
+    def __exit__(self, *error):
+        self.lock.release()
+
+
+def give_up_a_question(connection):
+    with patch.object(connection.channel, "send"), pytest.raises(zcluster.Timeout):
+        connection.ask(wire.FETCH, b"", 0, 0.01)
+
+
+@pytest.mark.parametrize("call", [give_up_a_question, ThreadConnection.close])
+def test_a_lock_that_python_leaks_is_released(directory, call):
+    for step in itertools.count(1):
+        with zcluster.connect(directory) as client:
+            connection = client.kv.backend._connected()
+            lock = LeakingLock(connection.channel.lock, step)
+            with patch.object(connection.channel, "lock", lock), suppress(TimeIsUpError):
+                call(connection)
+            assert not connection.channel.is_entered(), step
+        if lock.steps_left > 0:
+            break
+    assert step > 2
 
 
 def test_a_watch_says_so_if_such_an_exception_may_have_cost_it_changes(client, monkeypatch):
