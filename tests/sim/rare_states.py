@@ -15,7 +15,8 @@ from zcluster.node import start
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.snapshots import Checkpoints
 from zcluster.storage import recover, salvage
-from zcluster.storage.recover import Replay, _Recovery
+from zcluster.storage.recover import _Recovery
+from zcluster.storage.replay import Replay
 from zcluster.storage.witness import Witness
 
 BOTH = {

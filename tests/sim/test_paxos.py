@@ -24,7 +24,7 @@ from zcluster.sim.world.cluster import Cluster
 from zcluster.sim.world.generation import spec_of
 from zcluster.sim.world.network import Network
 from zcluster.sim.world.process import Options, core_of
-from zcluster.storage.recover import Replay
+from zcluster.storage.replay import Replay
 
 
 @pytest.mark.parametrize("first", (1, 130))

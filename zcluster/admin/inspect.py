@@ -41,12 +41,14 @@ from zcluster.status.inspection import (
 )
 from zcluster.status.replies import FileCheck, NodeReply, RouterReply, Task
 from zcluster.storage.backup_file import Progress
+from zcluster.storage.chain import assemble, newest_state
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints
 from zcluster.storage.checkpoint import verify as verify_checkpoint
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, FileDirectory, read_whole
 from zcluster.storage.record import WalState, cluster_digest
-from zcluster.storage.recover import CHECKPOINTS, WAL, Replay, assemble, newest_state
+from zcluster.storage.recover import CHECKPOINTS, WAL
+from zcluster.storage.replay import Replay
 from zcluster.storage.wal import parse_segment_name, read_segments, read_watermark
 from zcluster.system.ask import ask
 from zcluster.tasks.queries import CancelTask, GetAccounts, ListTasks, Query, ask_router

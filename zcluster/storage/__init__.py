@@ -14,6 +14,8 @@ and never drops any silently.
     checkpoint       checkpoint files: write, read, verify, prune, ship, receive
     files            immutable files that services own, such as stream segments: write, read, delete
     recover          a data directory: `open_store` creates or opens it, and says what it remembers
+    chain            finds the segments that form the log
+    replay           applies their records in order
     salvage          keeps the intact log behind damage that a checkpoint covers
     overlay          evidence that a copy was put over newer files
     witness          evidence outside the data directory, which shows that it is an older copy

@@ -10,7 +10,8 @@ from tests.unit.storage.stores import IDENTITY, ROOT, SEGMENT, Node, entry, meta
 from zcluster.base.types import KIND_CONFIG, NEVER, PAXOS, RAFT, Entry, Identity, StoredEntry, WriteBatch
 from zcluster.errors import Corrupt, StorageError
 from zcluster.storage import wal
-from zcluster.storage.recover import Replay, Store, open_store
+from zcluster.storage.recover import Store, open_store
+from zcluster.storage.replay import Replay
 from zcluster.storage.writer import InlineWriter
 
 

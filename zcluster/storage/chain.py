@@ -1,0 +1,167 @@
+"""The segments that form a log, found by following their links from the newest one back. `recover` has the rules."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from zcluster.base.types import (
+    Index,
+)
+from zcluster.errors import Corrupt
+from zcluster.storage import record
+from zcluster.storage.disk import Disk
+from zcluster.storage.policy import BUFFERED
+from zcluster.storage.record import SyncWatermark, WalState, later_state
+from zcluster.storage.wal import (
+    Segment,
+    SegmentHeader,
+)
+
+
+class Kept(msgspec.Struct, frozen=True):
+    """A segment of the chain and where its part of the chain ends."""
+
+    segment: Segment
+    header: SegmentHeader
+    end: int
+
+
+class Chain(msgspec.Struct):
+    """The usable log. kept: its segments, oldest first, without a gap.
+
+    damage: the worst that was found. lost: no checkpoint covers what it concerns, so that entries may be missing.
+    obsolete: readable segments before the first one in use, left by an interrupted trim.
+    aside: segments that must not be read again, damaged or cut off from the rest by damage.
+    """
+
+    kept: list[Kept] = msgspec.field(default_factory=list)
+    damage: Corrupt | None = None
+    lost: bool = False
+    obsolete: list[Segment] = msgspec.field(default_factory=list)
+    aside: list[Segment] = msgspec.field(default_factory=list)
+
+    @property
+    def floor(self) -> Index:
+        """Indices up to this one may be missing from the chain."""
+        return self.kept[0].header.floor if self.kept else 0
+
+
+def assemble(segments: list[Segment], covered: Index, directory: Path, watermark: SyncWatermark | None) -> Chain:
+    """Follow the links from the newest segment back.
+
+    Args:
+        segments: all there are, ascending by id, without a segment that was never begun at the end.
+        covered: index of the newest valid checkpoint; segments whose successor's floor is at or below it are not
+            needed, so damage there is reported but loses nothing.
+        watermark: what is known of the newest end from elsewhere.
+    """
+    chain = Chain()
+    pending = list(segments)
+    if watermark is not None and watermark.segment_id > (segments[-1].id if segments else 0):
+        chain.damage = Corrupt(directory, 0, f"segment {watermark.segment_id} of the log, the newest one, is missing")
+        chain.lost = True
+    while pending:
+        segment = pending.pop()
+        if not chain.kept:
+            _start_at(chain, segment, watermark)
+            continue
+        link = chain.kept[-1].header  # newest first until the end of this function
+        if link.previous_id == 0 or segment.id > link.previous_id:
+            chain.aside.append(segment)  # by a repair that was interrupted before it renamed them
+        elif segment.id == link.previous_id and _reaches(segment, link.previous_end):
+            assert segment.header is not None
+            chain.kept.append(Kept(segment, segment.header, link.previous_end))
+        elif link.floor > covered:
+            _cut_off(chain, _missing(directory, link, segment))
+            pending.append(segment)
+        elif segment.id == link.previous_id:
+            chain.damage = chain.damage or segment.corrupt()
+            chain.aside.append(segment)
+            chain.obsolete += pending
+            break
+        else:
+            chain.obsolete += [*pending, segment]
+            break
+    if chain.kept and chain.kept[-1].header.floor > covered:
+        _cut_off(chain, _missing(directory, chain.kept[-1].header, None))
+    chain.kept.reverse()
+    return chain
+
+
+def _start_at(chain: Chain, segment: Segment, watermark: SyncWatermark | None) -> None:
+    """Begin the chain with the valid part of `segment`, the newest one that may be usable."""
+    if _is_damaged(segment, watermark):
+        chain.damage = chain.damage or segment.corrupt()
+        chain.lost = True
+    if segment.header is None or segment.scan.last is None:
+        chain.aside.append(segment)
+    else:
+        chain.kept.append(Kept(segment, segment.header, segment.scan.end))
+
+
+def _is_damaged(segment: Segment, watermark: SyncWatermark | None) -> bool:
+    """Return whether the segment's own frames or the watermark prove that it lacks synced bytes."""
+    synced = watermark.end if watermark is not None and watermark.segment_id == segment.id else 0
+    return segment.header is None or segment.scan.damaged or segment.scan.end < synced
+
+
+def _reaches(segment: Segment, end: int) -> bool:
+    """Return whether a segment has a valid header, and an unbroken run of frames of which one ends at `end`."""
+    return segment.header is not None and segment.has_frame_end(end)
+
+
+def _cut_off(chain: Chain, damage: Corrupt) -> None:
+    """Set aside the segments kept so far, because they lie after a gap at which the log must end."""
+    chain.damage = damage
+    chain.lost = True
+    chain.aside += [kept.segment for kept in chain.kept]
+    chain.kept = []
+
+
+def _missing(directory: Path, link: SegmentHeader, found: Segment | None) -> Corrupt:
+    """Return the error for a gap before the segment with the header `link`. `found` is the next older segment."""
+    if found is not None and found.id == link.previous_id:
+        return found.corrupt()
+    if link.previous_id == 0:
+        return Corrupt(directory, 0, f"the checkpoint at {link.floor}, on which the log builds, is missing")
+    return Corrupt(directory, 0, f"segment {link.previous_id} of the log is missing, and no checkpoint covers it")
+
+
+def newest_state(segments: list[Segment], watermark: SyncWatermark | None) -> WalState | None:
+    """Return the later of two hard states: the watermark's, and that of the newest segment's last readable frame.
+
+    Returns:
+        None if neither exists. The newest state may then be lost, whatever older segments say.
+    """
+    frame = segments[-1].newest_frame() if segments else None
+    if frame is not None and watermark is not None:
+        return later_state(frame.state, watermark.state)
+    if watermark is not None:
+        return watermark.state
+    if frame is not None:
+        return frame.state
+    return None
+
+
+def began_early(disk: Disk, segment: Segment) -> bool:
+    """Return whether buffered writes began this segment, and no frame shows that its predecessor was synced since."""
+    newest = segment.newest_frame()
+    if segment.scan.last is None or newest is None or newest.synced:
+        return False
+    start, end = segment.scan.starts[0], segment.scan.ends[0]
+    first = next(record.decode_records(segment.path, disk.read(segment.path), start, end), None)
+    if first is None or first[0] != record.MARK:
+        return False
+    _, kind, _, _, body = first
+    return kind == record.MARK_START and record.decode_start(segment.path, start, body).durability.startswith(BUFFERED)
+
+
+def follows_torn_tail(disk: Disk, segments: list[Segment], watermark: SyncWatermark | None) -> bool:
+    """Return whether the newest segment survived a power cut that took the unsynced end of its predecessor."""
+    link = segments[-1].header
+    if link is None or len(segments) < 2 or segments[-2].id != link.previous_id:
+        return False
+    is_torn = not _reaches(segments[-2], link.previous_end) and not _is_damaged(segments[-2], watermark)
+    return is_torn and began_early(disk, segments[-1])
