@@ -384,10 +384,6 @@ class Wal:
         return self._segments
 
     @property
-    def segment_count(self) -> int:
-        return len(self._segments)
-
-    @property
     def active_path(self) -> Path:
         return self._segments[-1].path if self._segments else self.directory
 

@@ -39,7 +39,6 @@ class StreamBackend(ABC):
         unsupported: The message of the latest of those refusals, if it was NotSupported.
         appends_several: Whether one `append` takes more than one record.
         appends_in_transactions: Whether an append can be part of a transaction of the store.
-        has_until_consumed: Whether retention can wait for the consumer groups.
         is_restored_apart: Whether a stream can go back to an older copy while the store keeps its groups' offsets.
     """
 
@@ -48,7 +47,6 @@ class StreamBackend(ABC):
     unsupported = ""
     appends_several = True
     appends_in_transactions = True
-    has_until_consumed = True
     is_restored_apart = False
 
     def check_record_size(self, size_bytes: int) -> None:

@@ -89,7 +89,7 @@ def test_segment_stays_while_any_of_its_entries_is_wanted() -> None:
     for number in [*range(1, 30), 500, *range(30, 90)]:
         wal.append([puts(number)])
     assert wal.trim(500) <= 1
-    assert wal.segment_count >= 2
+    assert len(wal.segments) >= 2
 
 
 def test_only_few_spares_are_kept() -> None:

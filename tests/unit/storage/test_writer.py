@@ -351,7 +351,7 @@ def test_trimming_is_done_by_helper_in_order() -> None:
     writer = Writer(wal, "fsync", lambda: None)
     for seq in range(1, 200):
         write(writer, put(seq))
-    count = wal.segment_count
+    count = len(wal.segments)
     writer.trim(lambda: 150)
     writer.close(clean=True)
     assert 1 < len(segments(disk)) < count

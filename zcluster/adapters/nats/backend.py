@@ -31,7 +31,6 @@ class NatsBackend(StreamBackend):
 
     appends_several = False
     appends_in_transactions = False
-    has_until_consumed = False
     is_restored_apart = True
 
     def __init__(self, connection: Connection, run: Callable[[Work[Any]], object]) -> None:
