@@ -12,7 +12,7 @@ import heapq
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
-from zcluster.config import AUTO_BALANCE, NAMED_BALANCERS
+from zcluster.config import AUTO_BALANCE
 
 if TYPE_CHECKING:
     import random
@@ -167,9 +167,12 @@ class LeastLoaded:
         return None
 
 
-POLICIES: Final[dict[str, Callable[[random.Random], Policy]]] = dict(
-    zip(NAMED_BALANCERS, (RoundRobin, Random, LeastLoaded, PowerOfTwo), strict=True)
-)
+POLICIES: Final[dict[str, Callable[[random.Random], Policy]]] = {
+    "round_robin": RoundRobin,
+    "random": Random,
+    "least_loaded": LeastLoaded,
+    "power_of_two": PowerOfTwo,
+}
 
 
 def make_policy(name: str, rng: random.Random) -> Policy:
