@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from zcluster.archive.reading import Tell
 from zcluster.base.operations import TABLE
 from zcluster.base.types import MS
-from zcluster.base.wire import OP_TTL, TTL_MS_MIN
+from zcluster.base.wire import KEY_IS_LEASED, OP_TTL, TTL_MS_MIN
 from zcluster.client.kv.blocking import KV
 from zcluster.client.kv.operations import Versioned
 from zcluster.client.kv.transaction import Transaction
@@ -142,7 +142,7 @@ class KeyRestore:
         try:
             is_written = bool(self._transaction(batch).commit(self._timeout))
         except InvalidInput as error:
-            is_leased = "as long as its lease" in str(error)
+            is_leased = KEY_IS_LEASED in str(error)
             if not is_leased:
                 raise
         if is_written:

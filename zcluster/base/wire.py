@@ -133,6 +133,10 @@ E_NO_SCAN: Final = 10  # this replica does not hold the revision of that listing
 E_DAMAGED: Final = 11  # the data lie in a file of which no node has an intact copy
 E_CONFLICT: Final = 12  # the state is not what the operation expects; nothing was changed
 
+# Clients recognise two errors by how their texts begin. Sessions store those texts, so they must not change.
+STORE_IS_FULL: Final = "the store is full"
+KEY_IS_LEASED: Final = "the key lives as long as its lease"
+
 TTL_MS_MIN: Final = 100
 TTL_MS_MAX: Final = 30 * 24 * 3600 * 1000
 

@@ -25,6 +25,7 @@ from zcluster.gateway.memory import SMALL_BYTES
 from zcluster.gateway.problems import Problem, ProblemBody, invalid, public_text
 from zcluster.gateway.sending import ABORT, send_counted, send_message
 from zcluster.gateway.values import Arguments, Input
+from zcluster.services.backend import missing_method_text
 from zcluster.services.http_calls import (
     JSON_BYTES_MAX,
     TEXT_LENGTH_MAX,
@@ -370,7 +371,7 @@ def _problem(
             return error
         if isinstance(error, errors.ActorDied):
             return Problem(502, "ActorDied", f"a replica of {name!r} has died during the call", "unknown")
-    if isinstance(error, AttributeError) and f"has no method {method!r}" in str(error):
+    if isinstance(error, AttributeError) and missing_method_text(method) in str(error):
         return _no_method(name, method)
     failure = describe(error)
     if failure.status_code:

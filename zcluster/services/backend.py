@@ -272,5 +272,10 @@ class ServiceBackend(Protocol):
         """Return a launcher. This starts nothing."""
 
 
+def missing_method_text(method: str) -> str:
+    """Return the words by which the gateway recognises `no_such_method`, also from a replica of an earlier release."""
+    return f"has no method {method!r}"
+
+
 def no_such_method(service: str, method: str, methods: Iterable[str]) -> AttributeError:
-    return AttributeError(f"the service {service} has no method {method!r}; it has: {', '.join(sorted(methods))}")
+    return AttributeError(f"the service {service} {missing_method_text(method)}; it has: {', '.join(sorted(methods))}")

@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
+from zcluster.base.wire import STORE_IS_FULL
 from zcluster.coordination.steps import EitherKV, Steps
 from zcluster.errors import Busy, Error, LimitReached, TooLarge
 from zcluster.jobs.calls import leftovers
@@ -97,7 +98,7 @@ class _Survey(NamedTuple):
 
 def is_store_full(refusal: LimitReached) -> bool:
     """Return whether a write was refused by the quota, and not by another limit."""
-    return str(refusal).startswith("the store is full")
+    return str(refusal).startswith(STORE_IS_FULL)
 
 
 def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T]:

@@ -10,6 +10,7 @@ from zcluster.base.wire import (
     E_BAD_ARGUMENTS,
     E_LIMIT,
     E_NO_LEASE,
+    KEY_IS_LEASED,
     OP_IDLE,
     TTL_MS_MAX,
     TTL_MS_MIN,
@@ -140,7 +141,7 @@ class ExpiryOperations:
         if owner is None and ttl_ms is None:
             return [E_BAD_ARGUMENTS, "the key has no ttl to start again; give it one: renew(key, ttl=SECONDS)"]
         if owner not in (None, OWN):
-            return [E_BAD_ARGUMENTS, "the key lives as long as its lease; to give it a ttl instead, put it with one"]
+            return [E_BAD_ARGUMENTS, f"{KEY_IS_LEASED}; to give it a ttl instead, put it with one"]
         if owner is None:
             refused = self._no_more_ttls()
             if refused:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
-from zcluster.base.wire import E_LIMIT
+from zcluster.base.wire import E_LIMIT, STORE_IS_FULL
 from zcluster.machines.kv.history import REVISION_BYTES
 from zcluster.machines.kv.limits import how_to_raise
 
@@ -43,6 +43,6 @@ class Quota:
         advice = advice or ", or stop the cluster and start it with a higher quota_bytes (up --quota-bytes)"
         return [
             E_LIMIT,
-            f"the store is full: it holds {self.size_bytes:,} bytes, this write adds {growth_bytes:,}, and the quota "
+            f"{STORE_IS_FULL}: it holds {self.size_bytes:,} bytes, this write adds {growth_bytes:,}, and the quota "
             f"is {self.quota_bytes:,}. Nothing was changed. Delete keys{advice}",
         ]
