@@ -97,19 +97,13 @@ def up(
     settings_given = _with_archive(directory, settings_given, data)
     created = _create_if_new(name, directory, settings_given)
     changes = []
-    control = Control(directory)
     tell = progress or (lambda event, facts: None)
 
     def warn(text: str) -> None:
         tell("warning", {"text": text})
 
     try:
-        if data is None:
-            read_addresses(load_spec(directory))  # no cluster is ready without them
-            found = control.running() or not control.start_stopped(settings_given)
-        else:
-            _restart_with_data(control, settings_given, data)
-            found = False
+        found = _find_or_start(directory, settings_given, data)
         if found:
             changes = _changes_while_running(load_spec(directory), settings_given)
         tell("found" if found else "started", {"created": created})
@@ -125,16 +119,30 @@ def up(
     _warn_of_stall(healthy, warn)
     loading = [] if created or is_empty(healthy) else _wait_for_store(cluster, give_up, tell)
     _apply(cluster, {setting: settings_given[setting] for setting in changes}, warn)
-    if settings_given.get("gateway") and found and not guests.is_guest(directory):
-        start_gateway(cluster.control)
-    if cluster.spec.settings.gateway:
-        status["gateway"] = plain(wait_gateway(cluster.control, must_serve="gateway" in settings_given))
-    else:
-        status["gateway"] = None
+    status["gateway"] = _serve_gateway(cluster, settings_given, found=found)
     report = up_report(status, seconds=monotonic() - began, found=found, created=created)
     report["gateway_changed"] = any(setting in changes for setting in GATEWAY_SETTINGS)
     report |= {"archive": cluster.spec.settings.archive or None, "archive_changed": changes_archive}
     return cluster, {**report, "ready": not loading, "loading": loading, "started": [], "resumed": [], **changed}
+
+
+def _find_or_start(directory: Path, settings_given: Mapping[str, Any], data: Addresses | None) -> bool:
+    """Start or restart a cluster if that is needed. Return whether it was running, and was left as it is."""
+    control = Control(directory)
+    if data is not None:
+        _restart_with_data(control, settings_given, data)
+        return False
+    read_addresses(load_spec(directory))  # no cluster is ready without them
+    return control.running() or not control.start_stopped(settings_given)
+
+
+def _serve_gateway(cluster: Cluster, settings_given: Mapping[str, Any], *, found: bool) -> Any:
+    """Wait for the gateway and return its status for JSON, or None if there is none. Start it if it was asked for."""
+    if settings_given.get("gateway") and found and not guests.is_guest(cluster.directory):
+        start_gateway(cluster.control)
+    if not cluster.spec.settings.gateway:
+        return None
+    return plain(wait_gateway(cluster.control, must_serve="gateway" in settings_given))
 
 
 def _warn_of_stall(status: Status, warn: Warn) -> None:
