@@ -56,13 +56,14 @@ def show(app: App, origin: bool, config_file: Path | None) -> None:
     settings = with_defaults(gather({}, config_file=config_file))
     warn_of_misspelt_variables(app)
     app.emit({"settings": {k: {"value": s.value, "origin": s.origin} for k, s in settings.items()}})
+    different = [name for name, value in cluster_settings(app).items() if value != settings[name].value]
+    if different:
+        app.say("these are the settings that a new cluster would get")
+        app.say(f'cluster "{app.name}" has other values of {", ".join(different)}; see: {app.command} config get')
     assignments = [f"{key} = {as_toml(sourced.value)}" for key, sourced in settings.items()]
     longest = max(map(len, assignments))
     for assignment, sourced in zip(assignments, settings.values(), strict=True):
         app.show(f"{assignment:<{longest}}  # {sourced.origin}" if origin else assignment)
-    different = [name for name, value in cluster_settings(app).items() if value != settings[name].value]
-    if different:
-        app.say(f'cluster "{app.name}" has other values of {", ".join(different)}; see: {app.command} config get')
 
 
 def _complete_setting(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:

@@ -159,6 +159,16 @@ def test_config_show_origins(run: Run, here: Path) -> None:
     assert settings["nodes"] == {"value": 5, "origin": str(here)}
 
 
+def test_config_show_says_first_that_a_cluster_has_other_settings(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    without_cluster = run("config", "show")
+    monkeypatch.setattr("zcluster.cli.config.cluster_settings", lambda app: {"engine": "paxos", "nodes": 3})
+    shown = run("config", "show")
+    whose, advice, *_ = shown.output.splitlines()
+    assert whose == "these are the settings that a new cluster would get"
+    assert "other values of engine;" in advice and advice.endswith("config get")
+    assert shown.stdout == without_cluster.output
+
+
 def test_sizes_have_units(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("zcluster.toml").write_text('quota_bytes = "1.5G"')
     monkeypatch.setenv("ZCLUSTER_VALUE_BYTES_MAX", "2MiB")
