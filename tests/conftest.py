@@ -16,7 +16,15 @@ import pytest
 from _pytest.assertion.rewrite import AssertionRewritingHook
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.costs", "tests.depth", "tests.hangs", "tests.isolation", "tests.quick", "tests.skips"]
+pytest_plugins = [
+    "tests.costs",
+    "tests.depth",
+    "tests.hangs",
+    "tests.isolation",
+    "tests.parallel",
+    "tests.quick",
+    "tests.skips",
+]
 collect_ignore = ["libraries"]  # unless it is named, as by `bin/test --libraries`
 
 # A shell's background jobs ignore SIGINT, and nohup ignores SIGHUP. The processes that tests signal would inherit that.
