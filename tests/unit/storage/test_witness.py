@@ -73,17 +73,21 @@ def test_older_nodes_decide_alike_in_any_order(count, older, outcome):
         assert [nodes.live(number) for number in order] == [outcome] * older
 
 
+def install_sample(nodes, sample_name):
+    for path in nodes.disk.paths(""):
+        if "/witness/" in path:
+            nodes.disk.lose(path)
+    sample = json.loads((Path(__file__).parents[2] / "data" / sample_name).read_text())
+    for name, content in sample.items():
+        replace_file(nodes.disk, nodes.spec.path / "witness" / name, [bytes.fromhex(content)])
+
+
 def test_stored_witnesses_of_format_1_complete_a_rollback():
     """The sample was taken when all three nodes had been put back, and n1 had started."""
     nodes = Nodes(3)
     nodes.put_back(1, 2, 3)
     nodes.live(1)
-    for path in nodes.disk.paths(""):
-        if "/witness/" in path:
-            nodes.disk.lose(path)
-    sample = json.loads((Path(__file__).parents[2] / "data" / "witness-format-1.json").read_text())
-    for name, content in sample.items():
-        replace_file(nodes.disk, nodes.spec.path / "witness" / name, [bytes.fromhex(content)])
+    install_sample(nodes, "witness-format-1.json")
     assert [nodes.live(2), nodes.live(3)] == ["suspect"] * 2
     nodes.put_back(1)
     with pytest.raises(start.DataLost):
@@ -233,6 +237,20 @@ def test_live_copy_with_a_damaged_majority_elects_no_leader(count, damaged):
     for order in permutations(range(1, count + 1)):
         nodes = live_copy(count, damaged=damaged)
         assert "repair" in [nodes.live(number) for number in order]
+
+
+@pytest.mark.parametrize(("has_note", "outcome"), [(True, "repair"), (False, "suspect")])
+def test_stored_note_of_a_damaged_copy_keeps_a_second_one_from_voting(has_note, outcome):
+    """The sample was taken when n1 had started. Its witnesses hold the inode number of the simulated disk."""
+    nodes = live_copy(3, damaged=[1, 2])
+    nodes.live(1)
+    install_sample(nodes, "witness-with-inodes.json")
+    witness = start.witness_for(nodes.spec, "n2", lambda name: nodes.disk)
+    assert not witness.is_copied()
+    if not has_note:
+        nodes.disk.lose(str(witness.directory / "1.partial"))
+    nodes.disk.unpack(nodes.disk.copy(Random(0)), "/witness/")
+    assert nodes.live(2) == outcome
 
 
 def test_older_nodes_of_a_copy_wait_for_a_node_whose_files_may_return():
