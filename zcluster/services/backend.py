@@ -29,6 +29,7 @@ program = ""
 """In a replica: `ServiceRecord.program` of its keeper."""
 _number: int | None = None
 
+IdleState = Literal["paused", "running"]
 Question = Literal["now", "when called", "retire", "drain"]
 """A replica answers a probe at once, except that "when called" waits for a call.
 
@@ -189,6 +190,9 @@ class ReplicaRef(Protocol):
 
     def probe(self, question: Question) -> Future[Reading]:
         """Ask for a reading. The answer waits for the constructor, and is ActorDied if the replica is dead."""
+
+    def idle_state(self) -> IdleState | None:
+        """Return the state of a replica that is known to have no call, without asking it. Otherwise return None."""
 
     def end(self, cause: str) -> None:
         """End the replica, and wait for that.

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zcluster import platform
 from zcluster.actors import control
 from zcluster.actors.cluster import ClusterRef
 from zcluster.actors.future import CallFuture
@@ -17,7 +19,7 @@ from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import ActorDied, Error, Timeout
 from zcluster.services import gauge
-from zcluster.services.backend import PROBE, Blueprint, Question, Reading
+from zcluster.services.backend import PROBE, Blueprint, IdleState, Question, Reading
 from zcluster.services.gauge import HANDED_BACK, GaugeFile
 from zcluster.services.routing import RoutedCall, Target
 from zcluster.shipping.program import Program
@@ -235,6 +237,15 @@ class ClusterReplica:
 
     def probe(self, question: Question) -> Future[Reading]:
         return self._actor.call(PROBE, (question,), {"detailed": True})
+
+    def idle_state(self) -> IdleState | None:
+        with suppress(Error, OSError):
+            spec = self._actor.find_cluster()
+            record = control.read(spec, self.address)
+            if record is not None and record.worker_process is not None and not ReplicaGauge(spec, self.address).load():
+                worker = platform.read_stat(record.worker_process.pid)
+                return "paused" if worker is not None and worker.paused else "running"
+        return None
 
     def end(self, cause: str) -> None:
         control.end(self._actor.find_cluster(), self.address, cause)

@@ -50,6 +50,8 @@ DRAIN_S: Final = 10.0
 PROGRESS_S: Final = 5.0
 SILENT_S: Final = 60.0
 """A replica that has not answered a probe for this long is a problem."""
+RESUME_S: Final = 2.0
+"""An idle replica gets this much longer than its timeout to answer, because a pause may just have ended."""
 STEADY_S: Final = 10.0
 """Failures count as a series until a replica has lasted this long."""
 SERIES: Final = 3
@@ -79,6 +81,7 @@ class _Replica:
         self.probe: Future[Reading] | None = None
         self.reading: Reading | None = None
         self.mean_load = 0.0
+        self.answer_by: float | None = None  # the end of RESUME_S
         self.is_closed = False  # it has confirmed that it begins no more calls from outside its release
 
     @property
@@ -286,8 +289,21 @@ class Keeper(Part):
                     self._on_failure(replica, *_explain(error, self._service.name))
             elif replica.state == "launched" and 0 < limit_s < now - replica.since:
                 self._on_failure(replica, f"its constructor has not returned within start_timeout={limit_s:g} s")
-            elif replica.state != "launched" and 0 < self._service.timeout_s < self._silence_s(replica, now):
+            elif replica.state != "launched" and self._is_overdue(replica, now):
                 self._on_failure(replica, f"a call has run for more than timeout={self._service.timeout_s:g} s")
+
+    def _is_overdue(self, replica: _Replica, now: float) -> bool:
+        """Return whether a replica has been silent for too long. An idle one may be paused until a call needs it."""
+        if not 0 < self._service.timeout_s < self._silence_s(replica, now):
+            return False
+        state = replica.reference.idle_state()
+        if state is None or replica.state == "draining" or self._is_draining:
+            return True
+        if state == "paused":
+            replica.answer_by = None
+            return any(key.startswith(f"{replica.reference.address}/") for key in self._reports)
+        replica.answer_by = replica.answer_by or now + RESUME_S
+        return now > replica.answer_by
 
     def _silence_s(self, replica: _Replica, now: float) -> float:
         """Return for how long a probe is overdue. Compiled code that holds the interpreter's lock delays it."""
@@ -299,6 +315,7 @@ class Keeper(Part):
         """Update a replica's state and load from its answer. End it if it has drained, or a call has run too long."""
         previous = replica.reading
         replica.reading = reading
+        replica.answer_by = None
         if previous is None:
             replica.state = "ready"
             replica.since = now

@@ -3,7 +3,8 @@
     zcluster/services/replicas/KEEPER   ServiceRecord; changes only when callers must know
                       figures/KEEPER    ServiceFigures
                       waiting/NAME/ID   the number of calls that wait in one process, as decimal text. For calls within
-                                        a retired release, ID begins with its program and a slash
+                                        a retired release, ID begins with its program and a slash. For calls that a
+                                        replica has left unread, it begins with that replica's address and a slash
                       waiting/NAME/ID   or MethodCounts by name, of calls that ended in their caller; a new ID each time
 
 During a deploy a service has several keepers, and that of a killed program lingers until its lease ends. `current`

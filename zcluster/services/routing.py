@@ -53,6 +53,7 @@ LINGER_S: Final = 1.0
 """Rebalancing continues this long after the last call that needs it, so a series of calls starts only one thread."""
 REPORT_S: Final = 0.5
 REPORT_TTL_S: Final = 2.0
+UNREAD_NS: Final = 250_000_000
 STORE_S: Final = 2.0
 UNKNOWN_S: Final = 2.0
 """How long a call waits for a service that is not deployed at all."""
@@ -403,6 +404,17 @@ class Route:
             return f"{prefix}{self.record.program}/{process_id}"
         return prefix + process_id
 
+    def unread_calls(self, process_id: str) -> dict[str, int]:
+        """Count the calls that an idle replica has left unread, as a paused one does, by the key of their report."""
+        sent_before = monotonic_ns() - UNREAD_NS
+        counts = {}
+        for target in self._targets:
+            oldest = [next(iter(sent)) for sent in target.sent.values() if sent]
+            is_idle = target.gauge is not None and not target.gauge.load()
+            if is_idle and any(call.sent_at_ns < sent_before and call.is_queued() for call in oldest):
+                counts[f"{records.waiting_prefix(self.name)}{target.address}/{process_id}"] = target.unanswered
+        return counts
+
     def has_replica(self) -> bool:
         return any(target.gauge is not None for target in self._targets)
 
@@ -538,6 +550,8 @@ class Routes:
         def should_stop() -> bool:
             with self.lock:
                 is_starved = any(route.waiting_count and not route.has_replica() for route in self._routes.values())
+                if self._unread_calls():
+                    self.watch_waiting()
             return self._is_unused() or (is_starved and monotonic() - began > CHECK_S)
 
         return steps.Change(records.REPLICAS, revision, stop=should_stop)
@@ -558,6 +572,9 @@ class Routes:
             _start_thread(self._watch_waiting, "zcluster-waiting-calls")
             self._is_watching = True
 
+    def _unread_calls(self) -> dict[str, int]:
+        return {key: count for route in self._routes.values() for key, count in route.unread_calls(self._id).items()}
+
     def _watch_waiting(self) -> None:
         """Check and rebalance the routes, and report their waiting calls, until nothing is left to look after."""
         reported_at: dict[str, float] = {}
@@ -573,7 +590,8 @@ class Routes:
                     if route.rebalance():
                         rebalance_until = now + LINGER_S
                 has_news = self.store_error is None and any(route.unserved for route in self._routes.values())
-                if not routes and not has_news and not is_first and now >= rebalance_until:
+                unread = self._unread_calls()
+                if not routes and not unread and not has_news and not is_first and now >= rebalance_until:
                     self._is_watching = False
                     return
                 backlog = {
@@ -581,7 +599,7 @@ class Routes:
                     for route in routes
                     if route.waiting_count and route.record is not None and not (is_first and route.has_replica())
                 }
-            for key, count in backlog.items():
+            for key, count in (backlog | unread).items():
                 is_due = now >= reported_at.get(key, 0.0) + REPORT_S
                 if self.is_current and is_due and self._report(key, b"%d" % count):
                     reported_at[key] = now

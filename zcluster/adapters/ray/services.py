@@ -173,6 +173,9 @@ class RayReplicaRef:
         self._is_draining |= question == "drain"
         return self._actor.call("probe", (question,), {})
 
+    def idle_state(self) -> None:
+        return None
+
     def end(self, cause: str) -> None:
         if self._is_draining:
             time.sleep(LINGER_S)
