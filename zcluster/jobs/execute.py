@@ -358,7 +358,7 @@ class JobTask:
         """Return whether `_begin` will call the store, and so must not run on the event loop's thread."""
         record, spec = journal.record, self._spec
         is_old = abs(time.time_ns() - record.started) > FRESH_CLAIM
-        if record.generation:
+        if record.generation or record.undoing is not None:
             return True
         return is_old or not record.arguments or spec.rate is not None or not spec.rerun or self._presence is None
 
@@ -393,6 +393,10 @@ class JobTask:
             return Lost("an earlier run was interrupted", charged=True)
         if journal.record.generation:
             restarting.delete_old_history(journal)
+        undoing = journal.record.undoing
+        if undoing is not None and not undoing.is_given_up and (wait := threads.wait_before_compensations(journal)):
+            return Suspended(wait)
+        journal.timeout = spec.timeout
         return arguments
 
     def _invoke(self, arguments: bytes) -> Any:
@@ -422,7 +426,7 @@ class JobTask:
         finally:
             if journal.in_flight and not interrupt.requested:
                 journal.drain()
-            for seconds in threads.pauses(journal, has_returned):
+            for seconds in () if has_returned else threads.pauses(journal):
                 time.sleep(seconds)
 
     def _await(self, run: Run, arguments: bytes) -> Coroutine[Any, Any, Any]:

@@ -6,10 +6,12 @@ import asyncio
 import os
 import signal
 import time
+from contextlib import suppress
 
 import zcluster
 from zcluster import current_job
 from zcluster.jobs.workflow import threads
+from zcluster.transport import liveness
 
 
 def note(tag: str, effect: str) -> int:
@@ -54,8 +56,8 @@ def book_for_ever(tag: str) -> None:
 
 
 def release(tag: str) -> None:
-    is_same_process = current_job().client.kv.get(f"pid/{tag}") == b"%d" % os.getpid()
-    note(tag, "too early" if is_same_process else "released")
+    is_alive = liveness.start_ticks(int(current_job().client.kv.get(f"pid/{tag}"))) is not None
+    note(tag, "too early" if is_alive else "released")
 
 
 async def sell_out(tag: str) -> None:
@@ -73,6 +75,20 @@ async def stuck_on_a_thread(tag: str, fails: bool) -> None:
         group.create_task(run.step("hotel", asyncio.to_thread, book_for_ever, tag))
         if fails:
             group.create_task(run.step("flight", sell_out, tag))
+
+
+@zcluster.job
+async def impatient(tag: str) -> None:
+    run = current_job()
+    threads.PATIENCE_S = 0.2
+    run.undo("hotel", release, tag)
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(run.step("hotel", asyncio.to_thread, book_for_ever, tag))
+            group.create_task(run.step("flight", sell_out, tag))
+    await run.aio.sleep("cool off", 0.5)
+    run.step("ship", note, tag, "shipped")
+    run.receive("never")
 
 
 @zcluster.job

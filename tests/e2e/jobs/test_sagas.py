@@ -9,6 +9,7 @@ from tests.e2e.cli.commands import z_json
 from tests.e2e.jobs import sagas
 from tests.polling import until
 from zcluster.dashboard import records as dashboard
+from zcluster.transport import liveness
 
 WAIT_S = 60
 
@@ -78,6 +79,14 @@ def test_the_process_of_a_stuck_thread_ends_before_the_compensation(client, stat
     if state == "cancelled":
         job.cancel(running=True)
     assert (job.wait(WAIT_S).state, effects(client, state)) == (state, ["hanging", "released"])
+
+
+def test_a_stuck_thread_keeps_its_process_until_a_compensation_waits_for_it(client):
+    job = client.jobs.enqueue(sagas.impatient, "impatient")
+    until(lambda: "never" in job.info().waiting_for, WAIT_S)
+    assert liveness.start_ticks(int(client.kv.get("pid/impatient"))) is not None
+    job.cancel()
+    assert (job.wait(WAIT_S).state, effects(client, "impatient")) == ("cancelled", ["hanging", "shipped", "released"])
 
 
 def test_the_commands_and_the_dashboard_show_and_end_the_back_off_of_a_step(client):

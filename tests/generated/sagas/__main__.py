@@ -8,13 +8,13 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from tests.generated.sagas import check
+from tests.generated.sagas import check, program
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--count", type=int, default=14, help="the number of sagas")
+    parser.add_argument("--count", type=int, default=len(program.KINDS), help="the number of sagas")
     parser.add_argument("--points", type=int, default=10_000, help="the most points for each kind of disturbance")
     parser.add_argument("--beside", type=Path, help="compare with the release in this directory, 0.7.0 or later")
     options = parser.parse_args()

@@ -6,6 +6,7 @@ A key is "PERIOD INDEX KIND", "child ...", or one of LASTING, which each period 
     credit KEY                the saga takes this card for the one that has paid
     doom                      it raises the exception with which it is meant to fail
     overrun KEY               it has gone on far beyond its timeout
+    went on KEY               it has passed a short wait after giving up on this slow booking
     operator ACTION           "cancel", "interrupt" (a process is gone) or "retry"
     period N, waited          it has restarted; it has begun a wait
     end STATE                 it has ended, and the operator expects nothing more of it
@@ -14,6 +15,7 @@ A key is "PERIOD INDEX KIND", "child ...", or one of LASTING, which each period 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import takewhile
 
 LASTING = ("access", "seat")
 CERTAIN = ("book", "inner undo", "flaky", "helper", "pair", "flaky beside a sleep", "slow card")
@@ -29,7 +31,16 @@ class Ledger:
     def effects(self) -> list[str]:
         return [f"{kind} {key}" for kind, key in self.entries if kind in ("book", "land", "undo", "end")]
 
+    def _delays(self) -> Iterator[str]:
+        """Yield the abandoned bookings for which a saga has waited before the operator first acted."""
+        seen = set()
+        for kind, key in takewhile(lambda entry: entry[0] != "operator", self.entries):
+            if kind == "went on" and (kind, key) not in seen and ("land", key) in seen:
+                yield f"held up by an abandoned step: {key}"
+            seen.add((kind, key))
+
     def faults(self) -> Iterator[str]:
+        yield from self._delays()
         standing: set[str] = set()
         under_way: list[str] = []
         done: set[tuple[str, str]] = set()
@@ -66,7 +77,7 @@ class Ledger:
                 case "undo", _:
                     standing.discard(key)
                     done.add((kind, key))
-                    if under_way:
+                    if under_way and not key.startswith("child"):
                         yield f"undone before it happened: {under_way[0]}"
                     if not is_cancelled and not has_failed:
                         yield f"undone without a reason: {key}"

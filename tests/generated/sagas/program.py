@@ -13,6 +13,9 @@ from zcluster import current_job
 
 BLOCKING = ("book", "inner undo", "flaky", "cards", "retried cards", "helper", "sleep", "child")
 ASYNC = ("pair", "thread beside a failure", "late thread", "reminders", "flaky beside a sleep", "slow card")
+ABANDONING = ("left for a sleep", "left for an event", "left for a child", "left for a retry", "left in a queue")
+KINDS = BLOCKING + ASYNC + ABANDONING
+ABANDONED_S = 6
 MISTAKES = ("result", "kind", "argument")
 
 outside: Any = None
@@ -31,9 +34,9 @@ class Saga(NamedTuple):
 
 def generate(seed: int) -> Saga:
     """Return a saga. Consecutive seeds go through all kinds of parts."""
-    chance, kinds = random.Random(seed), BLOCKING + ASYNC
-    parts = [kinds[seed % len(kinds)]]
-    is_async = parts[0] in ASYNC or chance.random() < 0.4
+    chance, kinds = random.Random(seed), BLOCKING + ASYNC if seed < len(KINDS) else KINDS
+    parts = [KINDS[seed % len(KINDS)]]
+    is_async = parts[0] not in BLOCKING or chance.random() < 0.4
     parts += chance.choices(kinds if is_async else BLOCKING, k=chance.randint(0, 2))
     chance.shuffle(parts)
     return Saga(tuple(parts), is_async, 1 + (seed % 3 == 0), chance.choice((1, 2, 8)), chance.random() < 0.25)
@@ -152,6 +155,37 @@ async def async_part(kind: str, key: str) -> None:
                     outside.ledger_note("overrun", key)
 
 
+async def book_too_late(key: str) -> None:
+    loop = asyncio.get_running_loop()
+    if key.endswith("queue"):
+        await asyncio.shield(loop.run_in_executor(outside.busy_executor, str, key))
+    else:
+        await loop.run_in_executor(outside.threads, outside.book_slowly, key, ABANDONED_S)
+
+
+def refuse_once(key: str) -> None:
+    if ("refuse", key) not in outside.ledger.entries:
+        outside.effect("refuse", key)
+        raise Declined(key)
+
+
+async def abandoning_part(kind: str, key: str) -> None:
+    """Give up on a step, and make a wait that is shorter than the rest of it."""
+    run, name = current_job(), f"after {key}"
+    run.undo(key, undo, key)
+    with suppress(TimeoutError):
+        await asyncio.wait_for(run.step(key, book_too_late, key), 0.1)
+    if kind == "left for an event":
+        run.receive(name, timeout=1)
+    elif kind == "left for a child":
+        run.enqueue(name, child, "").result()
+    elif kind == "left for a retry":
+        run.options(retries=1, backoff=1).step(name, refuse_once, key)
+    else:
+        await run.aio.sleep(name, 1)
+    outside.ledger_note("went on", key)
+
+
 def open_order() -> None:
     run = current_job()
     mistake = outside.mistake_for(run.id)
@@ -185,6 +219,8 @@ def parts(period: int) -> Any:
 
 @zcluster.job(name="sagas:child")
 def child(key: str) -> None:
+    if not key:
+        return
     open_order()
     blocking_part("book", key)
     current_job().sleep("deliver", 60)
@@ -201,6 +237,8 @@ async def awaiting(period: int) -> None:
     for kind, key in parts(period):
         if kind in ASYNC:
             await async_part(kind, key)
+        elif kind in ABANDONING:
+            await abandoning_part(kind, key)
         else:
             blocking_part(kind, key)
 

@@ -12,7 +12,8 @@ from tests.generated.sagas import check, program
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seed", range(deep(len(program.BLOCKING + program.ASYNC))))
+@pytest.mark.parametrize("seed", range(deep(len(program.KINDS))))
 def test_the_ledger_is_right(seed: int) -> None:
     """The first saga is disturbed at each of its points."""
-    assert next(check.faults(seed, 4 if seed else 10_000, Counter()), "") == ""
+    points = 2 if program.KINDS[seed % len(program.KINDS)] in program.ABANDONING else 4
+    assert next(check.faults(seed, points if seed else 10_000, Counter()), "") == ""

@@ -53,6 +53,7 @@ class SlowThreads(ThreadPoolExecutor):
     def park(self, until: float) -> None:
         gate = threading.Event()
         self.parked.append((until, gate, threading.current_thread()))
+        self.parked.sort(key=lambda parked: parked[0])
         self._has_parked.release()
         gate.wait()
 
@@ -61,6 +62,17 @@ class SlowThreads(ThreadPoolExecutor):
             _, gate, thread = self.parked.pop(0)
             gate.set()
             thread.join()
+
+
+class BusyExecutor(ThreadPoolExecutor):
+    """Keeps each call in its queue for a while. The call's argument is booked when its turn has come."""
+
+    def submit(self, function: Callable[..., Any], /, *args: Any) -> Future:
+        def take_turn() -> Any:
+            program.outside.book_slowly(*args, program.ABANDONED_S)
+            return function(*args)
+
+        return program.outside.threads.submit(take_turn)
 
 
 class World(Life):
@@ -72,6 +84,7 @@ class World(Life):
         self.ledger = Ledger(saga.parts, saga.is_doomed)
         self.reminders: list[str] = []
         self.threads = SlowThreads()
+        self.busy_executor = BusyExecutor()
         self._function = program.awaiting if saga.is_async else program.blocking
         self._is_coarse = is_coarse
         self._pending = self._mistake = self._running = ""
@@ -89,10 +102,10 @@ class World(Life):
         if self._is_observed:
             self._point()
 
-    def book_slowly(self, key: str) -> None:
+    def book_slowly(self, key: str, seconds: float = THREAD_S) -> None:
         kills = self._kills if self._is_observed else -1
         self.ledger_note("begin", key)
-        self.threads.park(self.seconds + THREAD_S)
+        self.threads.park(self.seconds + seconds)
         if kills == self._kills:
             self.ledger.entries.append(("land", key))
 
@@ -185,7 +198,7 @@ class World(Life):
         record = self.run_once(function, job_id=job.id)
         if job.id == "job":
             self.ledger.entries.append(("period", str(decode_plain(record.arguments)[0][0])))
-            if record.wait is not None:
+            if record.wait is not None and record.undoing is None:
                 self.ledger.entries.append(("waited", ""))
         if self._jobs("waiting"):
             self._point()

@@ -51,7 +51,7 @@ class Store:
                 self.leases[lease] = set()
                 return ttl_ms
             case [wire.OP_REVOKE, lease]:
-                return self.end(lease)
+                return Store.end(self, lease)  # a `Flow` has an `end` of its own
             case [wire.OP_INDEX]:
                 return [0, len(self.history)]
             case [wire.OP_TRANSACT, blob]:

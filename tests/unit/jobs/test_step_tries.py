@@ -138,24 +138,6 @@ def test_a_timeout_ends_each_try(is_async, is_direct):
     assert (result, begun.acquire(timeout=60), begun.acquire(timeout=60)) == (1, True, True)
 
 
-def test_a_compensation_waits_for_a_try_that_has_timed_out():
-    timed_out = threading.Event()
-
-    def book():
-        timed_out.wait()
-        threading.Event().wait(0.1)  # the subject: it outlasts the function
-        note("book")
-
-    def flow():
-        current_job().undo("book", note, "release")
-        try:
-            current_job().options(timeout=0.01).step("book", book)
-        finally:
-            timed_out.set()
-
-    assert ("TaskTimeout" in Flow(flow).end(), effects) == (True, ["book", "release"])
-
-
 @pytest.mark.parametrize("form", ["fallback", "deeper", "retried"])
 def test_the_inner_failures_of_old_tries_do_not_pile_up(form):
     def pay():
@@ -223,24 +205,6 @@ def test_the_inner_step_of_a_try_that_has_timed_out_does_not_hold_up_the_back_of
     life.run()
     assert (life.info().awaits_retry, effects) == (True, [])
     released.set()
-
-
-def test_a_try_that_has_timed_out_can_still_register_its_compensation():
-    timed_out = threading.Event()
-
-    def book():
-        timed_out.wait()
-        current_job().undo("hotel", note, "release hotel")
-
-    def flow():
-        current_job().undo("car", note, "release car")
-        try:
-            current_job().options(timeout=0.01).step("hotel", book)
-        finally:
-            timed_out.set()
-
-    Flow(flow).end()
-    assert effects == ["release hotel", "release car"]
 
 
 def test_the_thread_of_a_try_closes_its_database_connections(monkeypatch):

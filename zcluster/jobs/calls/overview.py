@@ -185,6 +185,8 @@ def _describe_wait(wait: records.Wait, until: str) -> str:
     others = "".join(f", or for the signal {name!r}" for name in names[:SIGNALS_NAMED_MAX])
     if len(wait.signals) > len(names[:SIGNALS_NAMED_MAX]):
         others += ", or for further children or signals"
+    if wait.step == records.ABANDONED_STEP:
+        return "its compensations wait for an abandoned step, which still runs on a thread"
     if records.is_for_child(wait):
         return f"it waits for its child {wait.step!r}{until}{others}"
     if wait.signal:

@@ -54,6 +54,8 @@ HOOK_PREFIX: Final = "on_failure:"
 """Begins the name of the job function that calls an `on_failure` hook."""
 UNDO_SIGNAL: Final = "undo"
 """The signal of a job that has registered a compensation."""
+ABANDONED_STEP: Final = "(abandoned step)"
+"""The name of the wait of compensations for a step that still runs."""
 RENEWED: Final = "renewed"
 """The outcome of a restarted job that no longer has its old compensations."""
 UNDO_OUTCOMES: Final = "undo "
@@ -694,6 +696,7 @@ class DataKeys:
         steps: a StepRecord each.
         outcomes: a StepRecord for each failure of a step that the job has seen, and each outcome of a child. See
             also `child_retries` and `compensations`.
+        threads: the notes of runs whose steps go on; see `workflow.threads`.
         history: exists from the second generation on. See OLD_HISTORY.
         attempts: an AttemptRecord for each of the latest ATTEMPTS_KEPT attempts, in no order.
         messages, later_messages, first_sent, repeated, refused, message_ids: the values of `Job.send`; see `messages`.
@@ -711,6 +714,7 @@ class DataKeys:
         self.history = prefix + "history"
         self.steps = prefix + "step/"
         self.outcomes = prefix + "outcome/"
+        self.threads = prefix + "thread/"
         self.attempts = prefix + "attempt/"
         self.messages = prefix + "message/"
         self.later_messages = prefix + "later-message/"

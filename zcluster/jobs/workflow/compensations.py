@@ -1,6 +1,6 @@
 """`Run.undo`: registering compensations, and running them when a job has failed for good or is cancelled.
 
-    outcome/undo N      the Nth Compensation, from 1
+    outcome/undo N      the Nth Compensation, from 1. For one that outlasted its run, N is the time
     outcome/undone N    it has run. The value is empty, or the error with which it has given up
     inherited/GEN/N     a copy of one from before a restart. N is negative, so that it runs after the newer ones
     outcome/renewed     a step or a wait has begun since the restart
@@ -15,7 +15,6 @@ inherited compensations of other names. Any later, they would undo finished work
 from __future__ import annotations
 
 import inspect
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -33,6 +32,7 @@ from zcluster.jobs.calls.overview import listing
 from zcluster.jobs.model import records, transitions
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.records import RENEWED, UNDO_OUTCOMES, UNDONE_OUTCOMES, Compensation
+from zcluster.jobs.model.request import CLOCK
 from zcluster.jobs.model.transitions import Raised, Write
 from zcluster.jobs.options import NAME_LENGTH_MAX, checked_name
 from zcluster.jobs.retries import Abort, Retry
@@ -100,7 +100,7 @@ class Registrations:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._names: set[str] = set()
-        self._lock = threading.Lock()
+        self._lock = journal.registering
         self._count = 0
         self._stored_at: dict[str, int] = {}  # name -> when an earlier run has last registered it outside steps
 
@@ -155,9 +155,10 @@ class Registrations:
         journal = self._journal
         value = journal.check_size(records.encode(compensation), f"the compensation {compensation.name!r} has")
         journal.flush_history()
-        write = step_write(f"{journal.data.outcomes}{UNDO_OUTCOMES}{self._count + 1}", KIND, value)
+        number = self._count + 1 if journal.after_landing is None else CLOCK.read()
+        write = step_write(f"{journal.data.outcomes}{UNDO_OUTCOMES}{number}", KIND, value)
         signal = transitions.undo_signal(journal.keys, journal.id, journal.record)
-        journal.commit(replace(write, others=((signal, b""),)))
+        journal.commit_effect(replace(write, others=((signal, b""),)))
         self._count += 1
         is_late = journal.record.generation == 1 and RENEWED in journal.outcomes  # once for each job
         if is_late and (compensation.name, compensation.call) in self._handed_on:
@@ -282,7 +283,8 @@ def _remaining(journal: Journal) -> list[tuple[int, Compensation]]:
     if journal.record.undoing.inherits and RENEWED not in journal.outcomes:
         _inherit(journal)
     stored = _stored(journal)
-    numbers = [number for number in stored if f"{UNDONE_OUTCOMES}{number}" not in journal.outcomes]
+    distinct = {(one.name, one.step, one.call): number for number, one in stored.items()}  # a late one may be a copy
+    numbers = [number for number in distinct.values() if f"{UNDONE_OUTCOMES}{number}" not in journal.outcomes]
     return [(number, stored[number]) for number in sorted(numbers, reverse=True)]
 
 

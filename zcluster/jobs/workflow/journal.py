@@ -2,6 +2,7 @@
 
 Every write compares the job's record with the claim that started this run. So a run that was cancelled or replaced
 stores nothing: it gets `Replaced` instead. While the store is unavailable or full, a call waits for it.
+The one exception is `commit_effect`, for the steps that a run has left behind.
 """
 
 from __future__ import annotations
@@ -135,6 +136,11 @@ class Journal:
         timeline: orders the branches of an `async def`.
         in_flight: the steps that have begun and are not stored yet, on any thread.
         threads: each call that a step has in progress on another thread -> that step.
+        has_late_try: a try has timed out on its thread.
+        has_failed: this run is over, and has ended with an exception of the job's function.
+        after_landing: is set if this run has left steps behind, and is called when one of them ends; see `threads`.
+        registering: is held while a compensation is being registered.
+        timeout: the nanoseconds that a run may take; 0 means no limit.
         returned: the steps whose first call has returned in this run.
         leftovers: name -> the keys of that step's failures and back-offs that this run has come to.
         cancelled_after: name -> the seconds after which this run has last cancelled that step, and if by a timeout.
@@ -151,11 +157,15 @@ class Journal:
     has_data = False
     early_kinds: frozenset[str] = frozenset()
     has_received = False
+    has_late_try = False
+    has_failed = False
+    timeout = 0
     may_rerun = True
     ending: Ending | None = None
     raised: BaseException | None = None
     timeline: Timeline | None = None
     before_wait: Callable[[], None] | None = None
+    after_landing: Callable[[], None] | None = None
     final_error: Exception | None = None
     _ended_steps: frozenset[str] = frozenset()  # those in whose functions the ending was raised
 
@@ -167,6 +177,7 @@ class Journal:
         self.failed_children: dict[str, tuple[str, str]] = {}
         self.in_flight: set[object] = set()
         self.threads: dict[object, str] = {}
+        self.registering = threading.Lock()
         self.returned: set[str] = set()
         self.leftovers: defaultdict[str, list[str]] = defaultdict(list)
         self.cancelled_after: dict[str, tuple[float, bool]] = {}
@@ -196,6 +207,12 @@ class Journal:
         """Return the step in whose function an earlier run has stored this one, or an empty string."""
         stored = self.outcomes.get(f"inside {name}")
         return "" if stored is None else stored.value.decode()
+
+    def read_job(self) -> Version | None:
+        """Return the job as it is stored now, or None if it was deleted."""
+        value = self.get(self.keys.jobs + self.id) or b""
+        record = records.JOB.try_read(value)
+        return Version(self.id, value, record) if record and record.created == self.record.created else None
 
     def is_cancelled(self) -> bool:
         """Return whether the job has been cancelled since this run began."""
@@ -343,6 +360,24 @@ class Journal:
             self.end(Suspend())
         return stored is not None
 
+    def commit_effect(self, write: Write) -> None:
+        """Commit a step's result or a compensation. If it has outlasted this run, the first value of its key counts."""
+        if self.after_landing is None:
+            self.commit(write)
+            return
+
+        def attempt(job: Version) -> None:
+            transaction = self.connect().kv.transaction()
+            transaction.compare(self.keys.jobs + self.id, job.value)
+            add_write(transaction, write)
+            transaction.commit()
+
+        while self.get(write.key) is None:
+            job = self.read_job()
+            if job is None or job.record.state in records.ENDED or job.record.generation != self.record.generation:
+                return
+            patiently(partial(attempt, job))
+
     def step_write(self, name: str, kind: str, value: bytes, began: int = 0) -> Write:
         """Return the write that stores a step of this job, with the name of the step that encloses it."""
         write = step_write(self.data.steps + name, kind, value, began)
@@ -454,13 +489,18 @@ class Journal:
             self.in_flight.add(step)
         try:
             self.check_going()
+            if self.has_failed and not enclosing_step.get() and self.has_compensations():
+                raise Replaced  # it was queued in an executor, and could follow its compensation
             yield
         finally:
             self.land(step)
 
     def land(self, step: object) -> None:
         self.in_flight.discard(step)
-        if self.timeline is not None and not self.in_flight:
+        is_thread = self.threads.pop(step, None) is not None
+        if self.after_landing is not None:
+            self.after_landing()
+        elif self.timeline is not None and not self.in_flight and not is_thread:
             self.timeline.wake()
 
     def drain(self) -> None:

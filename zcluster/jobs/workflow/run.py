@@ -45,6 +45,7 @@ from zcluster.jobs.workflow import (
     parameters,
     restarting,
     step_retries,
+    threads,
     waits,
 )
 from zcluster.jobs.workflow.aio import AwaitableWaits
@@ -554,8 +555,9 @@ class Run:
         self._progress.finish()
 
     def _release(self) -> None:
-        """Let go of the run's data once its outcome is known."""
+        """Note the steps that go on, and let go of the run's data, once its outcome is known."""
         if self._journal.before_wait is not None:
+            threads.leave_behind(self._journal)
             self._unawaited.release()
         self._journal.release()
 

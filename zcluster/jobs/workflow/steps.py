@@ -197,7 +197,7 @@ class Call:
     def store_failure(self, error: Exception) -> None:
         from zcluster.jobs.replay import PICKLE_BYTES_MAX, dump_exception
 
-        if self.is_after_cancellation():
+        if self.journal.after_landing is not None or self.is_after_cancellation():
             return
         size_bytes_max = min(PICKLE_BYTES_MAX, self.journal.value_bytes_max) - FAILURE_HEADER_BYTES
         self.journal.flush_history()  # the step may have failed because it was cancelled

@@ -1,70 +1,170 @@
 """The threads that go on after their step was cancelled or has timed out.
 
-Such a thread could have its effect after the compensation that undoes it. So a run of a job with compensations does not
-end before its threads have. If they take too long, it ends its process, and the next run replays up to the same point.
-A thread that a successful step has left in the background does not hold up a wait.
+Such a thread could have its effect after the compensation that undoes it. So a run that leaves threads behind stores a
+note, which the last of them deletes. Only the job's compensations wait for that, in whichever process they run.
+
+    thread/ID          the Owner of the threads. On the same host, its death makes the note void
+    thread/ID/lease    exists while that process lives. It decides for other hosts, which cannot see the process
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+import socket
+import threading
+import time
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Suspend, enclosing_step
+import msgspec
+
+from zcluster import platform
+from zcluster.base.types import SECOND
+from zcluster.errors import Error
+from zcluster.jobs.model import records
+from zcluster.jobs.workflow import deadlines
+from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step, patiently
 from zcluster.platform.clock import monotonic
+from zcluster.system.process import boot_id
 from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner
+from zcluster.transport import liveness
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 PATIENCE_S: Final = 30.0
 POLL_S: Final = 0.05
+CHECK_S: Final = 1.0
+LEASE: Final = "/lease"
+
+_own_notes: Final[set[str]] = set()
 
 
-def counted(journal: Journal, function: Callable[[*Ts], T]) -> Callable[[*Ts], T]:
-    """Wrap a function that the current step passes to a thread, so that `pauses` waits for it."""
-    step = enclosing_step.get()
-    token = object()
+class Owner(NamedTuple):
+    """Identifies a process. This is a stored format."""
 
-    def call(*args: *Ts) -> T:
-        journal.threads[token] = step
-        try:
-            return function(*args)
-        finally:
-            del journal.threads[token]
-
-    return call
+    host: str
+    pid: int
+    start_ticks: int | None
 
 
-def pauses(journal: Journal, has_returned: bool) -> Iterator[float]:
-    """At the end of a job's function, yield the seconds to sleep until no step of it can follow a compensation."""
-    if not (journal.threads or journal.in_flight) or interrupt.requested or not journal.has_compensations():
+def _this_process() -> Owner:
+    host = f"{boot_id()} {socket.gethostname()} {platform.pid_namespace()}"
+    return Owner(host, os.getpid(), liveness.start_ticks(os.getpid()))
+
+
+def follow(journal: Journal, call: Future[Any]) -> None:
+    """Count a call that the current step has passed to a thread or an executor, until it has ended or is cancelled."""
+    journal.threads[call] = enclosing_step.get()
+    call.add_done_callback(journal.land)
+
+
+def pauses(journal: Journal, is_stopped: bool = False) -> Iterator[float]:
+    """Yield the seconds that a failed saga sleeps for its steps in flight, which a retry would otherwise repeat.
+
+    A run that its job runner has stopped also waits for its threads, so that the job runner ends their process.
+    """
+    threads = journal.threads if is_stopped else {}
+    if not (journal.in_flight or threads) or interrupt.requested or not journal.has_compensations():
         return
-    if has_returned and journal.ending is None and not journal.is_cancelled():
-        return
-    deadline = monotonic() + PATIENCE_S
-    in_background = journal.returned if isinstance(journal.ending, Suspend) else set()
-    while (set(journal.threads.values()) - in_background or journal.in_flight) and not interrupt.requested:
-        if monotonic() >= deadline:
-            deadline += PATIENCE_S
-            _give_up(journal)
+    seconds = PATIENCE_S
+    if journal.timeout and not is_stopped:
+        seconds = min(seconds, (journal.record.started + journal.timeout - time.time_ns()) / SECOND / 2)
+    deadline = monotonic() + seconds
+    while (journal.in_flight or threads) and not interrupt.requested and monotonic() < deadline:
         yield POLL_S
 
 
-def _give_up(journal: Journal) -> None:
-    """End this process, unless it belongs to Dask or Ray."""
-    LOGGER.warning(
-        "job %s %s, because %s still runs on a thread, and a compensation must not come before it. Give the blocking "
-        "call a timeout of its own",
-        journal.id,
-        "ends its process" if runner.inside else "waits",
-        next((f"the step {name!r}" for name in list(journal.threads.values())), "a step"),
-    )
-    if runner.inside:
-        with suppress(*ENDINGS):
-            journal.flush_history()
-        runner.flush_output()
-        os._exit(1)
+def leave_behind(journal: Journal) -> None:
+    """At the end of a run, store a note if its steps go on and a compensation may follow."""
+    journal.has_failed = journal.raised is not None and journal.ending is None
+    if not (journal.threads or journal.in_flight) or interrupt.requested:
+        return
+    is_saga = journal.has_compensations()
+    if is_saga or journal.raised is not None or journal.ending is not None:
+        _Note(journal).store()
+    if journal.has_late_try and not is_saga:
+        runner.exit_after_task()  # nothing else stops a thread
+
+
+class _Note:
+    """The note of one run. A thread that a successful step has left in the background counts only after a failure."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._kv = journal.connect().kv
+        self._key = journal.data.threads + os.urandom(8).hex()
+        self._ended = threading.Event()
+        has_failed = journal.raised is not None and not isinstance(journal.ending, Suspend)
+        self._in_background = set() if has_failed else set(journal.returned)
+
+    def _is_needed(self) -> bool:
+        return bool(self._journal.in_flight or set(self._journal.threads.values()) - self._in_background)
+
+    def store(self) -> None:
+        if not self._is_needed():
+            return
+        self._lease = patiently(self._kv.lease)
+        _own_notes.add(self._key)
+        patiently(lambda: self._kv.put(self._key + LEASE, b"", lease=self._lease))
+        patiently(lambda: self._kv.put(self._key, records.encode(_this_process())))
+        with self._journal.registering:
+            self._journal.after_landing = self._maybe_delete
+        self._maybe_delete()
+        if runner.inside:  # a process of Dask or Ray is not ours to end
+            with suppress(RuntimeError):  # without a further thread, the compensations wait without a limit
+                threading.Thread(target=self._watch, args=(liveness.pool_task,), daemon=True).start()
+
+    def _maybe_delete(self) -> None:
+        if not self._is_needed():
+            _own_notes.discard(self._key)
+            self._ended.set()
+            with suppress(Error):  # the process is exiting
+                patiently(lambda: self._journal.connect().kv.delete_prefix(self._key))
+                self._lease.revoke()
+
+    def _watch(self, own_task: object) -> None:
+        """End this process if the threads hold up compensations after PATIENCE_S. A later task may finish first."""
+        if self._ended.wait(PATIENCE_S):
+            return
+        if self._journal.has_late_try:
+            runner.exit_after_task()
+        while (job := self._journal.read_job()) is None or job.record.undoing is None:
+            if job is None or job.record.state == "done" or self._ended.wait(PATIENCE_S / 10):
+                return
+        LOGGER.warning(
+            "job %s ends its process, because %s still runs on a thread, and a compensation must not come before it. "
+            "Give the blocking call a timeout of its own",
+            self._journal.id,
+            next((f"the step {name!r}" for name in list(self._journal.threads.values())), "a step"),
+        )
+        runner.exit_after_task()
+        while True:
+            task = liveness.pool_task
+            if self._ended.wait(CHECK_S):
+                return
+            if task in (None, own_task) and liveness.pool_task == task:
+                runner.flush_output()
+                os._exit(1)
+
+
+def wait_before_compensations(journal: Journal) -> records.Wait | None:
+    """Return the wait that must come first, if a step of an earlier run still goes on."""
+    notes = patiently(lambda: journal.connect().kv.list(journal.data.threads))
+    if not any(_goes_on(key, notes[key], key + LEASE in notes) for key in notes if not key.endswith(LEASE)):
+        return None
+    wait = records.Wait(records.ABANDONED_STEP, until=time.time_ns() + round(CHECK_S * SECOND))
+    journal.places.add(deadlines.place_of(wait))
+    deadlines.keep_displaced(journal)
+    return wait
+
+
+def _goes_on(key: str, note: bytes, has_lease: bool) -> bool:
+    owner = msgspec.msgpack.decode(note, type=Owner)
+    this = _this_process()
+    if owner == this:
+        return key in _own_notes
+    life = platform.life(owner.pid, owner.start_ticks) if owner.host == this.host else platform.Life.UNKNOWN
+    return has_lease if life is platform.Life.UNKNOWN else life is platform.Life.ALIVE

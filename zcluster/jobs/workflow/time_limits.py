@@ -13,7 +13,6 @@ from zcluster.databases.connections import uses_django
 from zcluster.errors import TaskTimeout
 from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.journal import Journal, Replaced, enclosing_limits
-from zcluster.tasks.worker import runner
 
 
 def check_in_time() -> None:
@@ -63,13 +62,14 @@ class TimeLimit:
             if uses_django():  # this thread's connections would stay open until the garbage collector finds them
                 sys.modules["django.db"].connections.close_all()
 
-        target = call if self.journal is None else threads.counted(self.journal, call)
-        thread = threading.Thread(target=copy_context().run, args=(target,), name="zcluster-step", daemon=True)
+        thread = threading.Thread(target=copy_context().run, args=(call,), name="zcluster-step", daemon=True)
         thread.start()
+        if self.journal is not None:
+            threads.follow(self.journal, outcome)
         thread.join(self.seconds)
         if outcome.done():
             return outcome.result()
         timed_out.set()
         if self.journal is not None:
-            runner.exit_after_task()  # nothing else stops a thread
+            self.journal.has_late_try = True
         raise self._error()

@@ -66,7 +66,7 @@ class UncommittedSteps:
                 for write in sql_writes:
                     write.on_commit.append(partial(self._on_commit, name, step, write))
                 return
-        self._journal.commit(record)
+        self._journal.commit_effect(record)
 
     def _on_commit(self, name: str, step: Step, write: SqlWrite) -> None:
         """Note that one SQL write of a step is committed. After its last one, store the step."""
@@ -76,7 +76,7 @@ class UncommittedSteps:
                 return
             del self._steps[name]
         with suppress(*ENDINGS):  # the journal raises them again; the library must finish its commit first
-            self._journal.commit(step.record)
+            self._journal.commit_effect(step.record)
 
     def allow_repeat(self, name: str) -> bool:
         """Return whether this run may use a step's name again, because a rollback has undone the step.

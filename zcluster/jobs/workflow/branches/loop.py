@@ -38,6 +38,19 @@ class JobLoop(_Loop):
         super().__init__()
         self.timelines: dict[asyncio.Task[Any], Timeline] = {}
         self._last_reading = 0.0
+        self._executor: Executor | None = None
+        self._own_executor: Executor | None = None
+        self.renew_executor()
+
+    def set_default_executor(self, executor: Any) -> None:
+        super().set_default_executor(executor)
+        self._executor = executor
+
+    def renew_executor(self) -> None:
+        """Replace the default executor, which abandoned steps could fill, unless the program has chosen it."""
+        if self._executor is self._own_executor:
+            self._own_executor = ThreadPoolExecutor(thread_name_prefix="asyncio")
+            self.set_default_executor(self._own_executor)
 
     def time(self) -> float:
         """Remember the reading, so that `call_at` can recover the exact delay that its caller has added to it."""
@@ -68,8 +81,10 @@ class JobLoop(_Loop):
         return task
 
     def run_in_executor(self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        if enclosing_step.get() and isinstance(executor, ThreadPoolExecutor | None) and (owner := _current.get()):
-            func = threads.counted(owner.journal, func)
+        if enclosing_step.get() and (owner := _current.get()) and (chosen := executor or self._executor):
+            submitted = chosen.submit(func, *args)
+            threads.follow(owner.journal, submitted)
+            return asyncio.wrap_future(submitted, loop=self)
         timeline = _observer(None)
         if timeline is None or (executor is not None and type(executor) is not ThreadPoolExecutor):
             return super().run_in_executor(executor, func, *args)
@@ -136,13 +151,16 @@ async def run_body(journal: Journal, call: Callable[[], Any]) -> Any:
         raise
     finally:
         _current.set(None)
+        is_stopped = timeline.is_closed
         try:
             if timeline.turns is not None:
                 await timeline.turns.finish(has_failed)
         finally:
             timeline.close()
             del loop.timelines[task]
-            for seconds in threads.pauses(journal, not has_failed):
+            if set(journal.threads.values()) - journal.returned:
+                loop.renew_executor()
+            for seconds in threads.pauses(journal, is_stopped) if has_failed else ():
                 await asyncio.sleep(seconds)
 
 

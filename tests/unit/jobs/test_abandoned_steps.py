@@ -1,0 +1,157 @@
+"""Only compensations wait for a step that goes on after its run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import pytest
+
+import zcluster
+from tests.polling import until
+from tests.unit.coordination.memory import Store
+from tests.unit.jobs.flows import DAY, Flow, effects, no_effects, note  # noqa: F401
+from zcluster import current_job
+from zcluster.jobs.workflow import threads
+from zcluster.jobs.workflow.branches.loop import new_loop
+
+
+@pytest.fixture
+def gate():
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+def give_up_on(function):
+    with suppress(zcluster.TaskTimeout):
+        current_job().options(timeout=0.01).step("hotel", function)
+
+
+def assert_held_back(life):
+    for _ in range(5):
+        life.run()
+    assert (life.info().undoing, effects) == ("failed", [])
+
+
+def finish(life, gate):
+    gate.set()
+    until(lambda: not life.leases)
+    life.end()
+    assert not [key for key in life.data if "/thread/" in key]
+
+
+@pytest.mark.parametrize("between", ["nothing", "sleep", "restart"])
+def test_only_a_compensation_waits_for_a_try_that_has_timed_out(gate, between):
+    def flow():
+        run = current_job()
+        if not run.restarts:
+            give_up_on(lambda: gate.wait() and note("book"))
+            if between == "restart":
+                run.restart()
+        if between == "sleep":
+            run.sleep("day", DAY)
+        run.undo("hotel", note, "release")
+        raise KeyError
+
+    life = Flow(flow)
+    assert_held_back(life)
+    finish(life, gate)
+    assert effects == ["book", "release"]
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_a_try_that_has_outlasted_its_run_still_stores_its_step_and_its_compensation(gate, retries, monkeypatch):
+    begun = threading.Semaphore(0)
+    monkeypatch.setattr(threading.Thread, "join", lambda *_: begun.acquire())  # a try times out in its inner step
+
+    def request():
+        begun.release()
+        gate.wait()
+        return "room 7"
+
+    def book():
+        current_job().undo("hotel", note, current_job().step("request", request))
+
+    def flow():
+        current_job().undo("car", note, "car")
+        give_up_on(book)
+        raise KeyError
+
+    life = Flow(flow, retries=retries)
+    assert_held_back(life)
+    finish(life, gate)
+    assert (effects, life.info().steps) == (["room 7", "car"], ["request"])
+
+
+@pytest.mark.parametrize("place", ["this host", "another host"])
+def test_a_compensation_waits_for_another_process_as_long_as_it_lives(gate, place, monkeypatch):
+    def flow():
+        current_job().undo("hotel", note, "release")
+        give_up_on(gate.wait)
+        raise KeyError
+
+    life = Flow(flow)
+    life.run()
+    owner = threads._this_process()
+    other = owner._replace(pid=os.getppid()) if place == "this host" else owner._replace(host="another")
+    monkeypatch.setattr(threads, "_this_process", lambda: other)
+    assert_held_back(life)
+    with life.changed:
+        Store.end(life, *life.leases)
+    if place == "this host":  # a paused process loses its lease too
+        assert_held_back(life)
+        monkeypatch.setattr(threads.platform, "life", lambda *_: threads.platform.Life.DEAD)
+    life.end()
+    assert effects == ["release"]
+
+
+@pytest.mark.parametrize("is_shielded", [False, True])
+def test_a_compensation_waits_for_a_queued_call_unless_that_is_cancelled(gate, is_shielded):
+    async def book():
+        call = asyncio.get_running_loop().run_in_executor(pool, note, "book")
+        await (asyncio.shield(call) if is_shielded else call)
+
+    async def flow():
+        current_job().undo("hotel", note, "release")
+        await asyncio.wait_for(current_job().step("hotel", book), 1)
+
+    pool = ThreadPoolExecutor(1)
+    pool.submit(gate.wait)
+    life = Flow(flow)
+    if is_shielded:
+        assert_held_back(life)
+        finish(life, gate)
+    else:
+        life.end()
+    gate.set()
+    pool.shutdown()
+    assert effects == ["book"] * is_shielded + ["release"]
+
+
+def test_a_step_that_is_still_queued_when_its_saga_fails_never_begins(gate):
+    def flow():
+        current_job().undo("hotel", note, "release")
+        pool.submit(current_job().step, "hotel", note, "book").result(0)
+
+    pool = ThreadPoolExecutor(1)
+    pool.submit(gate.wait)
+    Flow(flow).end()
+    gate.set()
+    pool.shutdown()
+    assert effects == ["release"]
+
+
+def test_a_renewed_executor_has_room_beside_stuck_threads(gate):
+    with closing(new_loop()) as loop:
+        for _ in range(32):
+            loop.run_in_executor(None, gate.wait)
+        loop.renew_executor()
+        assert loop.run_until_complete(asyncio.wait_for(asyncio.to_thread(int), 60)) == 0
+
+
+def test_a_stored_note_stays_readable():
+    assert threads._goes_on("key", b"\x93\xa4host\x07\x09", has_lease=True)
