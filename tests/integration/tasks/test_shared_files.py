@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
 import resource
 import signal
@@ -271,6 +272,15 @@ def test_a_slot_is_reused_while_the_program_keeps_its_result(client: ClientFiles
     assert client.take_once(runner.of(CLIENT, number).keep(OTHER), number) == OTHER
     assert kept == DATA
     assert len(created) == 1
+
+
+def test_copies_from_slots_are_aligned_for_vector_instructions(client: ClientFiles) -> None:
+    parts = [b"pickle", *(bytes([number]) * (4000 + 16 * number) for number in range(1, 20))]
+    runner = RunnerFiles("", "").of(CLIENT, 1)
+    payload, _lent = client.lend(parts)
+    for copies in (runner.take(payload), client.take_once(runner.keep(parts), 1)):
+        assert copies == parts
+        assert {ctypes.addressof(ctypes.c_char.from_buffer(copy)) % 64 for copy in copies[1:]} == {0}
 
 
 def test_a_late_run_never_overwrites_another_result(client: ClientFiles) -> None:
