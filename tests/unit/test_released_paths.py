@@ -13,6 +13,8 @@ from zcluster.shipping import inputs, program
 
 PATHS = {
     "zcluster.admin.executor:Executor": "zcluster:Executor",
+    "zcluster.bench.labels:Font": "zcluster.text.labels:Font",
+    "zcluster.bench.svg:Scale": "zcluster.text.svg:Scale",
     "zcluster.engines:is_address": "zcluster.adapters:is_address",
     "zcluster.sim.history:Recorder": "zcluster.checker.history:Recorder",
     "zcluster.sim.history:RecordedStore": "zcluster.checker.history:RecordedStore",
