@@ -17,6 +17,16 @@ def wrote_version() -> bool:
     return True
 
 
+def protect_standard_modules() -> None:
+    """Move the current directory to the end of the path if it has a file such as `queue.py`."""
+    directory = sys.path.pop(0)  # first, because the import below needs standard modules too
+    try:
+        from zcluster.system.user_modules import namesakes_in
+    except KeyboardInterrupt:
+        sys.exit(130)
+    sys.path.insert(len(sys.path) if namesakes_in(directory) else 0, directory)
+
+
 def main() -> None:
     """The command line. Ctrl-C may come while it is still being read in: that is no error to be shown either."""
     try:
@@ -28,5 +38,5 @@ def main() -> None:
 
 if __name__ == "__main__" and not wrote_version():
     if not sys.flags.safe_path and os.path.dirname(zcluster.__path__[0]) != sys.path[0]:
-        sys.path.append(sys.path.pop(0))  # the current directory, whose queue.py would replace the standard module
+        protect_standard_modules()
     main()

@@ -32,7 +32,7 @@ def load_function(place: str) -> Callable[..., Any]:
         raise InvalidInput(f"{place!r}: write MODULE:FUNCTION, for example math:factorial")
     add_directory(os.getcwd())
     file = None
-    if module_name.endswith(".py") and not os.path.isfile(f"{module_name.replace('.', os.sep)}.py"):
+    if _names_file(module_name):
         file = module_name
         module_name, directory = locate_module(file)
         if "." in os.path.basename(file).removesuffix(".py"):
@@ -60,6 +60,12 @@ def load_function(place: str) -> Callable[..., Any]:
     if not callable(found):
         raise InvalidInput(f"{place} is not a function; its type is {type(found).__name__}")
     return found  # type: ignore[no-any-return]
+
+
+def _names_file(name: str) -> bool:
+    """Return whether a name such as `work.py` means a file, and not the module `py` of the package `work`."""
+    submodule = f"{name.replace('.', os.sep)}.py"
+    return name.endswith(".py") and not any(os.path.isfile(f"{entry or '.'}/{submodule}") for entry in sys.path)
 
 
 def _check_not_hidden(file: str, module: ModuleType) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import mmap
 import os
-import resource
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -85,6 +84,8 @@ def read_kills(counter: Path) -> int | None:
 
 def limited_memory(root: Path, pid: int) -> dict[int, int]:
     """Bytes of a process's memory, by the resource limit that bounds them; zeros once it has exited."""
+    import resource
+
     try:
         pages = (root / f"proc/{pid}/statm").read_text().split()
     except OSError:
@@ -94,6 +95,8 @@ def limited_memory(root: Path, pid: int) -> dict[int, int]:
 
 def near_thread_limits(needed: int) -> list[str]:
     """Describe the limits that may refuse this process `needed` more processes or threads."""
+    import resource
+
     limits = []
     with suppress(OSError, ValueError, IndexError):
         of_all_users = int(Path("/proc/loadavg").read_text().split()[3].partition("/")[2])

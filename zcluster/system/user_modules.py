@@ -7,7 +7,6 @@ import os
 import sys
 from contextlib import suppress
 
-from zcluster.errors import InvalidInput
 from zcluster.platform import PORTABLE
 
 _CLIENT_MODULES = ("zcluster.api", "zcluster.tasks.client.pool", "zcluster.admin.cluster")
@@ -20,9 +19,9 @@ def add_directory(directory: str) -> None:
     the directory then goes behind the standard library, for the sake of the runners, which get this path. It stays in
     front if it also has a module like `statistics.py`, which only the user's code can mean, with a warning.
     """
-    names: set[str] = set()
-    with suppress(OSError):
-        names = {name.removesuffix(".py") for name in os.listdir(directory or ".") if _is_namesake(directory, name)}
+    names = namesakes_in(directory)
+    if not names and directory in sys.path:
+        return  # the user has chosen its place, for example with PYTHONPATH
     if names:
         for module in _CLIENT_MODULES:
             importlib.import_module(module)
@@ -39,6 +38,13 @@ def add_directory(directory: str) -> None:
             sys.stderr.write(f"warning: a standard module is hidden from tasks; rename {files}\n")
 
 
+def namesakes_in(directory: str) -> set[str]:
+    """Return the standard modules that a directory would hide."""
+    with suppress(OSError):
+        return {name.removesuffix(".py") for name in os.listdir(directory or ".") if _is_namesake(directory, name)}
+    return set()
+
+
 def _is_namesake(directory: str, entry: str) -> bool:
     """Return whether an entry of a directory is a module or package with the name of a standard one."""
     name = entry.removesuffix(".py")
@@ -53,6 +59,8 @@ def locate_module(name: str) -> tuple[str, str | None]:
     Raises:
         InvalidInput: If there is no such file.
     """
+    from zcluster.errors import InvalidInput  # `python -m zcluster` starts faster without it
+
     if not name.endswith(".py"):
         return name, None
     if not os.path.isfile(name):
