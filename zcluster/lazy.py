@@ -8,14 +8,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zcluster.adapters import is_address, job_store
+from zcluster.adapters import holds_streams, is_address, job_store
+from zcluster.adapters.systems import Systems
 from zcluster.api import AsyncClient, Client, connect
 from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, find_directory
+from zcluster.guest import modules
 from zcluster.text.addresses import hide_secrets
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.adapters.systems import Systems
     from zcluster.client.kv.blocking import KV
     from zcluster.jobs.client.blocking import Jobs
     from zcluster.tasks.client.pool import TaskPool
@@ -38,6 +39,14 @@ def _place_of(name: str | os.PathLike[str] | None) -> Path | str:
     return str(name) if is_address(name) else find_directory(name)
 
 
+def _lazy_postgres(address: str) -> Client:
+    """Open no connection yet, because the caller may hold a pooler's last one, and enqueue over that."""
+    modules.restore()
+    from zcluster.adapters.external import Postgres
+
+    return Client(Systems.only(Postgres(address, is_lazy=True)))
+
+
 class LazyClient(Client):
     """A `Client` that connects at its first use. Threads may share it, and a forked child connects again.
 
@@ -45,7 +54,8 @@ class LazyClient(Client):
 
     Reading an attribute such as `jobs`, `kv` or `aio` counts as a use, and raises the errors of `connect`. The client
     connects again after such an error, after `close`, and when the environment names another cluster, as it does for
-    each of zcluster's pytest fixtures. In the last case it closes the earlier connection.
+    each of zcluster's pytest fixtures. In the last case it closes the earlier connection. An address of PostgreSQL
+    is tried only at the first call without `connection=`.
 
     Args:
         name, kv, streams: see `connect`.
@@ -86,7 +96,10 @@ class LazyClient(Client):
             if earlier is not None and earlier.places == places:
                 self._connection = earlier._replace(environment=environment)
                 return earlier.client
-            client = connect(name, kv=kv, streams=streams)
+            if holds_streams(places[0]) and kv is None and streams is None:
+                client = _lazy_postgres(str(places[0]))
+            else:
+                client = connect(name, kv=kv, streams=streams)
             self._connection = _Connection(client, environment, places)
         if earlier is not None:
             earlier.client.close()

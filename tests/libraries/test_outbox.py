@@ -11,10 +11,12 @@ from contextlib import closing
 import psycopg2.extras
 import pytest
 import sqlalchemy
+import sqlmodel
 from sqlalchemy import orm
 from sqlalchemy.ext import asyncio as aio
 
 import zcluster
+from zcluster.adapters.postgres.link import Link
 
 
 @pytest.fixture
@@ -99,6 +101,52 @@ def test_a_session_flushes_first_and_uses_its_connection_for_writes(postgresql, 
     with writer.execution_options(yield_per=5).begin() as streaming:
         client.jobs.options(connection=streaming).enqueue("ship", 3)
     assert sorted(orders(client)) == [1, 2, 3]
+
+
+def test_a_session_of_sqlmodel_that_routes_by_flushing_never_uses_its_reader(postgresql, client):
+    writer = sqlalchemy.create_engine(postgresql.url.replace(":", "+psycopg:", 1), poolclass=sqlalchemy.NullPool)
+    reader = sqlalchemy.create_engine("sqlite://", creator=lambda: pytest.fail("the reader was used"))
+
+    class Routing(sqlmodel.Session):
+        def get_bind(self, mapper=None, clause=None):
+            return writer if self._flushing else reader
+
+    class Crate(sqlmodel.SQLModel, table=True):
+        id: int | None = sqlmodel.Field(default=None, primary_key=True)
+
+    Crate.metadata.create_all(writer)
+    with Routing() as session:
+        jobs = client.jobs.options(connection=session)
+        for end in (session.rollback, session.commit):
+            session.add(Crate())
+            with session.no_autoflush:
+                jobs.enqueue("ship", 1)
+            assert session.new
+            jobs.enqueue("ship", 2)
+            assert not session.new
+            end()
+    assert orders(client) == [1, 2]
+
+
+def test_a_first_call_opens_no_connection_with_any_library(postgresql, client, monkeypatch):
+    url = postgresql.url.replace(":", "+psycopg:", 1)
+    engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
+    monkeypatch.delattr(Link, "acquire")
+
+    async def enqueue(begin):
+        async with begin(aio.create_async_engine(url, poolclass=sqlalchemy.NullPool)) as target:
+            with zcluster.LazyClient(client.address) as lazy:
+                await lazy.aio.jobs.options(connection=target).enqueue("ship", 1)
+            await target.commit()
+
+    for begin in (aio.AsyncEngine.connect, aio.AsyncSession):
+        asyncio.run(enqueue(begin))
+    for target in (psycopg2.connect(postgresql.url), engine.connect(), orm.scoped_session(orm.sessionmaker(engine))):
+        assert orders(client)  # so that there are keys to read
+        with closing(target), zcluster.LazyClient(client.address) as lazy:
+            lazy.jobs.options(connection=target).enqueue("ship", 1)
+            target.commit()
+    assert orders(client) == [1] * 5
 
 
 def test_an_engine_and_another_kind_of_database_are_refused(client):

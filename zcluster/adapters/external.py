@@ -33,11 +33,14 @@ T = TypeVar("T")
 
 
 class Postgres(System):
-    """Provides the store and the streams. Without `must_answer`, an absent server fails only the calls."""
+    """Provides the store and the streams. Without `must_answer`, an absent server fails only the calls.
+
+    With `is_lazy`, the server must answer at the first call that needs a connection of the client's own.
+    """
 
     name = ADAPTERS["postgresql"].name
 
-    def __init__(self, address: str, *, must_answer: bool = True) -> None:
+    def __init__(self, address: str, *, must_answer: bool = True, is_lazy: bool = False) -> None:
         self.address = address
         with needs(ADAPTERS["postgresql"]):
             from zcluster.adapters.postgres.address import parse
@@ -48,7 +51,8 @@ class Postgres(System):
         self._backend = PostgresBackend(self._parsed)  # it connects again in a forked child
         self._backend.outbox = Outbox(self._parsed)
         self._streams: dict[bool, ClusterStreams] = {}  # by `blocking`; all handles share one, which counts refusals
-        if not must_answer:
+        self._backend.is_check_due = is_lazy
+        if is_lazy or not must_answer:
             return
         try:
             self._backend.check_running()
@@ -67,6 +71,7 @@ class Postgres(System):
             raise Closed(CLOSED)
         backend = AsyncPostgresBackend(self._parsed)
         backend.outbox = self._backend.outbox
+        backend.is_check_due = self._backend.is_check_due
         return AsyncKV.from_backend(backend)
 
     def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, Final
 
-from sqlalchemy import event, orm
+from sqlalchemy import event, insert, orm, table
 from sqlalchemy.engine import Engine
 from sqlalchemy.sql.expression import RollbackToSavepointClause, SavepointClause
 
@@ -45,6 +45,22 @@ def _add_listeners() -> None:
     event.listen(orm.Session, "after_begin", _note_connection)
     event.listen(orm.Session, "after_commit", _after_session_commit)
     event.listen(orm.Session, "after_soft_rollback", _after_session_rollback)
+
+
+def writer_of(session: Any) -> Any:
+    """Return the bind for a session's writes. SQLAlchemy's manual has `get_bind` recognize them by `_flushing`."""
+    was_flushing, session._flushing = session._flushing, True
+    try:
+        return session.get_bind(clause=insert(table("outbox")))
+    finally:
+        session._flushing = was_flushing
+
+
+def connection_for_write(session: Any) -> Any:
+    """Return a session's connection for writes. Autoflush first, so that row locks put concurrent jobs in order."""
+    if session.autoflush and not session._flushing:
+        session.flush()
+    return session.connection(bind_arguments={"bind": writer_of(session)})
 
 
 # -- statements -------------------------------------------------------------------------------------------------------

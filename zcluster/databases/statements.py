@@ -33,6 +33,24 @@ def executor(connection: Any, *, is_async: bool) -> Execute:
     return lambda statement, blobs: interruptible(execute, connection, statement, blobs)
 
 
+def parameters_of(connection: Any) -> dict[str, Any]:
+    """Return the arguments with which a connection or session connects, such as `host`, `port` and `dbname`."""
+    execute = _choose(connection)
+    if execute is _on_django:
+        _require_postgresql(connection.vendor)
+        return dict(connection.get_connection_params())
+    if execute is _on_psycopg2:
+        return dict(connection.info.dsn_parameters)
+    if execute in (_on_psycopg, _on_async_psycopg):
+        return dict(connection.info.get_parameters())
+    from zcluster.databases.sqlalchemy_writes import writer_of
+
+    bind = _unscoped(connection)
+    if not hasattr(bind, "dialect"):  # a session
+        bind = writer_of(getattr(bind, "sync_session", bind))
+    return {**bind.engine.url.translate_connect_args(database="dbname"), **bind.engine.url.query}
+
+
 def _choose(connection: object) -> Callable[[Any, str, Blobs], Any]:
     for module, classes, execute in (
         ("psycopg", ["Connection"], _on_psycopg),
@@ -92,13 +110,13 @@ def _on_django(connection: Any, statement: str, blobs: Blobs) -> Any:
 
 
 def _on_sqlalchemy(target: Any, statement: str, blobs: Blobs) -> Any:
-    from sqlalchemy import insert, table, text, true
+    from sqlalchemy import text
+
+    from zcluster.databases.sqlalchemy_writes import connection_for_write
 
     connection = _unscoped(target)
     if not hasattr(connection, "dialect"):  # a session
-        if connection.new or connection.dirty or connection.deleted:  # their row locks put concurrent jobs in order
-            connection.query(true()).scalar()  # it autoflushes, and unlike `flush` may run in a flush's hook
-        connection = connection.connection(bind_arguments={"clause": insert(table("outbox"))})  # that for its writes
+        connection = connection_for_write(connection)
     _require_postgresql(connection.dialect.name)
     without_cursor = {"stream_results": False, "yield_per": None}
     return connection.execute(text(statement), {"blobs": blobs}, execution_options=without_cursor).first()

@@ -68,10 +68,10 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
         return result
 
     def child_call(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], chosen: Options) -> ChildCall:
-        """Return a task as the child of a workflow, for `Run.enqueue`.
+        """Return a task as the call of a job, for `Run.enqueue` and `Jobs.enqueue`.
 
         Args:
-            chosen: the child's options, which replace the task's own.
+            chosen: the job's options, which replace the task's own.
 
         Raises:
             InvalidTask: Django does not allow the queue or the priority.

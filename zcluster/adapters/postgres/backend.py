@@ -7,7 +7,7 @@ import queue
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -64,6 +64,7 @@ class BasePostgresBackend(BaseBackend):
     def __init__(self, address: PostgresAddress) -> None:
         self.address = address
         self.place = f"{address.shown}?schema={address.schema}"
+        self.is_check_due = False  # the first use of the link makes `check_running`
         self._is_closed = False
         self._link: Link | None = None
         self._release: Callable[[], object] = lambda: None
@@ -76,6 +77,11 @@ class BasePostgresBackend(BaseBackend):
         link = self._link
         if self._is_closed:
             raise Closed(CLOSED)
+        if self.is_check_due:
+            with closing(PostgresBackend(self.address)) as probe:
+                probe.check_running()
+                self.is_check_due = False
+                return self.link()  # which keeps the probe's connection
         if link is None or link.forks != liveness.forks:
             if link is not None:
                 self._pending, self._leases, self._feeds = set(), weakref.WeakSet(), weakref.WeakSet()

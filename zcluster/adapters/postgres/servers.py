@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any, Final
 
-from psycopg import pq
+from psycopg import Error, pq
 from psycopg.conninfo import conninfo_attempts, make_conninfo
 
 from zcluster.adapters.postgres.address import PostgresAddress
@@ -33,6 +33,23 @@ def candidates(address: PostgresAddress) -> list[Options]:
     return sorted(conninfo_attempts(options), key=lambda server: _failed_at.get(_place(server), 0))
 
 
+def has_database(address: PostgresAddress, parameters: Options) -> bool:
+    """Return whether libpq's parameters name the address's database, at one of its servers. This connects to none."""
+    given = {name: str(parameters[name]) for name in (*_PLACE, "dbname", "service") if parameters.get(name)}
+    try:
+        return not _databases(address).isdisjoint(_databases(address._replace(options=given)))
+    except Error:
+        return False
+
+
+def _databases(address: PostgresAddress) -> set[tuple[object, ...]]:
+    return {
+        (server.get("hostaddr") or server.get("host"), server.get("port") or "5432", server["dbname"])
+        for server in candidates(address)
+        if server.get("dbname")
+    }
+
+
 def note_failure(server: Options) -> None:
     _failed_at[_place(server)] = monotonic()
 
@@ -46,7 +63,7 @@ def _place(server: Options) -> tuple[object, ...]:
 
 
 def _configured(address: PostgresAddress) -> Options:
-    """Return the servers, and the options that have a default here, from libpq's variables and service file.
+    """Return the servers, the database and the options with a default here, from libpq's variables and service file.
 
     libpq reads that file only for a connection. An invalid option ends this one before it uses the network.
     """
@@ -55,7 +72,7 @@ def _configured(address: PostgresAddress) -> Options:
     for option in unused.info:
         name = option.keyword.decode()
         is_given = option.val != option.compiled or (option.envvar or b"") in os.environb
-        if option.val and (name in _PLACE or (name in _DEFAULTS and is_given)):
+        if option.val and (name in (*_PLACE, "dbname") or (name in _DEFAULTS and is_given)):
             options[name] = os.fsdecode(option.val)
     unused.finish()
     return options

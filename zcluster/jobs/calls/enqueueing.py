@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
@@ -30,7 +30,7 @@ from zcluster.jobs.calls import declarations, outbox, quota
 from zcluster.jobs.calls.holders import named_writes, taken_warning, unique_holder
 from zcluster.jobs.calls.overview import confirm_read, read
 from zcluster.jobs.calls.single_job import Handle, named_queues
-from zcluster.jobs.model import definition, records
+from zcluster.jobs.model import definition, django_tasks, records
 from zcluster.jobs.model.definition import DEFAULT_QUEUE, Function, JobSpec
 from zcluster.jobs.model.records import QueueKeys
 from zcluster.jobs.model.request import NewJob, Options, Template, template_of
@@ -38,6 +38,7 @@ from zcluster.jobs.model.transitions import Version, Write, add_write
 from zcluster.jobs.values import parameter_names
 from zcluster.platform.clock import monotonic
 
+T = TypeVar("T")
 RESOLVE_S: Final = 5.0
 BATCH_BYTES: Final = 512 << 10
 HELD_BYTES_MAX: Final = 64 << 20
@@ -54,22 +55,37 @@ def named_template(function: str, chosen: Options, value_bytes_max: int) -> Step
     """Return the Template for a function's name, with the options of its definition or of its stored declaration."""
     name = options.checked_name("the name of a job function", function)
     known = definition.defined.get(name)
-    if known is not None:
-        return Template(definition.required_spec(known), chosen, value_bytes_max, parameters=parameter_names(known))
+    path = name if known is None else f"{known.__module__}:{known.__name__}"
+    task = django_tasks.imported_task(path)
+    if known is None:
+        spec, parameters = yield from _read(chosen, _stored_spec(name, chosen))
+    else:
+        spec, parameters = definition.required_spec(known), parameter_names(known)
+    if task is not None and (known is not None or spec is None):
+        spec = (spec or JobSpec(name))._replace(queue=task.queue_name, priority=int(task.priority))
+    may_be_repeat = (chosen.id or chosen.unique) and not chosen.queue and (known is None or task is not None)
+    if spec is not None and may_be_repeat and (yield from _read(chosen, _is_held_in_default_queue(spec, chosen))):
+        spec = spec._replace(queue=DEFAULT_QUEUE)
+    return Template(spec or JobSpec(name), chosen, value_bytes_max, is_declared=spec is not None, parameters=parameters)
+
+
+def _read(chosen: Options, steps: Steps[T]) -> Steps[T]:
+    return steps if chosen.connection is None else outbox.read_over(chosen.connection, steps)
+
+
+def _stored_spec(name: str, chosen: Options) -> Steps[tuple[JobSpec | None, str]]:
+    """Return the options and the parameters that the store has for a function."""
     queues = []  # those whose job runners are asked
     if not chosen.queue or chosen.priority is None:
         queues = yield from named_queues(chosen.queue or None)
     declared = yield from declarations.load(name)
     parameters = "" if declared is None else declared.parameters
-    spec = yield from declarations.find_spec(name, declared, queues)
-    if spec is not None and (yield from _is_held_in_default_queue(spec, chosen)):
-        spec = spec._replace(queue=DEFAULT_QUEUE)
-    return Template(spec or JobSpec(name), chosen, value_bytes_max, is_declared=spec is not None, parameters=parameters)
+    return (yield from declarations.find_spec(name, declared, queues)), parameters
 
 
 def _is_held_in_default_queue(spec: JobSpec, chosen: Options) -> Steps[bool]:
     """Whether a job from before the function's first deploy has the `id` or `unique` text. A repeat must meet it."""
-    if chosen.queue or spec.queue == DEFAULT_QUEUE:
+    if spec.queue == DEFAULT_QUEUE:
         return False
     keys = QueueKeys(DEFAULT_QUEUE)
     holder = ""

@@ -12,11 +12,11 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zcluster.client.kv.backend import AsyncBackend, BaseBackend
 from zcluster.coordination.steps import EitherKV, Steps
-from zcluster.databases.statements import executor
+from zcluster.databases.statements import Execute, executor
 from zcluster.errors import LimitReached, NoPermission, NotSupported, StorageError, Timeout, TooLarge, Unknown
 from zcluster.jobs.calls import holders, overview
 from zcluster.jobs.calls.overview import listing, read
@@ -26,6 +26,10 @@ from zcluster.jobs.model.records import FORMAT, OUTBOX, OutboxRecord, QueueKeys
 from zcluster.jobs.model.request import NewJob, Options
 from zcluster.jobs.model.transitions import Write, add_write
 
+if TYPE_CHECKING:
+    from zcluster.adapters.postgres.outbox import Outbox
+
+T = TypeVar("T")
 LOGGER: Final = logging.getLogger("zcluster.jobs")
 PAGE: Final = 250
 JOB_BYTES_MAX: Final = 4 << 20
@@ -35,18 +39,29 @@ ALIAS_S: Final = 86_400
 
 def add(jobs: Sequence[NewJob], queue: str, connection: object, backend: BaseBackend) -> Steps[None]:
     """Write jobs in the present transaction of a connection. No error of zcluster aborts that."""
-    if backend.outbox is None:
-        raise NotSupported(
-            "connection= needs the jobs in the same PostgreSQL database: use zcluster up --kv postgresql://..., or "
-            "zcluster.connect('postgresql://...'), in tests too. Otherwise enqueue after the commit, with an id"
-        )
-    execute = executor(connection, is_async=isinstance(backend, AsyncBackend))
+    table, execute = _open(connection, backend)
     values = [
         records.encode(OutboxRecord(FORMAT, queue, job.id, job.write.value or b"", job.write.others)) for job in jobs
     ]
     if any(len(value) > JOB_BYTES_MAX for value in values):
         raise TooLarge(f"with connection=, a job has at most {JOB_BYTES_MAX:,} bytes; put the data in a table")
-    yield from backend.outbox.add(execute, values)
+    yield from table.add(connection, execute, values)
+
+
+def read_over(connection: object, steps: Steps[T]) -> Steps[T]:
+    """Carry out steps that only get and list keys, in the present transaction of a connection."""
+    table, execute = _open(connection, (yield _backend))
+    return (yield from table.read(connection, execute, steps))
+
+
+def _open(connection: object, backend: BaseBackend) -> tuple[Outbox, Execute]:
+    if backend.outbox is None:
+        raise NotSupported(
+            "connection= needs the jobs in the same PostgreSQL database: use zcluster up --kv postgresql://..., or "
+            "zcluster.connect('postgresql://...'), or in a test @pytest.mark.zcluster(database=...). "
+            "Otherwise enqueue after the commit, with an id"
+        )
+    return backend.outbox, executor(connection, is_async=isinstance(backend, AsyncBackend))
 
 
 def drain() -> Steps[None]:

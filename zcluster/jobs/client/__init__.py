@@ -1,4 +1,4 @@
-"""The facades of `jobs.calls`: `blocking` for threads, and `aio` for coroutines."""
+"""The facades of `jobs.calls`: `blocking` for threads, and `aio` for coroutines. Both use `task_calls`."""
 
 from typing import TYPE_CHECKING
 

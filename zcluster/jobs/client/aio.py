@@ -17,6 +17,7 @@ from zcluster.jobs.calls.search import Order, Query
 from zcluster.jobs.calls.single_job import Handle
 from zcluster.jobs.client.blocking import BaseJob, BaseJobs
 from zcluster.jobs.model.definition import Function
+from zcluster.jobs.model.django_tasks import DjangoTask, is_task
 from zcluster.jobs.model.info import JobInfo, JobPage, OutputLine, QueueInfo, StepInfo, StoredScheduleInfo
 from zcluster.jobs.model.records import State
 from zcluster.jobs.model.request import template_of
@@ -92,9 +93,15 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
     @overload
     async def enqueue(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> AsyncJob[T]: ...
     @overload
-    async def enqueue(self, function: str, /, *args: Any, **kwargs: Any) -> AsyncJob[Any]: ...
-    async def enqueue(self, function: Function | str, /, *args: Any, **kwargs: Any) -> AsyncJob[Any]:
+    async def enqueue(self, function: str | DjangoTask, /, *args: Any, **kwargs: Any) -> AsyncJob[Any]: ...
+    async def enqueue(self, function: Any, /, *args: Any, **kwargs: Any) -> AsyncJob[Any]:
         """See Jobs.enqueue. If the call is cancelled, the job may have been stored."""
+        if is_task(function):
+            view, calls = self._for_task(function)
+            call = calls.add(args, kwargs)
+            enqueued = await view.enqueue(calls.name, *call.args, **call.kwargs)
+            await calls.announce_async([enqueued])
+            return enqueued
         kv, chosen = self._client.kv, self._options
         if isinstance(function, str):
             template = await run_async(
@@ -127,12 +134,15 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
     ) -> builtins.list[AsyncJob[T]]: ...
     @overload
     async def enqueue_many(
-        self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
+        self, function: Callable[..., T] | str | DjangoTask, arguments: Iterable[Sequence[Any]], /
     ) -> builtins.list[AsyncJob[T]]: ...
-    async def enqueue_many(
-        self, function: Callable[..., Any] | str, arguments: Iterable[Sequence[Any]], /
-    ) -> builtins.list[AsyncJob[Any]]:
+    async def enqueue_many(self, function: Any, arguments: Iterable[Sequence[Any]], /) -> builtins.list[AsyncJob[Any]]:
         """See Jobs.enqueue_many."""
+        if is_task(function):
+            view, calls = self._for_task(function)
+            jobs: builtins.list[AsyncJob[Any]] = await view.enqueue_many(calls.name, map(calls.add_tuple, arguments))
+            await calls.announce_async(jobs)
+            return jobs
         kv = self._client.kv
         handles = await run_async(
             kv,

@@ -15,6 +15,7 @@ from zcluster.jobs.calls import bulk, controls, enqueueing, outbox, overview, se
 from zcluster.jobs.calls.search import Order, Query
 from zcluster.jobs.calls.single_job import Handle, StoredJob
 from zcluster.jobs.model.definition import DEFAULT_QUEUE, Function
+from zcluster.jobs.model.django_tasks import DjangoTask, is_task
 from zcluster.jobs.model.info import JobInfo, JobPage, OutputLine, QueueInfo, StepInfo, StoredScheduleInfo
 from zcluster.jobs.model.records import State
 from zcluster.jobs.model.request import NO_OPTIONS, EnqueueOptions, Options, template_of
@@ -24,6 +25,7 @@ from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from zcluster.api import AsyncClient, Client
+    from zcluster.jobs.client.task_calls import TaskCalls
     from zcluster.jobs.runner.job_runner import JobRunner, Source
 
 P = ParamSpec("P")
@@ -109,6 +111,13 @@ class BaseJobs(Generic[C]):
             WrongType: An option is unknown, or its value has another type than described here.
         """
         return type(self)(self._client, self._directory, self._options.updated(options))
+
+    def _for_task(self, task: DjangoTask) -> tuple[Self, TaskCalls]:
+        """Return a view with the options of a Django task, and the converter of its calls."""
+        from zcluster.jobs.client.task_calls import TaskCalls
+
+        calls = TaskCalls(task, self._options)
+        return type(self)(self._client, self._directory, calls.options), calls
 
     def _scope(self, queue: str | None) -> str | None:
         """Return the queue for a call on many jobs: the given one, else that of `options`, else None for all."""
@@ -240,15 +249,21 @@ class Jobs(BaseJobs["Client"]):
     @overload
     def enqueue(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Job[T]: ...
     @overload
-    def enqueue(self, function: str, /, *args: Any, **kwargs: Any) -> Job[Any]: ...
-    def enqueue(self, function: Function | str, /, *args: Any, **kwargs: Any) -> Job[Any]:
-        """Store a call of a job function, or of the one with this name. The job is durable when this returns.
+    def enqueue(self, function: str | DjangoTask, /, *args: Any, **kwargs: Any) -> Job[Any]: ...
+    def enqueue(self, function: Any, /, *args: Any, **kwargs: Any) -> Job[Any]:
+        """Store a call of a job function or a Django task, or of the one so named. It is durable when this returns.
 
         Raises:
             WrongType: the function does not take these arguments, or one would come back different.
             TooLarge, LimitReached, NoQuorum: the job was not stored.
             Unknown: it may have been stored; the message has its id.
         """
+        if is_task(function):
+            view, calls = self._for_task(function)
+            call = calls.add(args, kwargs)
+            enqueued = view.enqueue(calls.name, *call.args, **call.kwargs)
+            calls.announce([enqueued])
+            return enqueued
         kv, chosen = self._client.kv, self._options
         if isinstance(function, str):
             template = run(
@@ -281,16 +296,19 @@ class Jobs(BaseJobs["Client"]):
     ) -> builtins.list[Job[T]]: ...
     @overload
     def enqueue_many(
-        self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
+        self, function: Callable[..., T] | str | DjangoTask, arguments: Iterable[Sequence[Any]], /
     ) -> builtins.list[Job[T]]: ...
-    def enqueue_many(
-        self, function: Callable[..., Any] | str, arguments: Iterable[Sequence[Any]], /
-    ) -> builtins.list[Job[Any]]:
+    def enqueue_many(self, function: Any, arguments: Iterable[Sequence[Any]], /) -> builtins.list[Job[Any]]:
         """Enqueue a job for each tuple of arguments, in order and in few writes: `enqueue_many(send, zip(names))`.
 
         All arguments are checked before anything is stored; of an iterator, the first 64 MiB are. A later error says
         how many jobs were enqueued.
         """
+        if is_task(function):
+            view, calls = self._for_task(function)
+            jobs: builtins.list[Job[Any]] = view.enqueue_many(calls.name, map(calls.add_tuple, arguments))
+            calls.announce(jobs)
+            return jobs
         kv = self._client.kv
         handles = run(
             kv,

@@ -346,10 +346,7 @@ def required_spec(function: object) -> JobSpec:
     if spec is not None:
         return spec
     if django_tasks.is_task(function):
-        raise WrongType(
-            "this is a Django task, not a job function; give its name as module:task, "
-            "or call its enqueue(), which takes no part in a transaction"
-        )
+        raise WrongType("this is a Django task, not a job function; give its name as module:task")
     if inspect.ismethod(function):
         raise WrongType(f"{function.__qualname__} is a method, and its object cannot be stored; use a function")
     name = getattr(function, "__qualname__", None) or repr(function)

@@ -25,6 +25,13 @@ def is_task(value: object) -> bool:
     return tasks is not None and issubclass(type(value), tasks.Task)
 
 
+def imported_task(path: str) -> Any:
+    """Return the task at "module:name", or None. This imports nothing."""
+    module, _, name = path.partition(":")
+    value = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    return value if is_task(value) else None
+
+
 def without_task(metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Return a job's metadata without the entries that describe its Django task, which no other job may inherit."""
     if PATH not in metadata:

@@ -64,7 +64,7 @@ def child_call(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], ch
     backend = function.get_backend()
     if not hasattr(backend, "child_call"):
         raise InvalidInput(
-            f"the task {function.module_path} cannot be a child, because its backend {function.backend!r} is not a "
+            f"the task {function.module_path} cannot be a job, because its backend {function.backend!r} is not a "
             "zcluster.django.JobsBackend; choose one with using(backend=...)"
         )
     call: ChildCall = backend.child_call(function, args, kwargs, chosen)
