@@ -316,7 +316,7 @@ class PgBouncer(Server):
             self.crash()
 
     def _prepare(self) -> None:
-        lines = ["[databases]", f"{DATABASE} = host={self.host} port={self._server_port}", "[pgbouncer]"]
+        lines = ["[databases]", f"* = host={self.host} port={self._server_port}", "[pgbouncer]"]
         lines += [f"{name} = {value}" for name, value in self._settings.items()]
         self._write("pgbouncer.ini", "\n".join(lines) + "\n")
         self._write("users", f'"{USER}" "{self.password}"\n')

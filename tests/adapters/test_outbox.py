@@ -3,30 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import sqlite3
 import subprocess
 import sys
 import weakref
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from itertools import product
+from pathlib import Path
 from random import Random
 
 import pytest
 from msgspec.structs import replace
 
 import zcluster
-from tests.adapters.conftest import missing
+from tests.adapters.conftest import missing, require
 from tests.adapters.postgres_cluster import ClusterOnPostgres
 from tests.adapters.postgres_sample import SCHEMA, sample_path
-from tests.adapters.postgres_server import PostgreSQL, new_schema
+from tests.adapters.postgres_server import PgBouncer, PostgreSQL, new_schema
 from tests.depth import SEED, deep
 from tests.polling import until
 from zcluster import moving
 from zcluster.errors import NoPermission
 from zcluster.jobs.calls import outbox
-from zcluster.jobs.model import records
+from zcluster.jobs.model import definition, records
 from zcluster.jobs.values import shown_arguments
+from zcluster.testing import jobs_under_test
 
 MISSING = missing("postgres")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(MISSING is not None, reason=str(MISSING))]
@@ -83,6 +88,39 @@ def test_jobs_follow_commits_and_savepoints_with_any_factories(server, request):
             jobs.enqueue_many("outbox:ship", zip([7, 8]))
             assert jobs.enqueue_many(ship, []) == []
         assert orders(client) == list(range(9))
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_first_calls_need_only_the_poolers_one_connection(postgres, client, schema, host):
+    require("pgbouncer")
+    with PgBouncer(postgres, default_pool_size=1) as pooler, zcluster.LazyClient(pooler.address(schema)) as lazy:
+
+        def request(order):
+            with psycopg.connect(pooler.url, host=host) as connection:
+                connection.execute("select 'holds the connection'")
+                jobs = lazy.jobs.options(connection=connection)
+                jobs.options(unique=str(order)).enqueue("elsewhere:ship", order)
+                jobs.enqueue_many(ship, [(order + 1,)])
+
+        with ThreadPoolExecutor(6) as threads:
+            list(threads.map(request, range(0, 12, 2)))
+    assert sorted(orders(client)) == list(range(12))
+
+
+def test_a_first_call_creates_the_schema_behind_the_transactions_snapshot(postgres, connection):
+    connection.execute("set transaction isolation level repeatable read")
+    with zcluster.LazyClient(postgres.address()) as lazy:
+        lazy.jobs.options(connection=connection).enqueue("elsewhere:ship", 1)
+        connection.commit()
+        assert orders(lazy) == [1]
+
+
+def test_a_lazy_client_reports_an_absent_server_as_connect_does(tmp_path):
+    with zcluster.LazyClient(f"postgresql:///shop?host={tmp_path}") as lazy:
+        with pytest.raises(zcluster.NotRunning):
+            lazy.jobs.enqueue(ship, 1)
+        with pytest.raises(zcluster.NotRunning):
+            asyncio.run(lazy.aio.jobs.enqueue(ship, 1))
 
 
 def test_an_async_connection_needs_the_async_client(postgres, client, connection):
@@ -175,6 +213,45 @@ def test_options_give_the_record_of_a_plain_enqueue(client, connection):
     assert replace(info, id=plain.id, enqueued_at=plain.enqueued_at) == plain
 
 
+def test_each_name_and_source_of_options_gives_the_record_of_a_plain_enqueue(postgres, connection):
+    @zcluster.job(name="outbox:bill", queue="bills", priority=4, keep=60, hide_arguments=True)
+    def bill(order):
+        return order
+
+    def record(job):
+        connection.commit()
+        job.info()
+        stored = records.JOB.read("", client.kv.get(records.QueueKeys(job.queue).jobs + job.id))
+        return job.queue, replace(stored, created=0, queued=0, unique="")
+
+    def compare(function, queue, priority):
+        for options, is_many in product([{"queue": "other"}, {"priority": 1}, {}], [False, True]):
+            plain = client.jobs.options(at=4e9, **options)
+            expected = record(plain.enqueue(function, 1))
+            jobs = plain.options(connection=connection)
+            assert record(jobs.enqueue_many(function, [(1,)])[0] if is_many else jobs.enqueue(function, 1)) == expected
+        assert (expected[0], expected[1].priority) == (queue, priority)
+
+    with jobs_under_test(database=postgres.url, nodes=1) as fixture:
+        client = fixture.client
+        compare(bill, "bills", 4)
+        compare("outbox:bill", "bills", 4)
+        del definition.defined["outbox:bill"]
+        compare("outbox:bill", "default", 0)
+        early = client.jobs.options(at=4e9, unique="early").enqueue("outbox:bill", 1)
+        with fixture.run(bill):
+            key = records.DECLARATIONS + "outbox:bill"
+            until(lambda: client.kv.get(key))
+            declaration = client.kv.get(key)
+            client.kv.delete(key)
+            compare("outbox:bill", "bills", 4)  # from the job runner's record alone
+        client.kv.put(key, declaration)
+        compare("outbox:bill", "bills", 4)
+        repeat = client.jobs.options(connection=connection, unique="early").enqueue("outbox:bill", 1)
+        connection.commit()
+        assert repeat.info().id == early.id
+
+
 @pytest.mark.parametrize("option", ["id", "unique"])
 def test_a_handle_leads_to_the_job_that_holds_its_name(client, connection, jobs, option, caplog):
     job = jobs.options(**{option: "n"}).enqueue(ship, "mine")
@@ -260,6 +337,38 @@ def test_another_role_needs_only_the_advised_grants(postgres, client, schema):
         postgres.execute(str(refusal.value).partition("Allow it: ")[2])
         jobs.enqueue(ship, 1)
     assert orders(client) == [1]
+
+
+def test_the_rights_in_the_manual_are_enough(postgres, client, schema):
+    manual = (Path(__file__).parents[2] / "docs" / "reference" / "postgresql.md").read_text()
+    to_enqueue, for_all = re.findall(r"```sql\n(GRANT.*?)```", re.sub(r"\b(zcluster|web)\b", schema, manual), re.DOTALL)
+    postgres.administer(f"create user {schema} password '{postgres.password}'")
+    postgres.execute(to_enqueue)
+    address = f"{postgres.address(schema)}&user={schema}"
+    for connect, function in product([zcluster.LazyClient, zcluster.connect], [ship, "elsewhere:ship"]):
+        with connect(address) as web, psycopg.connect(postgres.url, user=schema) as connection:
+            web.jobs.options(connection=connection, key="k").enqueue(function, 1)
+    postgres.execute(for_all)
+    with zcluster.connect(address) as web, web.lease():
+        assert web.jobs.enqueue(ship, 2).cancel()
+        assert web.stream("orders").append(b"") == 0
+        assert orders(web) == [1, 1, 1, 1, 2]
+
+
+def test_a_role_that_may_only_insert_leaves_names_to_the_client(postgres, client, schema):
+    postgres.administer(
+        f"create user {schema} password '{postgres.password}'; grant usage on schema {schema} to {schema}; "
+        f"grant insert on {schema}.outbox to {schema}"
+    )
+    with (
+        zcluster.LazyClient(f"{postgres.address(schema)}&user={schema}") as web,
+        psycopg.connect(postgres.url, user=schema) as connection,
+    ):
+        with pytest.raises(NoPermission, match="GRANT SELECT"):
+            web.jobs.options(connection=connection).enqueue("elsewhere:ship", 0)
+        web.jobs.options(connection=connection).enqueue(ship, 1)
+        client.jobs.options(connection=connection).enqueue("elsewhere:ship", 2)
+    assert orders(client) == [1, 2]
 
 
 def test_schema_1_refuses_a_connection_until_its_owner_has_upgraded_it(postgres, schema, connection, tmp_path):

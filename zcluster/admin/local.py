@@ -44,6 +44,7 @@ from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.system.cleanup import force_cleanup
 from zcluster.system.control import collect_supervisors
+from zcluster.system.shared_data import Addresses
 
 RETRY_MS: Final = 200
 READY_S: Final = 60.0
@@ -127,6 +128,8 @@ class LocalCluster(Cluster):
         Degraded: A process cannot start.
     """
 
+    _data: Addresses | None = None  # a test's cluster may keep its data in PostgreSQL
+
     def __init__(
         self,
         nodes: int | None = None,
@@ -178,7 +181,7 @@ class LocalCluster(Cluster):
             raise
         try:
             self._owner = system.owner_text()
-            if not self.control.start_stopped(changes, owner=self._owner):
+            if not self.control.start_stopped(changes, owner=self._owner, data=self._data):
                 self._closed = True  # another owner runs this cluster, so it must not be stopped
                 raise Conflict(f"the cluster in {self.directory} is in use by another process")
             self._guardian = _Guardian(self.control, self._owner)

@@ -55,6 +55,19 @@ def uses_django() -> bool:
     return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
 
 
+def before_drop(action: Callable[[], None]) -> None:
+    """Have Django call a function before it creates, copies or drops a test database. Only the first call counts."""
+
+    def on_connection(connection: Any, **details: object) -> None:
+        if connection.alias == sys.modules["django.db.backends.base.base"].NO_DB_ALIAS:
+            action()
+
+    if "django.db" in sys.modules:
+        from django.db.backends.signals import connection_created
+
+        connection_created.connect(on_connection, weak=False, dispatch_uid=__name__)
+
+
 def keep_sessions() -> None:
     """Let the connections that are open now last until they break. Call it after the set-up, on the same thread."""
     if not uses_django():

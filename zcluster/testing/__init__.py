@@ -4,6 +4,7 @@
     fixtures    the cluster of one test, and the cluster that tests share
     isolation   keeps tests away from the developer's own clusters
     cluster     ClusterUnderTest: a private cluster that records the operations of the test's clients
+    database    the schema of such a cluster in the application's PostgreSQL database
     jobs        JobsUnderTest: job runners that end with the test
     consumers   waits for a test's consumers, and finds the records on which they failed
     clients     clients whose store operations are recorded
@@ -20,18 +21,23 @@ The user guide is docs/testing.md.
 
 from __future__ import annotations
 
+import time
+
 from zcluster import _import_on_use
 
 TYPE_CHECKING = False  # see zcluster/__init__.py
 if TYPE_CHECKING:
     from zcluster.testing.cluster import ClusterUnderTest
+    from zcluster.testing.jobs import jobs_under_test
 
-__all__ = ["ClusterUnderTest"]
+__all__ = ["ClusterUnderTest", "jobs_under_test"]
 
 # Shared by `plugin` and `fixtures`. They are here so that starting pytest loads no further module.
 MARKER = "zcluster"
+BEGAN_NS = time.time_ns()
+"""Clusters created before this time are the developer's own."""
 CLUSTERS: dict[str, list[ClusterUnderTest]] = {}
 """The clusters of each test, by its node id. (Old versions of pytest have no stash.)"""
 
 if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
-    __getattr__ = _import_on_use(__name__, {"ClusterUnderTest": ".cluster"})
+    __getattr__ = _import_on_use(__name__, {"ClusterUnderTest": ".cluster", "jobs_under_test": ".jobs"})

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import weakref
+from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from zcluster.adapters import ADAPTERS, needs
 from zcluster.admin.local import LocalCluster
 from zcluster.errors import InvalidInput
+from zcluster.guest import leaving
 from zcluster.platform.clock import monotonic_ns
 from zcluster.system import run_files
+from zcluster.system.shared_data import Addresses
 from zcluster.testing.recording import Recording, history
 
 if TYPE_CHECKING:
@@ -26,11 +30,22 @@ class ClusterUnderTest(LocalCluster):
 
     _INTERNAL = ("begin_test", "close_clients")
 
-    def __init__(self, **settings: Any) -> None:
-        """Start the cluster. `settings` are the arguments of `LocalCluster`."""
+    def __init__(self, *, database: str | None = None, **settings: Any) -> None:
+        """Start the cluster. `settings` are the arguments of `LocalCluster`.
+
+        Args:
+            database: keep the data in a new schema of this PostgreSQL database: an address, or Django's alias.
+        """
+        self._schema = ExitStack()
         self._clients: weakref.WeakSet[Client] = weakref.WeakSet()
         self._tests = 0
-        super().__init__(**settings)
+        with ExitStack() as on_failure:
+            if database is not None:
+                with needs(ADAPTERS["postgresql"]):
+                    from zcluster.testing.database import own_schema
+                self._data = Addresses(on_failure.enter_context(own_schema(database)), "")
+            super().__init__(**settings)
+            self._schema = on_failure.pop_all()
         self.nodes_at_first = len(self.nodes)
         self.begin_test()
 
@@ -66,6 +81,11 @@ class ClusterUnderTest(LocalCluster):
         return client
 
     def close_clients(self) -> None:
+        if self._data is not None:  # the application's own clients would keep its database from being dropped
+            from zcluster.api import Client
+
+            clients = [client for client in leaving.open_clients() if isinstance(client, Client)]
+            self._clients.update(client for client in clients if client.systems.store.address == self._data.kv)
         for client in list(self._clients):
             client.close()
         self._clients.clear()
@@ -75,7 +95,8 @@ class ClusterUnderTest(LocalCluster):
         if os.getpid() != self._creator_pid or self.closed:
             return
         self.close_clients()
-        super().close()
+        with self._schema:
+            super().close()
         run_files.remove_tree(self._histories)  # of a `data_dir`; else all is gone by now
 
     # -- faults -------------------------------------------------------------------------------------------------------

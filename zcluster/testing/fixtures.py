@@ -12,6 +12,7 @@ from zcluster.client.kv.bulk import delete_all
 from zcluster.errors import Error
 from zcluster.testing import CLUSTERS, MARKER
 from zcluster.testing.cluster import ClusterUnderTest
+from zcluster.testing.isolation import as_default
 
 CLEAN_S: Final = 10.0
 """Time limit for resetting a shared cluster. If it takes longer, the next test gets a new cluster."""
@@ -28,6 +29,14 @@ def settings_of(item: pytest.Item) -> dict[str, Any]:
             )
         settings |= marker.kwargs
     return settings
+
+
+def set_up_database(request: pytest.FixtureRequest) -> None:
+    """Put pytest-django's fixtures before a cluster that uses their database, so that they also end after it."""
+    if settings_of(request.node).get("database") is not None and request.config.pluginmanager.hasplugin("django"):
+        for name in ("db", "transactional_db", "django_db_reset_sequences", "django_db_serialized_rollback"):
+            if name in request.fixturenames:
+                request.getfixturevalue(name)
 
 
 def start(settings: dict[str, Any]) -> ClusterUnderTest:
@@ -52,15 +61,9 @@ def fresh(item: pytest.Item) -> Iterator[ClusterUnderTest]:
 @contextmanager
 def belonging_to(item: pytest.Item, cluster: ClusterUnderTest) -> Iterator[None]:
     """Attach a cluster to a test: for its failure report, and as the default of `connect()`, commands and children."""
-    from zcluster.testing.clients import environment
-
     CLUSTERS.setdefault(item.nodeid, []).append(cluster)
     try:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.delenv("ZCLUSTER_DIRECTORY", raising=False)  # it would win
-            patch.setenv("ZCLUSTER_NAME", str(cluster.directory))
-            for name, value in environment(cluster.recording).items():
-                patch.setenv(name, value)
+        with as_default(cluster):
             yield
     finally:
         CLUSTERS.pop(item.nodeid, None)
@@ -102,7 +105,7 @@ def restored(cluster: ClusterUnderTest) -> bool:
         Whether the cluster can be reused.
     """
     cluster.close_clients()
-    if cluster.closed or len(cluster.nodes) != cluster.nodes_at_first:
+    if cluster.closed or cluster.spec.shares_data or len(cluster.nodes) != cluster.nodes_at_first:
         return False
     with suppress(Error, OSError):
         if cluster.status()["state"] != "healthy":

@@ -1,19 +1,21 @@
-"""Enable the fence (`system.fence`) for one test, including for clients that were connected before the test."""
+"""Make a test's cluster the default, and enable the fence (`system.fence`), also for clients from before the test."""
 
 from __future__ import annotations
 
 import functools
+import os
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final
-
-import pytest
+from unittest.mock import patch
 
 from zcluster.client.kv.cluster import ClusterBackend
 from zcluster.client.kv.cluster_aio import AsyncClusterBackend
 from zcluster.system import fence
 from zcluster.tasks.client.cluster import ClusterTaskBackend
+from zcluster.testing.clients import environment
+from zcluster.testing.cluster import ClusterUnderTest
 
 _GATES: Final = (
     (ClusterBackend, "_connected", "spec"),
@@ -24,6 +26,28 @@ _GATES: Final = (
 """(class, method, attribute that names its cluster). Every client call passes through one of these methods. They are
 patched here, so that the check costs nothing outside tests.
 """
+
+
+def _set_variables(values: Mapping[str, str | None]) -> None:
+    for name, value in values.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+
+
+def _variables(values: Mapping[str, str | None]) -> ExitStack:
+    """Set or remove environment variables until the returned stack closes."""
+    stack = ExitStack()
+    stack.callback(_set_variables, {name: os.environ.get(name) for name in values})
+    _set_variables(values)
+    return stack
+
+
+def as_default(cluster: ClusterUnderTest) -> ExitStack:
+    """Make a cluster the default of `connect()`, commands and children, for a `with` block."""
+    names = {"ZCLUSTER_DIRECTORY": None, "ZCLUSTER_NAME": str(cluster.directory)}  # the first would win
+    return _variables(names | environment(cluster.recording))
 
 
 @contextmanager
@@ -42,16 +66,17 @@ def isolated(began_ns: int) -> Iterator[None]:
 
         return guarded
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(fence.VARIABLE, str(began_ns))
-        patch.setattr(fence, "in_process", str(began_ns))
+    with _variables({fence.VARIABLE: str(began_ns)}) as stack:
+        stack.enter_context(patch.object(fence, "in_process", str(began_ns)))
         for kind, name, spec_attribute in _GATES:
-            patch.setattr(kind, name, guard(getattr(kind, name), spec_attribute))
+            stack.enter_context(patch.object(kind, name, guard(getattr(kind, name), spec_attribute)))
         yield
 
 
 def warn_of_imports(began_ns: int) -> None:
     """Warn about older clusters that were opened during collection, before it was known which fixtures tests use."""
+    import pytest
+
     for directory in sorted(fence.reached):
         if fence.existed_before(directory, began_ns):
             text = (

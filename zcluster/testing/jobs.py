@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from types import ModuleType
 from typing import Any
 
@@ -16,8 +17,10 @@ from zcluster.jobs.client.blocking import Job
 from zcluster.jobs.model import definition
 from zcluster.jobs.model.info import JobInfo
 from zcluster.jobs.runner.job_runner import JobRunner
+from zcluster.testing import BEGAN_NS
 from zcluster.testing.cluster import ClusterUnderTest
 from zcluster.testing.consumers import ConsumersUnderTest
+from zcluster.testing.isolation import as_default, isolated
 from zcluster.testing.job_report import describe_jobs, jobs_text
 from zcluster.text.escaping import escape_lines
 from zcluster.text.formatting import plural
@@ -159,3 +162,18 @@ class JobsUnderTest(metaclass=HidesInternals):
                 stack.callback(application.stop)
             for runner in self._runners:
                 stack.callback(runner.stop)
+
+
+@contextmanager
+def jobs_under_test(**settings: Any) -> Iterator[JobsUnderTest]:
+    """Provide the fixture `zcluster_jobs` without pytest, on a new cluster. `settings` are those of the marker.
+
+    In `setUp` of unittest or Django, write `self.jobs = self.enterContext(jobs_under_test(database="default"))`.
+    """
+    with (
+        isolated(BEGAN_NS),
+        ClusterUnderTest(**settings) as cluster,
+        as_default(cluster),
+        closing(JobsUnderTest(cluster, sys.modules["__main__"])) as jobs,
+    ):
+        yield jobs

@@ -9,13 +9,12 @@ Fixtures: `zcluster_cluster`, `zcluster_shared`, `zcluster_jobs`. Markers: `zclu
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
-from zcluster.testing import CLUSTERS, MARKER
+from zcluster.testing import BEGAN_NS, CLUSTERS, MARKER
 
 TYPE_CHECKING = False  # see zcluster/__init__.py
 if TYPE_CHECKING:
@@ -27,15 +26,13 @@ if TYPE_CHECKING:
 
 ALLOW_MARKER = "zcluster_allow_existing"
 FIXTURES = frozenset({"zcluster_cluster", "zcluster_shared", "zcluster_jobs"})
-BEGAN_NS = time.time_ns()
-"""Clusters created before this time are the developer's own."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
         f"{MARKER}(nodes=3, workers=1, engine='raft', durability='fsync', ...): settings for this test's "
-        "zcluster_cluster or zcluster_shared fixture; accepts any setting of zcluster.LocalCluster",
+        "zcluster_cluster or zcluster_shared fixture; accepts any setting of zcluster.LocalCluster, and database=",
     )
     config.addinivalue_line(
         "markers", f"{ALLOW_MARKER}: let this test also use clusters that existed before pytest started"
@@ -78,8 +75,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
 @pytest.fixture
 def zcluster_cluster(request: pytest.FixtureRequest) -> Iterator[ClusterUnderTest]:
     """A real cluster for this test alone, which you can kill, pause and partition. It is removed after the test."""
-    from zcluster.testing.fixtures import fresh
+    from zcluster.testing.fixtures import fresh, set_up_database
 
+    set_up_database(request)
     with _isolation(request.node, has_cluster=True), fresh(request.node) as cluster:  # also by `getfixturevalue`
         yield cluster
 
@@ -96,6 +94,9 @@ def _zcluster_session() -> Iterator[SharedCluster]:
 @pytest.fixture
 def zcluster_shared(request: pytest.FixtureRequest, _zcluster_session: SharedCluster) -> Iterator[ClusterUnderTest]:
     """A real cluster that tests use one after another. Each test finds it healthy and empty."""
+    from zcluster.testing.fixtures import set_up_database
+
+    set_up_database(request)
     with _isolation(request.node, has_cluster=True), _zcluster_session.lent_to(request.node) as cluster:
         yield cluster
 

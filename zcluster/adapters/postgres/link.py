@@ -12,8 +12,12 @@ from zcluster.adapters.postgres.pool import Pool
 from zcluster.adapters.postgres.session import History, Session
 from zcluster.adapters.postgres.threads import ConnectionThread
 from zcluster.client.shield import shielded
+from zcluster.databases.connections import before_drop
+from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
 
+DROP_S: Final = 5.0
+"""DROP DATABASE waits this long for other sessions to end."""
 _links: Final[dict[object, Link]] = {}
 """A forked child keeps its parent's links here for ever, so that it never closes their connections."""
 _locks: Final[dict[int, threading.RLock]] = {}
@@ -21,6 +25,16 @@ _locks: Final[dict[int, threading.RLock]] = {}
 
 def _lock() -> threading.RLock:
     return _locks.setdefault(liveness.forks, threading.RLock())  # a thread may have held the parent's during the fork
+
+
+def _close_idle_connections() -> None:
+    until = monotonic() + DROP_S
+    for link in list(_links.values()):
+        if link.forks == liveness.forks:
+            link.reads.session.pool.empty_until = until
+            link.reads.session.pool.close_unused(monotonic())
+            if link._monitor is not None:
+                link._monitor.close_when_idle(until)
 
 
 class Link:
@@ -40,6 +54,7 @@ class Link:
     @staticmethod
     @shielded
     def acquire(address: PostgresAddress) -> Link:
+        before_drop(_close_idle_connections)
         variables = frozenset(item for item in os.environ.items() if item[0].startswith("PG"))
         key = liveness.forks, address.text, variables
         with _lock():

@@ -112,6 +112,11 @@ class Monitor:
             self._has_news = True
             self._wake()
 
+    def close_when_idle(self, until: float) -> None:
+        """Before this time, keep no connection that serves neither a lease nor a watch."""
+        self._session.pool.empty_until = until
+        self._wake()
+
     def stop(self) -> None:
         self._is_stopped = True
         self._leases_changed.set()
@@ -170,7 +175,9 @@ class Monitor:
                 connection.execute("unlisten *")
                 connection.take_notifications()
                 self._listening = None
-        elif not self._sleep(min(seconds, IDLE_S)) and seconds > LAST_IDLE_S:
+        elif seconds <= LAST_IDLE_S:
+            self._sleep(min(seconds, IDLE_S))
+        elif monotonic() < self._session.pool.empty_until or not self._sleep(IDLE_S):
             self._session.close()
 
     def _sleep(self, seconds: float, *sockets: int) -> bool:

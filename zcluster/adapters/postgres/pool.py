@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from typing import Final
@@ -19,6 +20,7 @@ class Pool:
     def __init__(self) -> None:
         self._idle: deque[tuple[float, Connection]] = deque()
         self._lock = threading.Lock()
+        self.empty_until = -math.inf  # before this time, it keeps no connection
 
     def put(self, connection: Connection) -> None:
         with self._lock:
@@ -43,7 +45,7 @@ class Pool:
             while self._idle:
                 used_at, connection = self._idle[0]
                 left_s = used_at + (IDLE_S if len(self._idle) > 1 else LAST_IDLE_S) - now
-                if left_s > 0:
+                if left_s > 0 and now >= self.empty_until:
                     return left_s
                 self._idle.popleft()
                 connection.close()

@@ -188,6 +188,7 @@ SETTINGS: Final = {
     "CSV field size": Setting("_csv", lambda m: m.field_size_limit(), lambda m, v: m.field_size_limit(v)),
     "decimal context": Setting("decimal", _read_decimal, _write_decimal),
     "Django settings": Setting("django.conf", _read_django, _write_django),
+    "test databases": Setting("zcluster.databases.redirection", lambda m: m.read(), lambda m, v: m.write(v)),
     "Django overrides": Setting("django.conf", _read_django_overrides, _write_django_overrides, early=False),
     "NumPy error handling": Setting("numpy", lambda m: m.geterr(), lambda m, v: m.seterr(**v), early=False),
     "NumPy print options": Setting("numpy", _read_print_options, lambda m, v: m.set_printoptions(**v), early=False),
@@ -399,6 +400,7 @@ DEFAULTS: Final[dict[str, Callable[[Any], object]]] = {
     "NumPy error handling": lambda value: (
         value == {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
     ),
+    "test databases": lambda places: not places,
     "Django overrides": lambda overrides: not overrides,
     "pandas options": _are_default_options,
     "Matplotlib settings": lambda value: value == _read_plot_settings(sys.modules["matplotlib"], "rcParamsOrig"),

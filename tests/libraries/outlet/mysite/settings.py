@@ -1,0 +1,8 @@
+import json
+import os
+
+SECRET_KEY = "only for tests"
+INSTALLED_APPS = ["orders"]
+ROOT_URLCONF = "orders.views"
+DATABASES = {"default": json.loads(os.environ["OUTLET_DATABASE"])}
+TASKS = {"default": {"BACKEND": "zcluster.django.JobsBackend", "QUEUES": ["default", "mail"]}}

@@ -1,0 +1,22 @@
+from django.db.models import F
+from django.tasks import task
+
+import zcluster
+from orders.models import Order
+
+
+@task(queue_name="mail", priority=5)
+def confirm(order_id):
+    return Order.objects.filter(pk=order_id).update(confirmations=F("confirmations") + 1)
+
+
+@task(queue_name="mail", priority=5)
+@zcluster.job(name="remind", keep=60, hide_arguments=True)
+def remind(order_id):
+    return order_id
+
+
+@zcluster.service
+class Orders:
+    def count(self):
+        return Order.objects.count()
