@@ -20,12 +20,14 @@ from tests.adapters.postgres_server import HOST, SUPERUSER, PgBouncer, PostgreSQ
 from tests.e2e.conftest import private_home  # noqa: F401
 from tests.e2e.releases import Installation
 from tests.polling import until
+from zcluster.base import wire
 from zcluster.coordination import steps
 from zcluster.jobs.calls import enqueueing
 
 pytestmark = pytest.mark.slow
 
 WRITERS = 4
+WITHOUT_WAITING = "&options=-c%20synchronous_commit%3Dlocal"
 CHANCE_S = 0.3
 """The time that a client gets to acknowledge what it must not. A correct client passes with any value."""
 
@@ -185,6 +187,100 @@ def test_a_repeated_enqueue_is_not_acknowledged_before_the_standby_has_the_job(s
     assert [repeat.result() for repeat in repeats] == ["repeated"] * 2
 
 
+def delete_in_transaction(client: zcluster.Client, prefix: str) -> None:
+    """Alone, `delete_prefix` always commits."""
+    transaction = client.kv.transaction()
+    transaction.delete_prefix(prefix)
+    transaction.commit(WAIT_S)
+
+
+@pytest.mark.parametrize(("route", "version"), [("direct", 1), ("pooled", 2)])
+def test_a_write_that_changes_nothing_needs_no_standby_that_has_its_rows(standby, route, version, stack):
+    schema = load_schema_1(standby.primary, SUPERUSER) if version == 1 else new_schema()
+    address = entrance(standby.primary, route, stack).address(schema)
+    writer, repeater = (stack.enter_context(zcluster.connect(f"{address}&application_name={n}")) for n in range(2))
+    unconfirmed = stack.enter_context(zcluster.connect(standby.primary.address(schema) + WITHOUT_WAITING))
+
+    def write(client: zcluster.Client) -> None:
+        client.kv.delete("gone")
+        delete_in_transaction(client, "gone/")
+        client.jobs.options(unique="text").enqueue("shop:order", 1)
+        assert client.jobs.options(id="named").enqueue("shop:order", 2).cancel()
+
+    writer.kv.put("gone", b"")
+    write(writer)
+    with pytest.warns(enqueueing.IdTaken):
+        write(repeater)
+    with cut_off(standby, "cancel"):
+        unconfirmed.kv.put("gone too", b"")
+        unconfirmed.kv.delete("gone too")
+        for client in (writer, repeater):
+            with pytest.warns(enqueueing.IdTaken):
+                write(client)
+
+
+def test_a_write_that_changes_nothing_waits_for_each_kind_of_change_that_it_has_read(standby, stack):
+    writes = {
+        "changed": lambda client: client.kv.cas("changed", b"old", b"new", timeout=WAIT_S),
+        "deleted": lambda client: client.kv.delete("deleted", timeout=WAIT_S),
+        "range/key": lambda client: delete_in_transaction(client, "range/"),
+        "lease": lambda client: client.kv.backend.write((wire.OP_GRANT, 7, 600_000), 0, WAIT_S),
+    }
+    address = standby.primary.address()
+    clients = {name: stack.enter_context(zcluster.connect(f"{address}&application_name={name}")) for name in writes}
+    unconfirmed = stack.enter_context(zcluster.connect(address + WITHOUT_WAITING))
+    threads = stack.enter_context(ThreadPoolExecutor(len(writes)))
+    for name, client in clients.items():
+        client.kv.put(name, b"old")
+    with cut_off(standby, "cancel"):
+        for write in writes.values():
+            write(unconfirmed)
+        repeats = [threads.submit(write, clients[name]) for name, write in writes.items()]
+        assert not wait(repeats, CHANCE_S).done
+    for repeat in repeats:
+        repeat.result()
+
+
+@pytest.mark.parametrize(
+    "loss_of_history",
+    [
+        "update upkeep set pruned = 2",
+        "update head set era = era + 1; insert into eras select era - 1, commits from head",
+    ],
+    ids=["pruned", "restarted"],
+)
+def test_a_repeated_delete_waits_if_the_history_proves_nothing(standby, loss_of_history, stack):
+    schema = new_schema()
+    client = stack.enter_context(zcluster.connect(standby.primary.address(schema)))
+    threads = stack.enter_context(ThreadPoolExecutor())
+    client.kv.put("key", b"")
+    with cut_off(standby, "cancel"):
+        standby.primary.execute(
+            f"set search_path = {schema}; delete from keys; select end_turn(1, null); {loss_of_history}"
+        )
+        repeat = threads.submit(client.kv.delete, "key", timeout=WAIT_S)
+        assert not wait([repeat], CHANCE_S).done
+    assert not repeat.result()
+
+
+def test_a_commit_from_before_the_standby_was_synchronous_proves_nothing(standby, stack):
+    client = stack.enter_context(zcluster.connect(standby.primary.address()))
+    threads = stack.enter_context(ThreadPoolExecutor())
+
+    def name_standbys(names: str) -> None:
+        standby.primary.configure("synchronous_standby_names", names)
+        until(lambda: standby.primary.execute("show synchronous_standby_names") == [(names,)])
+
+    with cut_off(standby, "cancel"):
+        name_standbys("")
+        client.kv.put("key", b"")
+        name_standbys("*")
+        standby.primary.administer("checkpoint")  # the checkpointer is the process that makes commits wait
+        repeat = threads.submit(client.kv.cas, "key", None, b"", timeout=WAIT_S)
+        assert not wait([repeat], CHANCE_S).done
+    assert not repeat.result()
+
+
 def test_calls_that_find_their_work_done_do_it_again_if_a_promotion_loses_it(stack):
     standby = stack.enter_context(replicated())
     schema = new_schema()
@@ -194,7 +290,7 @@ def test_calls_that_find_their_work_done_do_it_again_if_a_promotion_loses_it(sta
     stack.enter_context(mock.patch.object(steps, "CALL_S", WAIT_S))
     first.jobs.options(id="unwanted").enqueue("shop:order", 0)
     standby.cut_off()
-    with zcluster.connect(f"{address}&options=-c%20synchronous_commit%3Dlocal") as unconfirmed:
+    with zcluster.connect(address + WITHOUT_WAITING) as unconfirmed:
         lost = unconfirmed.jobs.options(unique="text").enqueue("shop:order", 1)
         unconfirmed.jobs.get("unwanted").cancel()
     enqueue = threads.submit(second.jobs.options(unique="text").enqueue, "shop:order", 1)

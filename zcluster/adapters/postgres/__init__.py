@@ -11,6 +11,7 @@ batch, and takes the turn before it loads. So a client normally holds no lock wh
     writer              applies each write once, and lets it share a commit
     requests            a caller's request, and the reads and commands that need no batch
     batches             what a batch must load, its results, and what it writes (pure)
+    standby             decides whether a write that has changed nothing waits for the synchronous standby
     monitor             renews leases, and feeds watches and the readers of streams
     session             calls the schema's functions, confirms writes on a standby, and notices lost ones
     statements          the SQL of those calls

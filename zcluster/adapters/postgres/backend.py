@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any, NoReturn
 
-from zcluster.adapters.postgres import requests
+from zcluster.adapters.postgres import requests, standby
 from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.adapters.postgres.batches import SETTINGS
 from zcluster.adapters.postgres.connection import Unavailable
@@ -162,7 +162,7 @@ class BasePostgresBackend(BaseBackend):
     def confirm_read(self, key: str, value: bytes | None, timeout: float) -> Any:
         if not self.link().reads.session.has_standby:
             return super().confirm_read(key, value, timeout)
-        request = Request(partial(requests.confirm_read, key.encode(), value))
+        request = Request(partial(standby.confirm_read, key, value))
         request.is_sent = True  # an earlier call's write is in doubt
         return self.wait(self.link().writes, request, timeout)
 

@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from zcluster.adapters.postgres.batches import bounds
-from zcluster.adapters.postgres.connection import Parameter, blobs
-from zcluster.adapters.postgres.session import Session
+from zcluster.adapters.postgres.batches import Loaded, Needs, bounds
+from zcluster.adapters.postgres.connection import Parameter, blobs, numbers
+from zcluster.adapters.postgres.session import Session, State
 from zcluster.base import wire
 from zcluster.base.types import NO_REPLICA
 from zcluster.client.requests import Op, Ops
@@ -92,10 +92,21 @@ def read_alone(op: Op, session: Session) -> Any:
     return [page, False] if code == wire.OP_LIST else [page, None, state.revision, NO_REPLICA]
 
 
-def confirm_read(key: bytes, value: bytes | None, session: Session) -> bool:
-    state, rows = session.read("list_keys", key, key + b"\0", 1)
-    session.confirm(state)
-    return bool(rows) and value in (None, rows[0][1])
+def load(needs: Needs, session: Session) -> tuple[State, list[Loaded]]:
+    parameters = [
+        blobs([key.encode() for key in needs.keys]),
+        *range_parameters(needs),
+        numbers(needs.limits()),
+        numbers(list(needs.leases)),
+        numbers(list(needs.revoked)),
+        blobs([name.encode() for name in needs.streams]),
+    ]
+    state, columns = session.read("load", *parameters)
+    return state, list(map(Loaded._make, columns))
+
+
+def range_parameters(needs: Needs) -> list[Parameter]:
+    return [blobs([low for low, _ in needs.ranges]), blobs([high for _, high in needs.ranges])]
 
 
 class StoredValue(NamedTuple):

@@ -130,6 +130,7 @@ class Session:
     Attributes:
         commit_s: The time of the quickest of its last commits.
         has_standby: At the latest read, commits waited for a standby.
+        confirmed: The latest position for which this session has waited until the standby had it.
         has_written: There may be something to prune. Its thread resets this.
         cutoff_ms: The present read began before this time of the server, so it may return what has expired since.
         problem: The reason of the latest failure, until a request succeeds.
@@ -143,13 +144,13 @@ class Session:
         self.connection: Connection | None = None
         self.commit_s: float | None = None
         self.has_standby = False
+        self.confirmed: State | Reply | None = None
         self.has_written = False
         self.problem = ""
         self.cutoff_ms = math.inf
         self._silence_s = SILENCE_S
         self._may_upgrade = True
         self._commit_times: deque[float] = deque(maxlen=5)
-        self._confirmed = (0, 0)  # the era and the commits that the standby is known to have
         self._confirmation_id = random_number()
         self._confirmations = 0
 
@@ -290,7 +291,7 @@ class Session:
         if reply.has_written:
             self._commit_times.append(monotonic() - began - reply.server_s)
             self.commit_s = min(self._commit_times)
-            self._confirmed = reply.era, reply.commits
+            self.confirmed = reply if reply.has_standby else None
         try:
             self._has_lost(before, reply)
             if reply.outcome:
@@ -306,7 +307,8 @@ class Session:
         needs no turn, but a lock: while the standby is away, each attempt would otherwise leave a session behind. Only
         the writers of one commit can have a `Reply` then, so each has a lock of its own.
         """
-        if not seen.has_standby or (seen.era, seen.commits) == self._confirmed:
+        known = self.confirmed
+        if not seen.has_standby or (known and (seen.era, seen.commits) == (known.era, known.commits)):
             return
         self._confirmations += 1
         lock = str(self._confirmation_id)
@@ -321,7 +323,7 @@ class Session:
         )
         if not has_kept:  # a pooler has changed to another server
             raise Unavailable("a standby has taken over")
-        self._confirmed = seen.era, seen.commits
+        self.confirmed = seen
 
     def take_turn(self) -> None:
         """Begin a transaction in which no other client writes. A write or `end_turn` ends it."""

@@ -52,3 +52,18 @@ def read(schema: str, version: int, function: str, count: int, *, with_due: bool
     elif with_due:
         function += "_due"
     return f"select {columns} from {state} left join {_call(schema, function, count)} on true".encode()
+
+
+def has_no_deletion(schema: str) -> bytes:
+    """Return a statement that is true if the history proves that none of some keys was deleted between two revisions.
+
+    Its parameters are the era and the commits that the server must have kept, the revisions, the keys, and the lower
+    and upper bounds of further keys.
+    """
+    return f"""
+        select "{schema}".has_kept($1, $2) and pruned <= $3 and not exists(
+            select from "{schema}".changes where revision > $3 and revision <= $4 and value is null and (
+                key in (select unnest($5::bytea[]))
+                or exists(select from unnest($6::bytea[], $7::bytea[]) r (low, high) where key >= low and key < high)
+            )
+        ) from "{schema}".upkeep""".encode()

@@ -24,8 +24,9 @@ from zcluster.adapters.postgres.batches import (
     may_write,
 )
 from zcluster.adapters.postgres.connection import CANCELLED, Parameter, Unavailable, blobs, numbers, park_if_forked
-from zcluster.adapters.postgres.requests import Command, Request
+from zcluster.adapters.postgres.requests import Command, Request, load, range_parameters
 from zcluster.adapters.postgres.session import Expired, Session, State
+from zcluster.adapters.postgres.standby import confirm_rows
 from zcluster.adapters.postgres.writer import Writer
 from zcluster.base.raising import copy_error
 from zcluster.client.log import LOGGER
@@ -203,7 +204,7 @@ class ConnectionThread:
             outcome = self._writer.write(requests, "write_batch", parameters)
         elif state.has_standby and any(map(may_write, chain.from_iterable(works))):
             self.session.end_turn()
-            self.session.confirm(state)  # the caller may be repeating a write whose outcome was unknown
+            confirm_rows(needs, state, rows, self.session)
         self.session.end_turn()
         if not outcome:
             self._contended_until = monotonic() + CONTENDED_S
@@ -220,21 +221,11 @@ class ConnectionThread:
         return finals
 
     def _load(self, needs: Needs) -> tuple[State, list[Loaded]]:
-        parameters = [
-            blobs([key.encode() for key in needs.keys]),
-            *_range_parameters(needs),
-            numbers(needs.limits()),
-            numbers(list(needs.leases)),
-            numbers(list(needs.revoked)),
-            blobs([name.encode() for name in needs.streams]),
-        ]
-
         cutoff_ms = math.inf
         while True:
             if monotonic() < self._contended_until:
                 self.session.take_turn()
-            state, columns = self.session.read("load", *parameters)
-            rows = list(map(Loaded._make, columns))
+            state, rows = load(needs, self.session)
             cutoff_ms = min(cutoff_ms, state.now_ms)
             expired = _expired(rows, cutoff_ms)
             if not expired or self._writes is not self:
@@ -276,15 +267,11 @@ def _first_expiry(request: Request, expired: dict[bytes | int | None, int]) -> i
     return min((expired[key] for key in keys if key in expired and expired[key] <= request.cutoff_ms), default=None)
 
 
-def _range_parameters(needs: Needs) -> list[Parameter]:
-    return [blobs([low for low, _ in needs.ranges]), blobs([high for _, high in needs.ranges])]
-
-
 def _read_parameters(state: State, needs: Needs, batch: Batch) -> list[Parameter]:
     reads = batch.reads()
     return [
         *(state.era if needs else None, state.commits, state.revision),
-        *(blobs(reads.keys), numbers(reads.key_commits), *_range_parameters(needs)),
+        *(blobs(reads.keys), numbers(reads.key_commits), *range_parameters(needs)),
         *(numbers(reads.leases), numbers(list(needs.revoked))),
         *(blobs(reads.streams), numbers(reads.stream_ids), numbers(reads.stream_ends)),
     ]
