@@ -155,7 +155,10 @@ def slow_commits(system: str, scale: float) -> Figures:
 def fast_commits(system: str, scale: float) -> Figures:
     """The reads come first, so that they find the same table however fast the writes are."""
     with postgresql.server() as server:
-        callers = postgres_callers.prepare_own(server.url, GETS, LISTINGS, PUTS, INCREMENTS, ENQUEUES)
+        if system == postgres_callers.PLAIN_SQL:
+            callers = postgres_callers.prepare_plain(server.url, GETS, LISTINGS, PUTS, INCREMENTS)
+        else:
+            callers = postgres_callers.prepare_own(server.url, GETS, LISTINGS, PUTS, INCREMENTS, ENQUEUES)
         return rates(callers, (1, WRITERS), max(scale, 1))
 
 
@@ -197,7 +200,7 @@ EXPERIMENTS = {
         ],
     ),
     "slow_jobs": Experiment(slow_jobs, (ONE_ON_POSTGRES,), targets=[own_ratio(JOBS_BESIDE, JOBS_ALONE, 0.5)]),
-    "fast_commits": Experiment(fast_commits, (ONE_ON_POSTGRES,)),
+    "fast_commits": Experiment(fast_commits, (ONE_ON_POSTGRES, postgres_callers.PLAIN_SQL)),
     "backlog": Experiment(
         backlog,
         (*SETUPS, PROCRASTINATE),

@@ -19,6 +19,7 @@ from tests.adapters.postgres_server import run_statement
 from zcluster.bench.processes import CLIENT_MODULES, Call, Caller
 
 DBOS_CLIENT, DBOS_SQL, INSERT = "DBOS", "DBOS-sql", "postgres-insert"
+PLAIN_SQL = "postgres-sql"
 PUTS, ENQUEUES, GETS, LISTINGS, INCREMENTS = "puts", "enqueues", "gets", "listings of 100 keys", "increments of one key"
 KEYS = [f"key/{number:04}" for number in range(2_000)]
 LISTED_PREFIX = "key/00"
@@ -60,6 +61,35 @@ def statement_calls(url: str, statement: str, parameter: object, number: int) ->
 
     with psycopg.connect(url, autocommit=True) as connection:
         yield lambda: connection.execute(statement, [parameter])
+
+
+@contextmanager
+def plain_calls(url: str, operation: str, number: int) -> Iterator[Call]:
+    """Each call is one statement, which psycopg prepares, with binary results."""
+    import psycopg
+
+    keys = cycle(Random(number).sample(KEYS, len(KEYS)))
+    select = "select value from pairs where key = %s"
+    listing = "select key, value from pairs where key >= %s and key < %s order by key"
+    upsert = "insert into pairs values (%s, %s) on conflict (key) do update set value = excluded.value"
+    increment = "insert into counters values (%s, 1) on conflict (key) do update set n = counters.n + 1 returning n"
+    with psycopg.connect(url, autocommit=True) as connection:
+        execute = connection.cursor(binary=True).execute
+        yield {
+            PUTS: lambda: execute(upsert, [next(keys), VALUE]),
+            GETS: lambda: execute(select, [next(keys)]).fetchone(),
+            LISTINGS: lambda: dict(execute(listing, [LISTED_PREFIX, f"{LISTED_PREFIX}~"]).fetchall()),
+            INCREMENTS: lambda: execute(increment, ["counter"]).fetchone(),
+        }[operation]
+
+
+def prepare_plain(url: str, *operations: str) -> dict[str, Caller]:
+    """Create plain tables with the same keys as zcluster's, and return the caller of each operation."""
+    run_statement(url, "create table pairs (key text primary key, value bytea)")
+    run_statement(url, "create table counters (key text primary key, n int8)")
+    run_statement(url, "insert into pairs select unnest(%s::text[]), %s", (KEYS, VALUE))
+    run_statement(url, "analyze pairs")
+    return {operation: Caller(partial(plain_calls, url, operation), ["psycopg"]) for operation in operations}
 
 
 def prepare_own(url: str, *operations: str) -> dict[str, Caller]:

@@ -155,7 +155,10 @@ TABLES = {
             postgres_callers.INSERT: "a plain `INSERT`",
         },
     ),
-    "fast_commits": Table(["hosts.fast_commits"], {hosts.ONE_ON_POSTGRES: "zcluster"}),
+    "fast_commits": Table(
+        ["hosts.fast_commits"],
+        {hosts.ONE_ON_POSTGRES: "zcluster", postgres_callers.PLAIN_SQL: "a plain `SELECT` or upsert through psycopg"},
+    ),
     "operations": Table(["failover", "recovery", "startup"], NODES | {ETCD: "etcd"}),
     "backup": Table(["backup.load"], OURS, pivot="background work"),
     "archive": Table(["backup.archive"], {OWN: "without an archive", backup.ARCHIVED: "with an archive"}),
