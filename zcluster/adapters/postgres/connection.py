@@ -69,14 +69,18 @@ class Unavailable(Exception):
 
 def numbers(items: Sequence[int | None]) -> bytes:
     """Encode a parameter of the type int8[]. psycopg's own encoding takes five times as long."""
+    if not items:
+        return _NO_NUMBERS
     parts = [_NULL if item is None else _SIZED_INT8(8, item) for item in items]
-    return _ARRAY(1, 1, psycopg.postgres.types["int8"].oid, len(parts), 1) + b"".join(parts) if parts else _NO_NUMBERS
+    return _ARRAY(1, 1, psycopg.postgres.types["int8"].oid, len(parts), 1) + b"".join(parts)
 
 
 def blobs(items: Sequence[bytes | None]) -> bytes:
     """Encode a parameter of the type bytea[]."""
+    if not items:
+        return _NO_BLOBS
     parts = [_NULL if item is None else _LENGTH(len(item)) + item for item in items]
-    return _ARRAY(1, 1, psycopg.postgres.types["bytea"].oid, len(parts), 1) + b"".join(parts) if parts else _NO_BLOBS
+    return _ARRAY(1, 1, psycopg.postgres.types["bytea"].oid, len(parts), 1) + b"".join(parts)
 
 
 _NO_NUMBERS: Final = struct.pack(">3i", 0, 0, psycopg.postgres.types["int8"].oid)
@@ -86,10 +90,8 @@ Parameter = bytes | int | None
 """bytes are a bytea or an encoded array, and an int is an int8 or a bool."""
 
 
-def _encode(parameter: Parameter) -> bytes | None:
-    if isinstance(parameter, bool):
-        return bytes([parameter])
-    return _INT8(parameter) if isinstance(parameter, int) else parameter
+def _encode(number: int) -> bytes:
+    return bytes([number]) if isinstance(number, bool) else _INT8(number)
 
 
 class Connection:
@@ -175,7 +177,7 @@ class Connection:
         self, statement: bytes, parameters: Sequence[Parameter], *, prepare: bool = False
     ) -> list[tuple[Any, ...]]:
         """Run one statement, as `execute` does. With `prepare`, the session keeps it, which a pooler may not allow."""
-        values = list(map(_encode, parameters))
+        values = [_encode(each) if isinstance(each, int) else each for each in parameters]
         formats = [pq.Format.BINARY] * len(values)
         if not prepare:
             return self._exchange(self._pq.send_query_params, statement, values, None, formats, pq.Format.BINARY)

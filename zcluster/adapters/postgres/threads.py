@@ -28,6 +28,7 @@ from zcluster.adapters.postgres.requests import Command, Request, load, range_pa
 from zcluster.adapters.postgres.session import Expired, Session, State
 from zcluster.adapters.postgres.standby import confirm_rows
 from zcluster.adapters.postgres.writer import Writer
+from zcluster.base import wire
 from zcluster.base.raising import copy_error
 from zcluster.client.log import LOGGER
 from zcluster.client.requests import Ops
@@ -195,12 +196,16 @@ class ConnectionThread:
         works = [cast(Ops, request.work) for request in requests]
         needs = Needs(chain.from_iterable(works))
         state, rows = self._load(needs) if needs else (_NOTHING_LOADED, [])
+        if self._writes is not self and _is_one_get(works) and not _expired(rows, state.now_ms):
+            return [[rows[0].value if rows else None]]  # the most common call is spared the making of a `Batch`
         batch = Batch(needs, rows, state.revision, state.now_ms)
         results = [batch.run(ops) for ops in works]
         keys, streams = batch.key_writes(), batch.stream_writes()
         outcome = [state.revision]
-        if any(keys) or streams.blocks or streams.holds:
-            parameters = [*_read_parameters(state, needs, batch), *_key_parameters(keys), *_stream_parameters(streams)]
+        has_streams = streams.blocks or streams.holds
+        if any(keys) or has_streams:
+            parameters = _read_parameters(state, needs, batch) + _key_parameters(keys)
+            parameters += _stream_parameters(streams) if has_streams else _NO_STREAMS
             outcome = self._writer.write(requests, "write_batch", parameters)
         elif state.has_standby and any(map(may_write, chain.from_iterable(works))):
             self.session.end_turn()
@@ -247,6 +252,13 @@ class ConnectionThread:
         removal = Request(lambda session: session.expire(from_ms, due_ms))
         removal.deliver = repeat
         self._writes.submit(removal)
+
+
+def _is_one_get(works: list[Ops]) -> bool:
+    match works:
+        case [[[wire.OP_GET, str()]]]:
+            return True
+    return False
 
 
 def _expired(rows: list[Loaded], due_ms: float) -> dict[bytes | int | None, int]:
@@ -298,3 +310,6 @@ def _stream_parameters(writes: StreamWrites) -> list[Parameter]:
         *_columns(writes.blocks, Block._fields, ("payload",)),
         *_columns(writes.holds, Hold._fields, ("name", "group")),
     ]
+
+
+_NO_STREAMS: Final = _stream_parameters(StreamWrites())
