@@ -732,6 +732,8 @@ def _compute(entries: dict[str, _Entry], op: Op) -> Any:
         new = (entry.value or b"") + op[2]
         entries[key] = _Entry(new, None, entry.lease)
         return new
+    if code != wire.OP_INCREMENT:
+        raise NotSupported(f"etcd has no operation {TABLE[code].name!r} in a transaction; call it outside of one")
     new = _added(entry.value, op[2])
     entries[key] = _Entry(new, None, entry.lease)
     return int(new)

@@ -42,6 +42,7 @@ _LOADED: Final = -1
 
 _PUTS: Final = (wire.OP_PUT, wire.OP_PUT_TTL, wire.OP_PUT_LEASE)
 _APPENDS: Final = (streams.APPEND.code, streams.APPEND_ALL.code)
+_READ_NOTHING: Final = (wire.OP_PUT, wire.OP_PUT_TTL, streams.HOLD.code, streams.RELEASE.code)
 _READ_A_KEY: Final = frozenset(
     {wire.OP_GET, wire.OP_GET_META, wire.OP_TTL, wire.OP_DELETE, wire.OP_CAS, wire.OP_APPEND, wire.OP_RENEW}
     | {wire.OP_INCREMENT, wire.OP_INCREMENT_TTL}
@@ -72,6 +73,7 @@ class Needs:
     Attributes:
         ranges: The bounds of a range -> the number of keys that decide the result.
         streams: A stream's name -> whether its end matters, besides its id.
+        unknown: The codes whose rows this class cannot name. A batch refuses them, even if they have a handler.
     """
 
     def __init__(self, ops: Iterable[Op]) -> None:
@@ -80,6 +82,7 @@ class Needs:
         self.leases: set[int] = set()
         self.revoked: set[int] = set()
         self.streams: dict[str, bool] = {}
+        self.unknown: set[int] = set()
         self._has_index = False
         self._bulk_deletions = 0
         for op in ops:
@@ -122,6 +125,8 @@ class Needs:
                 self.streams[append.name] = needs_end or self.streams.get(append.name, False)
         elif code == wire.OP_INDEX:
             self._has_index = True
+        elif code not in _READ_NOTHING:
+            self.unknown.add(code)
 
     def _add_range(self, key_range: tuple[bytes, bytes], count: int) -> None:
         self.ranges[key_range] = max(count, self.ranges.get(key_range, 0))
@@ -278,7 +283,7 @@ class Batch:
             streams.HOLD.code: self._hold,
             streams.RELEASE.code: self._hold,
         }
-        return transactions.steps | {
+        handlers = transactions.steps | {
             wire.OP_CAS: values.cas,
             wire.OP_GRANT: expiry.grant,
             wire.OP_REVOKE: expiry.revoke,
@@ -286,6 +291,10 @@ class Batch:
             wire.OP_TTL: self._ttl,
             wire.OP_INDEX: lambda op: [None, self._revision],
         }
+        for code in self._needs.unknown:
+            handlers.pop(code, None)
+            transactions.steps.pop(code, None)
+        return handlers
 
     # -- operations ---------------------------------------------------------------------------------------------------
     def run(self, ops: Iterable[Op]) -> list[Any]:
