@@ -165,8 +165,10 @@ def test_a_repeated_enqueue_is_not_acknowledged_before_the_standby_has_the_job(s
     address = standby.primary.address(schema)
     first = stack.enter_context(zcluster.connect(address))
     other = stack.enter_context(zcluster.connect(f"{address}&application_name=other"))
+    fresh = stack.enter_context(zcluster.connect(f"{address}&application_name=fresh"))
     threads = stack.enter_context(ThreadPoolExecutor())
     first.jobs.enqueue("shop:order", 0)
+    other.jobs.enqueue("shop:order", 0)
 
     def enqueue(client: zcluster.Client) -> str:
         return client.jobs.options(id="repeated").enqueue("shop:order", 1).id
@@ -182,9 +184,9 @@ def test_a_repeated_enqueue_is_not_acknowledged_before_the_standby_has_the_job(s
 
     with cut_off(standby, how):
         until(is_in_doubt)
-        repeats = [threads.submit(enqueue, client) for client in (first, other)]
+        repeats = [threads.submit(enqueue, client) for client in (first, other, fresh)]
         assert not wait(repeats, CHANCE_S).done
-    assert [repeat.result() for repeat in repeats] == ["repeated"] * 2
+    assert [repeat.result() for repeat in repeats] == ["repeated"] * 3
 
 
 def delete_in_transaction(client: zcluster.Client, prefix: str) -> None:
