@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 import zcluster
@@ -35,6 +36,8 @@ def missing(backend: str) -> str | None:
     """Return what must be installed for a backend, or None if it is complete."""
     if importlib.util.find_spec(PACKAGES[backend]) is None:
         return f"{backend} is not installed: bin/test --adapters"
+    if backend == "ray" and [name for name, link in psutil.net_if_stats().items() if link.isup] != ["lo"]:
+        return "Ray probes outside addresses, so it needs a network with loopback alone: bin/test --adapters, as root"
     if backend in ("postgres", "pgbouncer") and platform.PORTABLE and sys.platform == "linux":
         return f"{LINUX_ONLY} prctl, without which PostgreSQL's build for Linux does not start"
     if backend in SERVERS and SERVERS[backend] is None:

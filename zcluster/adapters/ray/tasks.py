@@ -4,6 +4,8 @@ The design follows from how Ray behaves (ray/_private/worker.py, ray/_common/ray
 
 * `ray.init` applies to the whole process. If the program has called it, that Ray is used and left running. Otherwise
   the program's clients share one Ray, and the last client to close shuts it down.
+* Ray gives up a lost connection after 30 s, and most of its functions then start a Ray on this machine
+  (ray/_private/auto_init_hook.py). So each call is preceded by `SharedRay.reconnect` or `ray.is_initialized`.
 * `max_retries` (3) counts only deaths of a task's worker, unless `retry_exceptions` is set. The task then fails with
   WorkerCrashedError, which becomes WorkerDied. `rerun=False` sets it to 0, so that the task starts at most once.
   Kills by Ray's memory monitor count against `task_oom_retries` instead, which is unlimited unless `max_retries` is 0.
@@ -21,8 +23,9 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
@@ -33,7 +36,8 @@ from zcluster.adapters.ray import run_task
 from zcluster.adapters.ray.results import OBJECT_STORE, translate
 from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
-from zcluster.errors import Conflict, NotRunning, NotSupported
+from zcluster.errors import Closed, Conflict, NotRunning, NotSupported
+from zcluster.platform.clock import monotonic
 from zcluster.tasks.options import RAY
 
 if TYPE_CHECKING:
@@ -46,6 +50,12 @@ GATHER_FROM: Final = 16
 GATHER_MAX: Final = 2_000
 """A bound on the gathered tasks, because each `ray.wait` examines all of them."""
 GATHER_SECONDS: Final = 0.05
+RECONNECT_PAUSE_S: Final = 5
+"""Calls fail at once for so long after an attempt to reconnect, because each failed attempt takes half a minute."""
+
+
+class RayAbsent(Closed, NotRunning):
+    """A call was not sent, because no Ray answers. Programs know this as Closed; a job runner waits."""
 
 
 class SharedRay:
@@ -55,6 +65,7 @@ class SharedRay:
         self._lock = threading.Lock()
         self._clients: set[RayAdapter] = set()
         self._address = ""
+        self._next_attempt_at = 0.0
 
     def join(self, client: RayAdapter, address: str) -> None:
         """Initialize Ray unless the program has.
@@ -65,7 +76,9 @@ class SharedRay:
         """
         with self._lock:
             if not ray.is_initialized():
-                self._clients.clear()  # the program has shut their Ray down
+                if self._clients:  # their Ray is lost, or the program has shut it down
+                    _shut_down()
+                self._clients.clear()
                 _initialize(address)
                 self._address = address
             elif not self._clients:
@@ -77,16 +90,40 @@ class SharedRay:
                 )
             self._clients.add(client)
 
+    def reconnect(self, client: RayAdapter) -> None:
+        """Connect again if Ray has given up the connection.
+
+        Raises:
+            RayAbsent: Ray is still away.
+            Closed: The connection was not made for this client, so its settings are unknown.
+        """
+        with self._lock:
+            if ray.is_initialized():
+                return
+            if client not in self._clients:
+                raise Closed("this client has lost its Ray; call ray.shutdown(), and connect as you did at first")
+            if monotonic() >= self._next_attempt_at:
+                _shut_down()
+                with suppress(NotRunning):
+                    _initialize(self._address)
+                    return
+                self._next_attempt_at = monotonic() + RECONNECT_PAUSE_S
+            raise RayAbsent(f"no Ray answers at {self._address}; try again when it runs")
+
     def leave(self, client: RayAdapter) -> bool:
         """Remove a client, and shut Ray down if it was the last of those counted. Return whether Ray was shut down."""
         with self._lock:
             is_last = self._clients == {client}
             self._clients.discard(client)
             if is_last:
-                if (channel := sys.modules.get("zcluster.adapters.ray.actors.channel")) is not None:
-                    channel.end_channels()
-                ray.shutdown()
+                _shut_down()
             return is_last
+
+
+def _shut_down() -> None:
+    if (channel := sys.modules.get("zcluster.adapters.ray.actors.channel")) is not None:
+        channel.end_channels()
+    ray.shutdown()
 
 
 def _initialize(address: str) -> None:
@@ -182,9 +219,11 @@ class Collector:
         """Return finished tasks and their outcomes, or the tasks to follow one by one and no outcomes."""
         with self._lock:
             references = list(self._gathered)
+        if not ray.is_initialized():
+            return references, []
         try:
             ended, _ = ray.wait(references, num_returns=len(references), timeout=GATHER_SECONDS)
-            return (ended, ray.get(ended)) if ended else (references, [])
+            return (ended, ray.get(ended)) if ended and ray.is_initialized() else (references, [])
         except Exception:  # Ray could not run one of them; its future tells which, and why
             return references, []
 
@@ -205,11 +244,22 @@ class RayAdapter(TaskAdapter):
         self.address = address if where else ""
         _shared.join(self, address)
         self._prepared: dict[tuple[str, bool], Any] = {}
+        self._processors = 1
         self._collector = Collector()
         self.callbacks = CallbackThread()
         self.keeper = OBJECT_STORE
         self._actors: RayActors | None = None
         self._lock = threading.Lock()
+
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        """Reconnect if necessary, and raise RayAbsent if a call in the block finds the connection lost."""
+        if not ray.is_initialized():
+            _shared.reconnect(self)
+        try:
+            yield
+        except ConnectionError as error:
+            raise RayAbsent("the connection to Ray was lost; try again when it is back") from error
 
     def start(self, call: Call, data: bytes, references: list[Any], done: Done) -> Any:
         key = call.name, call.rerun
@@ -217,7 +267,8 @@ class RayAdapter(TaskAdapter):
         if prepared is None:
             options = {"name": call.name, "num_returns": 2} | ({} if call.rerun else {"max_retries": 0})
             prepared = self._prepared[key] = ray.remote(**options)(run_task)  # `.options()` costs at each call
-        reference, large = prepared.remote(data, *references)
+        with self._connected():
+            reference, large = prepared.remote(data, *references)
         self._collector.add(reference, partial(self._report, done, large))
         return reference
 
@@ -231,22 +282,26 @@ class RayAdapter(TaskAdapter):
                 "Ray cannot cancel a task without stopping it if it runs: use cancel(running=True), or let it go on"
             )
         for reference in started:
-            ray.cancel(reference, force=True)
+            with self._connected():
+                ray.cancel(reference, force=True)
         return [True] * len(started)
 
     def scatter(self, value: Any) -> Any:
-        return ray.put(value)
+        with self._connected():
+            return ray.put(value)
 
     def workers(self) -> int:
-        """Return the number of CPUs in Ray's cluster."""
-        return int(ray.cluster_resources().get("CPU", 1))
+        """Return the number of CPUs in Ray's cluster, or the last one known while Ray is away."""
+        with suppress(RayAbsent), self._connected():
+            self._processors = int(ray.cluster_resources().get("CPU", 1))
+        return self._processors
 
     def actors(self) -> RayActors:
         from zcluster.adapters.ray.actors.backend import RayActors
 
         with self._lock:
             if self._actors is None:
-                self._actors = RayActors()
+                self._actors = RayActors(self._connected)
             return self._actors
 
     def check_caller(self) -> None:

@@ -6,8 +6,8 @@ import inspect
 import os
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
 from typing import Any, Final
 from weakref import WeakSet, finalize
 
@@ -44,7 +44,8 @@ POLL_S: Final = 0.05
 class RayActors:
     """The actors of the program's Ray. Those without a name end with the client that has created them."""
 
-    def __init__(self) -> None:
+    def __init__(self, connected: Callable[[], AbstractContextManager[None]]) -> None:
+        self._connected = connected  # surrounds the calls of Ray
         self._host_class = ray.remote(num_cpus=0, max_concurrency=CALLS_MAX)(Host)
         self._owned: WeakSet[Channel] = WeakSet()
         self._shared: set[Channel] = set()
@@ -61,7 +62,8 @@ class RayActors:
         construction, references = with_inputs(pack(RAY, cls, args, kwargs), OBJECT_STORE)
         settings = {"name": identity.name_in_ray, "namespace": NAMESPACE, "max_restarts": options.get("restarts") or 0}
         if not identity.name:
-            host = self._host_class.options(**settings).remote(identity, construction, *references)
+            with self._connected():
+                host = self._host_class.options(**settings).remote(identity, construction, *references)
             actor = RayActor(identity, options.retries, host)
             actor.channel.on_share = self._shared.add
             self._owned.add(actor.channel)
@@ -72,7 +74,8 @@ class RayActors:
         deadline = monotonic() + ANSWER_S
         while monotonic() < deadline:
             status = None
-            with suppress(ValueError):  # the name is taken: `get_if_exists` is not atomic through a client server
+            # A ValueError means that the name is taken: `get_if_exists` is not atomic through a client server.
+            with self._connected(), suppress(ValueError):
                 host = host_class.remote(identity, construction, *references)
                 status = _status_of_living(host, unless=identity)
             if status is not None and status.identity.class_name != class_name:
@@ -86,8 +89,9 @@ class RayActors:
         raise Timeout(f"Ray could not start {identity.label} within {ANSWER_S:.0f} s; see its logs")
 
     def find(self, name: str, options: Options) -> ActorRef | None:
-        host = find_host(NAMED + name)
-        status = _status_of_living(host)
+        with self._connected():
+            host = find_host(NAMED + name)
+            status = _status_of_living(host)
         return None if status is None else RayActor(status.identity, options.retries, host)
 
     def find_dormant(self, name: str) -> None:
@@ -97,17 +101,18 @@ class RayActors:
         """Do nothing: the actor's files may be on another machine."""
 
     def describe(self) -> list[ActorInfo]:
-        names = [each["name"] for each in ray.util.list_named_actors(True) if each["namespace"] == NAMESPACE]
-        statuses = [_status_of_living(find_host(name)) for name in names if name.startswith((NAMED, UNNAMED))]
+        with self._connected():
+            names = [each["name"] for each in ray.util.list_named_actors(True) if each["namespace"] == NAMESPACE]
+            statuses = [_status_of_living(find_host(name)) for name in names if name.startswith((NAMED, UNNAMED))]
         return [ActorInfo(*each.identity[:3], each.state, each.pid, each.restarted) for each in statuses if each]
 
     def end(self, actor: ActorRef) -> bool:
         if not isinstance(actor, RayActor):
             raise WrongType("this actor is not on Ray; end it through the client that has created it")
         channel = actor.channel
-        host = channel.host or find_host(channel.identity.name_in_ray)
         was_alive = True
-        with suppress(Timeout):  # it hangs
+        with self._connected(), suppress(Timeout):  # it hangs
+            host = channel.host or find_host(channel.identity.name_in_ray)
             status = _status_of_living(host)
             was_alive = status is not None and status.identity.id == actor.id
         channel.mark_dead("was ended")

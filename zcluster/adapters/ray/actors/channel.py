@@ -303,7 +303,7 @@ def end_channels() -> None:
         channels = list(_channels.values())
         _channels.clear()
     for channel in channels:
-        channel.mark_dead("cannot be reached, because the client was closed; get a new handle from an open client")
+        channel.mark_dead("cannot be reached, because the client was closed or has lost its Ray; get a new handle")
         channel.host = None  # Ray refuses the handles of an earlier connection
 
 
