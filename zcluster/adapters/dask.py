@@ -19,12 +19,14 @@ The design follows from how Dask behaves (distributed/client.py, scheduler.py):
 * Beside its pool of threads, each worker has an executor with one thread (distributed/worker.py). Jobs that share the
   state of `on_start` run there.
 * Dask's client closes itself when its scheduler has been away for CONNECT_S. The next call then makes a new one.
+* `multiprocessing` starts the workers of `dask://`, so each runs the top level of the script again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import multiprocessing
 import pickle
 import threading
 import time
@@ -62,6 +64,10 @@ LOOPBACK_CLUSTER: Final[dict[str, Any]] = {
     "threads_per_worker": 1,
 }
 
+GUARD_REMEDY: Final = (
+    'each worker of dask:// runs the top level of your script again, so put its work under `if __name__ == "__main__":`'
+)
+
 ONE_THREAD_EXECUTOR: Final = "actor"
 LOGGER: Final = logging.getLogger("zcluster.jobs")
 
@@ -74,6 +80,12 @@ class SchedulerAbsent(Closed, NotRunning):
 
 class SchedulerLost(Closed, WorkerDied):
     """The scheduler went away with a task, which may have run."""
+
+
+class Unguarded(SystemExit, RuntimeError):
+    """Ends a starting worker without a traceback. A script may catch it as the RuntimeError of `multiprocessing`."""
+
+    code = 1
 
 
 class Unsent(NamedTuple):
@@ -126,6 +138,21 @@ def take_back(keys: list[str], client: str, dask_scheduler: Any) -> list[bool]:
     return taken
 
 
+def _start_local_dask() -> LocalCluster:
+    """Start a scheduler and workers. Only a worker can tell whether a guard, in whatever form, keeps it from here.
+
+    Raises:
+        NotRunning: The workers do not start.
+    """
+    is_worker = multiprocessing.current_process().name.startswith("Dask Worker")
+    if is_worker and multiprocessing.parent_process() is None:  # it learns its parent after it has run the script
+        raise Unguarded(GUARD_REMEDY)
+    try:
+        return LocalCluster(**LOOPBACK_CLUSTER)
+    except RuntimeError as error:
+        raise NotRunning(f"Dask did not start ({error.__cause__ or error}): {GUARD_REMEDY}") from None
+
+
 class DaskAdapter(TaskAdapter):
     name = DASK
     always_reruns = "it reruns a task whose worker has died; let the function check whether its work was done"
@@ -134,7 +161,7 @@ class DaskAdapter(TaskAdapter):
         """Connect to Dask's scheduler, or start a local Dask cluster if the address has no host.
 
         Raises:
-            NotRunning: No scheduler answers.
+            NotRunning: No scheduler answers, or the local workers do not start.
             NotSupported: The caller is a task.
         """
         self.check_caller()
@@ -143,7 +170,7 @@ class DaskAdapter(TaskAdapter):
         if where:
             scheduler: Any = where if "://" in where else f"tcp://{where}"
         else:
-            scheduler = self._cluster = LocalCluster(**LOOPBACK_CLUSTER)
+            scheduler = self._cluster = _start_local_dask()
         self._scheduler = scheduler
         self._client = self._connect()
         self._threads = 1
