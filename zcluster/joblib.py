@@ -13,11 +13,13 @@ from __future__ import annotations
 
 import itertools
 import math
+import operator
 import os
 import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from functools import partial
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, NamedTuple
@@ -29,7 +31,7 @@ from zcluster import platform
 from zcluster.adapters import is_address
 from zcluster.api import connect
 from zcluster.config import ClusterSpec
-from zcluster.errors import InvalidInput
+from zcluster.errors import InvalidInput, NotSupported
 from zcluster.executor import Executor
 from zcluster.shipping import payload
 from zcluster.shipping.pickling import arrays
@@ -203,7 +205,9 @@ class _Batches:
 
     def _send(self, batch: Any) -> Future[Any]:
         if self.workers.uses_adapter:
-            return self.workers.submit(batch)
+            return self.workers.submit(
+                operator.call, batch
+            )  # workers would share a cached callable among equal batches
         arguments = _chunk_arguments(batch)
         token = arrays.policy.set(partial(self._reduce_argument, next(self._numbers)))
         try:
@@ -235,7 +239,8 @@ class _Batches:
         for _, outcome in waiting:
             outcome.set_exception(CancelledError())
         if self.workers.uses_adapter:
-            self.workers.cancel(running=True)
+            with suppress(NotSupported):  # Dask finishes them, and the program must get the error of its call
+                self.workers.cancel(running=True)
         else:
             stop_tasks(tasks)
 
