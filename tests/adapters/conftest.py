@@ -76,6 +76,7 @@ def home_for_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
             home = tmp_path_factory.mktemp("home")
             (home / "ray_bootstrap_config.yaml").write_text("{}")
             patch.setenv("HOME", str(home))
+            patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # its node then has the loopback's address
         yield
 
 

@@ -8,6 +8,7 @@
     tasks       the task backend over a task adapter: futures, retries and `map`
     results     large results that stay on the workers, and futures as arguments
     calls       pickling a call, and running it on a worker of Dask or Ray
+    notices     telling a program what does not reach its tasks there
     job_store   the store that `connect()` reaches in a job there
     postgres/   the backends of the store and the streams for PostgreSQL
     etcd/       the store's backend for etcd

@@ -25,7 +25,7 @@ KEPT_BYTES_MIN: Final = 1 << 20
 """Smaller results are sent to the program at once, which costs less than a second request for them."""
 
 _thread_state = threading.local()
-"""Holds the `references` of scattered values while a call is pickled, and their `values` while it is unpickled."""
+"""Holds a call's `functions` and scattered `references` while it is pickled, and its `values` while it is unpickled."""
 
 
 class Pickled(NamedTuple):
@@ -47,11 +47,18 @@ class Pickled(NamedTuple):
 
 
 class Packed(NamedTuple):
-    """A pickled call, with the references to its scattered values and the futures whose results it needs."""
+    """A pickled call, with the references to its scattered values and the futures whose results it needs.
+
+    Attributes:
+        functions: those that cloudpickle has met, for `notices`.
+        arguments: the originals, kept alive because one may own a resource of the task, such as a temporary file.
+    """
 
     pickled: Pickled
     scattered: list[Any]
     futures: list[Any]
+    functions: Sequence[FunctionType] = ()
+    arguments: object = None
 
     def join(self, outcomes: list[bytes | None]) -> bytes:
         """Return the call with the outcome of each future, or None for one that follows the scattered values.
@@ -85,13 +92,15 @@ def _scattered_value(index: int) -> Any:
     return _thread_state.values[index]
 
 
-def _reduce_if_future(value: Any) -> Any:
+def _note_and_reduce(value: Any) -> Any:
+    if type(value) is FunctionType and hasattr(_thread_state, "functions"):
+        _thread_state.functions.append(value)
     return reduce_future(value) if is_future(value) else NotImplemented
 
 
 def _by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
     """Pickle the script's functions and classes with their code and the globals that they use."""
-    return dump_with_code(value, _reduce_if_future, keep)
+    return dump_with_code(value, _note_and_reduce, keep)
 
 
 def dump_value(value: Any) -> bytes:
@@ -146,6 +155,8 @@ def pack(
     """
     references: list[Any] = []
     _thread_state.references = references
+    functions: list[FunctionType] = []
+    _thread_state.functions = functions
     pickled_function = None
     try:
         pickled_function = _dump_function(function)
@@ -162,8 +173,10 @@ def pack(
             culprit = pickled_function and payload.culprit(tuple(arguments), keywords or {}, _by_value)
         raise Unpicklable(f"{culprit or 'the code or data'} of {name}() cannot be pickled: {error}") from error
     finally:
-        del _thread_state.references
-    return Packed(Pickled(system, pickled_function, is_plain, data, buffers, keep_large), references, list(futures))
+        del _thread_state.references, _thread_state.functions
+    pickled = Pickled(system, pickled_function, is_plain, data, buffers, keep_large)
+    originals = None if buffers or payload.names_nothing(data) else (arguments, keywords)  # bulk data is let go
+    return Packed(pickled, references, list(futures), functions, originals)
 
 
 def run_call(call: bytes, *values: Any) -> bytes | list[bytes]:

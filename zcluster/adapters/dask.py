@@ -43,6 +43,7 @@ from distributed import Client, KilledWorker, LocalCluster, get_worker
 from distributed.client import FutureCancelledError
 
 from zcluster.adapters.calls import dump_value, kept_outcome, run_call
+from zcluster.adapters.notices import Notices
 from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
 from zcluster.errors import Closed, Error, NotRunning, NotSupported, WorkerDied
@@ -179,6 +180,7 @@ class DaskAdapter(TaskAdapter):
         self.address = f"dask://{self._client.scheduler.address}"
         self.callbacks = CallbackThread()
         self.keeper = self
+        self.notices = Notices(DASK, shows_output=not where)
         self._unsent: deque[Unsent] = deque()
         self._ended: deque[Any] = deque()
         self._calls: dict[str, tuple[Any, Callable[[Outcome], None]]] = {}  # by key: Dask's future and the callback

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from zcluster.adapters.calls import Packed, Scattered, pack, unpack
+from zcluster.adapters.notices import Difference, Notices
 from zcluster.adapters.results import (
     CallbackThread,
     Keeper,
@@ -67,6 +68,7 @@ class TaskAdapter(ABC):
     address: str
     callbacks: CallbackThread
     keeper: Keeper
+    notices: Notices
 
     @abstractmethod
     def start(self, call: Call, data: bytes, references: list[Any], done: Callable[[Outcome], None]) -> Any:
@@ -166,6 +168,8 @@ class AdapterFuture(ResultFuture[T]):
             self.succeed(None, outcome)
             return
         result, error = (None, outcome) if isinstance(outcome, BaseException) else unpack(outcome)
+        if isinstance(error, CancelledError) and error is not outcome:
+            self._notify("a task that raises CancelledError counts as cancelled. Raise another exception")
         if error is None:
             self.succeed(result, outcome if self._may_be_input and isinstance(outcome, bytes) else None)
         elif self._runs_left > 0 and not isinstance(error, CancelledError | Closed | Unpicklable):
@@ -198,6 +202,14 @@ class AdapterFuture(ResultFuture[T]):
         if not self.done():
             self._backend.cancel_calls([self], running)
         return self.cancelled()
+
+    def running(self) -> bool:
+        if (call := self.call) is not None and not call.packed.pickled.store:  # a job runner asks too
+            self._notify("running() is always False. Use done()")
+        return False
+
+    def _notify(self, text: str) -> None:
+        self._backend.adapter.notices.give(Difference.FUTURES, text)
 
     def result(self, timeout: float | None = None) -> T:
         if not self.done():
@@ -294,6 +306,7 @@ class AdapterBackend:
 
     def _start(self, function: Any, packed: Packed, options: Options, rerun: bool) -> AdapterFuture[Any]:
         self._check_open()
+        self.adapter.notices.examine(function, packed)
         name = options.name or getattr(function, "__name__", type(function).__name__)
         if store := options.get(JOB_STORE):
             packed = packed._replace(pickled=packed.pickled._replace(store=bytes.fromhex(str(store))))

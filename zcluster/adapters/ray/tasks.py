@@ -32,6 +32,7 @@ from unittest import mock
 
 import ray
 
+from zcluster.adapters.notices import Notices
 from zcluster.adapters.ray import run_task
 from zcluster.adapters.ray.results import OBJECT_STORE, translate
 from zcluster.adapters.results import CallbackThread, Kept
@@ -248,6 +249,7 @@ class RayAdapter(TaskAdapter):
         self._collector = Collector()
         self.callbacks = CallbackThread()
         self.keeper = OBJECT_STORE
+        self.notices = Notices(RAY, shows_output=True)
         self._actors: RayActors | None = None
         self._lock = threading.Lock()
 
@@ -301,7 +303,7 @@ class RayAdapter(TaskAdapter):
 
         with self._lock:
             if self._actors is None:
-                self._actors = RayActors(self._connected)
+                self._actors = RayActors(self._connected, self.notices)
             return self._actors
 
     def check_caller(self) -> None:

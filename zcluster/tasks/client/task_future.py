@@ -269,7 +269,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
     def _state_word(self) -> str:
         """Return "pending", "running", "cancelled" or "finished"."""
-        return "running" if self.running() else self._state.lower().split("_")[0]
+        return "running" if TaskFuture.running(self) else self._state.lower().split("_")[0]
 
 
 def peek_error(future: TaskFuture[Any]) -> BaseException | None:

@@ -16,6 +16,7 @@ import ray
 from zcluster.actors.backend import ActorInfo, ActorRef
 from zcluster.actors.lifetime import check_class
 from zcluster.adapters.calls import pack
+from zcluster.adapters.notices import Notices
 from zcluster.adapters.ray.actors.channel import Channel, RayActor, callbacks
 from zcluster.adapters.ray.actors.host import (
     NAMED,
@@ -44,7 +45,8 @@ POLL_S: Final = 0.05
 class RayActors:
     """The actors of the program's Ray. Those without a name end with the client that has created them."""
 
-    def __init__(self, connected: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(self, connected: Callable[[], AbstractContextManager[None]], notices: Notices) -> None:
+        self._notices = notices
         self._connected = connected  # surrounds the calls of Ray
         self._host_class = ray.remote(num_cpus=0, max_concurrency=CALLS_MAX)(Host)
         self._owned: WeakSet[Channel] = WeakSet()
@@ -59,7 +61,9 @@ class RayActors:
         is_async = any(inspect.iscoroutinefunction(getattr(cls, method)) for method in methods)
         class_name = f"{cls.__module__}:{cls.__qualname__}"
         identity = Identity(os.urandom(6).hex(), options.name, class_name, tuple(methods), is_async)
-        construction, references = with_inputs(pack(RAY, cls, args, kwargs), OBJECT_STORE)
+        packed = pack(RAY, cls, args, kwargs)
+        self._notices.examine(cls, packed)
+        construction, references = with_inputs(packed, OBJECT_STORE)
         settings = {"name": identity.name_in_ray, "namespace": NAMESPACE, "max_restarts": options.get("restarts") or 0}
         if not identity.name:
             with self._connected():

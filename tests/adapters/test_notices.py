@@ -1,0 +1,89 @@
+"""A call for Dask or Ray gets one notice if it may miss a change of the program's modules, and otherwise none."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from zcluster.adapters import notices
+from zcluster.adapters.calls import pack
+
+RATES = """
+from __future__ import annotations
+import logging
+from dataclasses import dataclass
+
+log = logging.getLogger(__name__)
+RATE = 1
+TABLE = {"tea": [2]}
+
+@dataclass
+class Order:
+    count: int = 1
+
+def configure(rate):
+    global RATE
+    RATE = rate
+"""
+PRICING = """
+import noticed_rates as rates
+
+def price(amount):
+    return amount * rates.RATE
+"""
+CHANGES = {
+    "rates.RATE = 2": "RATE",
+    "rates.configure(2)": "RATE",
+    "rates.TABLE['tea'].append(3)": "TABLE",
+    "rates.Order.count = 2": "Order.count",
+    "rates.configure = lambda rate: None": "configure",
+    "rates.NEW = 1": "NEW",
+}
+
+
+@pytest.fixture
+def pricing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    (tmp_path / "noticed_rates.py").write_text(RATES)
+    (tmp_path / "noticed_pricing.py").write_text(PRICING)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(notices, "_given", {notices.Difference.SETUP})  # other tests set up libraries
+    notices._own_packages.cache_clear()
+    yield importlib.import_module("noticed_pricing")
+    del sys.modules["noticed_pricing"], sys.modules["noticed_rates"]
+
+
+@pytest.fixture
+def told(capsys: pytest.CaptureFixture[str]) -> Callable[..., str]:
+    def examine(function: Any, *arguments: Any) -> str:
+        notices.Notices("Dask", shows_output=False).examine(function, pack("Dask", function, arguments, {}))
+        return capsys.readouterr().err
+
+    return examine
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("change", CHANGES)
+def test_change_gets_one_notice(change: str, is_late: bool, pricing: Any, told: Callable[..., str]) -> None:
+    if is_late:
+        assert told(pricing.price, 10) == ""
+    exec(change, {"rates": pricing.rates})
+    assert told(abs, 10) == ""
+    assert f"noticed_rates.{CHANGES[change]}. Pass" in told(pricing.price, 10)
+    assert told(pricing.price, 10) == ""
+
+
+@pytest.mark.parametrize("call", ["lambda: pricing.price(1),", "repr, pricing.rates.Order()"])
+def test_module_is_found_through_globals_and_arguments(call: str, pricing: Any, told: Callable[..., str]) -> None:
+    pricing.rates.RATE = 2
+    assert "noticed_rates.RATE" in told(*eval(call, {"pricing": pricing, "__name__": "__main__"}))
+
+
+def test_notices_can_be_hidden(pricing: Any, told: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZCLUSTER_ADAPTER_NOTICES", "0")
+    pricing.rates.RATE = 2
+    assert told(pricing.price, 10) == ""

@@ -1,0 +1,194 @@
+"""Tell a program when a task on Dask or Ray may need something that only a zcluster cluster carries over.
+
+Each notice is a row of "What does not carry over" in docs/adapters.md, and is given once in a process. The evidence
+comes from `zcluster.shipping`. It decides only whether there is a notice, and never how a task is sent or run.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+import os
+import re
+import sys
+import types
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final
+from weakref import WeakSet
+
+from zcluster.adapters.calls import Packed
+from zcluster.shipping.globals.variables import is_light
+from zcluster.shipping.pickling.bytecode import analyze, uses
+from zcluster.shipping.pickling.modules import goes_by_value
+from zcluster.shipping.pickling.value_types import CONTAINERS, is_frozen, own_attributes
+from zcluster.shipping.setup import own_modules, settings
+from zcluster.shipping.setup.module_state import WRAPPERS
+from zcluster.shipping.setup.replay_plan import Plan
+from zcluster.shipping.setup.scope import Scope
+from zcluster.shipping.setup.writes import MUTATORS, Writes
+from zcluster.text.notices import notify
+
+
+class Difference(enum.Enum):
+    """The text of a notice, with a place for its evidence."""
+
+    MODULES = "workers import your modules themselves, so tasks miss any change of {}. Pass such values as arguments"
+    SETUP = "tasks may miss the set-up of libraries ({}). Do it in the task"
+    GLOBALS = "each function has its own copy of the script's globals ({}). Keep data that tasks change in a module"
+    LOOKUP = "a task finds only the parts of the script that it names, also with {}. Put the others into a module"
+    CALLABLE = "calls may share one copy of a callable's data ({}). Pass data that they change as an argument"
+    MEMMAP = "a {} is copied, so writes do not reach its file. Pass the path, and open it in the task"
+    PROCESS = "a task runs in a worker's process and environment ({}). Pass settings as arguments, and use subprocess"
+    LOGGING = "tasks do not use the program's levels and handlers ({}). Configure logging on the workers"
+    OUTPUT = "the output of tasks ({}) stays in the workers' logs. Return the text instead"
+    FUTURES = "futures differ: {}"
+
+
+NAMES: Final = {
+    Difference.LOOKUP: {"globals", "eval", "exec", "get_type_hints", "getsource", "__subclasses__", "pickle"},
+    Difference.PROCESS: {"environ", "getenv", "argv", "getcwd", "umask", "getrlimit", "signal", "multiprocessing"},
+    Difference.LOGGING: {"logging"},
+    Difference.OUTPUT: {"print"},
+}
+"""The names in a task's code that are evidence of a difference."""
+SEARCHED_BYTES: Final = 1 << 20
+"""So much of large arguments is searched for the names of modules."""
+_given: Final[set[Difference]] = set()
+
+
+class Notices:
+    """Examines the calls of one client. `shows_output`: the system brings the output of tasks to the program."""
+
+    def __init__(self, system: str, shows_output: bool) -> None:
+        self._system = system
+        self._shows_output = shows_output
+        self._has_read_setup = False
+        self._examined: WeakSet[types.CodeType] = WeakSet()
+        self._is_on = os.environ.get("ZCLUSTER_ADAPTER_NOTICES") != "0"
+
+    def give(self, difference: Difference, evidence: str) -> None:
+        if self._is_on and difference not in _given and not (difference is Difference.OUTPUT and self._shows_output):
+            _given.add(difference)
+            text = difference.value.format(evidence)
+            notify(f"on {self._system}, {text}. ZCLUSTER_ADAPTER_NOTICES=0 hides this notice")
+
+    def examine(self, function: Any, packed: Packed) -> None:
+        """Give the notices that a call deserves."""
+        if self._is_on:
+            with suppress(Exception):  # an odd object must not fail a call that would work
+                for difference, evidence in self._differences(function, packed):
+                    self.give(difference, evidence)
+
+    def _differences(self, function: Any, packed: Packed) -> Iterator[tuple[Difference, str]]:
+        pickled = packed.pickled
+        pickles = [pickled.function, bytes(pickled.buffers[0][:SEARCHED_BYTES]) if pickled.buffers else pickled.data]
+        if Difference.MODULES not in _given and (attribute := next(_doubtful_in_modules(pickles), None)):
+            yield Difference.MODULES, attribute
+        if any(b"\x8c\x06memmap\x94" in data for data in pickles):
+            yield Difference.MEMMAP, "numpy.memmap"
+        if not all(map(is_frozen, _held_by(function))):
+            yield Difference.CALLABLE, type(function).__name__
+        for one in (function, *packed.functions):
+            if type(one) is types.FunctionType and one.__code__ not in self._examined:
+                self._examined.add(one.__code__)
+                if own_modules.is_own_function(one):
+                    yield from _differences_in_code(one)
+        if function is print:
+            yield Difference.OUTPUT, "print"
+        if not self._has_read_setup:
+            self._has_read_setup = True
+            yield from ((Difference.SETUP, one) for one in _setup() if not one.startswith(self._system.lower()))
+
+
+def _held_by(function: Any) -> list[Any]:
+    """Return the values that a partial function, a bound method or a callable object takes along."""
+    if isinstance(function, partial):
+        return [*function.args, *function.keywords.values(), *_held_by(function.func)]
+    holder = function.__self__ if type(function) is types.MethodType else function
+    return [holder] if own_attributes(holder) and not hasattr(holder, "__name__") else []
+
+
+def _differences_in_code(function: types.FunctionType) -> Iterator[tuple[Difference, str]]:
+    code = analyze(function.__code__)
+    for difference, names in NAMES.items():
+        yield from ((difference, name) for name in sorted(names & code.names))
+    for name in code.reads:
+        kind = type(function.__globals__.get(name))
+        is_filled = kind in CONTAINERS and (MUTATORS & code.names or uses(code.code, "STORE_SUBSCR"))
+        if (is_filled or name in code.stores) and goes_by_value(function.__module__):
+            yield Difference.GLOBALS, name
+        elif kind is types.ModuleType and "getattr" in code.loads:
+            yield Difference.LOOKUP, "getattr"
+        elif kind is logging.Logger:
+            yield Difference.LOGGING, name
+
+
+def _setup() -> Iterator[str]:
+    """Yield the calls, patches and settings of libraries that a cluster would pass on to its runners."""
+    plan = Plan({}, seeds=True)
+    targets = [call.use.target for call in plan.calls.values() if call.configures]
+    own = own_modules.loaded()
+    yield from (target.dotted for target in targets if target.module not in own)
+    yield from (module for module in plan.assigned if module not in own)
+    values = settings.read(set())
+    yield from (name for name in settings.DEFAULTS if name in values and not settings.is_default(name, values[name]))
+
+
+# -- the program's own modules -----------------------------------------------------------------------------------------
+def _doubtful_in_modules(pickles: list[bytes]) -> Iterator[str]:
+    """Yield the attributes that may have changed, in the own packages that the pickles name and that those import."""
+    packages = _own_packages(len(sys.modules))
+    reached = [name for name in packages if any(map(_pickled_name(name).search, pickles))]
+    for package in reached:
+        for name in filter(sys.modules.__contains__, packages[package]):
+            module = sys.modules[name]
+            literals, imports = _read(module)
+            reached += sorted(imports.intersection(packages).difference(reached))
+            yield from _doubtful(name, vars(module), literals)
+
+
+def _pickled_name(package: str) -> re.Pattern[bytes]:
+    """Return a pattern for the end of a pickled string that names a package or something in it."""
+    return re.compile(re.escape(package.encode()) + rb"([.:][\w.:]+)?\x94")
+
+
+@lru_cache(maxsize=1)
+def _own_packages(module_count: int) -> dict[str, list[str]]:
+    """Return the own modules by their top package. That takes milliseconds, so it is repeated only after an import."""
+    packages: dict[str, list[str]] = {}
+    for name in own_modules.loaded():
+        packages.setdefault(name.partition(".")[0], []).append(name)
+    return packages
+
+
+@lru_cache(maxsize=1024)
+def _read(module: types.ModuleType) -> tuple[dict[str, Any], set[str]]:
+    """Return the small literals that a module's import assigns, and the packages that it may import."""
+    own = own_modules.OwnModule(module, reloads=0)
+    scope = Scope({}, [], Writes([], []))
+    initial = own.initial_values().items()
+    literals = {name: scope.value(node) for name, node in initial if is_light(vars(module).get(name), plain=True)}
+    return literals, {name.partition(".")[0] for name in analyze(own.code).imports}
+
+
+def _doubtful(owner: str, attributes: Mapping[str, Any], literals: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the attributes of a module or class, except those that are evidently as its import has left them."""
+    for name, value in dict(attributes).items():
+        kind = type(value)
+        if name.startswith("__") or kind in WRAPPERS or kind.__module__ in ("__future__", "typing", "re"):
+            continue
+        if kind is logging.Logger:
+            is_same = not value.level and not value.handlers
+        elif issubclass(kind, type | types.FunctionType | types.BuiltinFunctionType):
+            is_same = value.__name__ == name and not goes_by_value(value.__module__ or "builtins")
+            if isinstance(value, type) and value.__module__ == owner and not issubclass(value, enum.Enum | tuple):
+                fields = getattr(value, "__dataclass_fields__", {}).values()
+                yield from _doubtful(f"{owner}.{name}", vars(value), {field.name: field.default for field in fields})
+        elif name in literals:
+            is_same = kind is type(literals[name]) and is_light(value, plain=True) and value == literals[name]
+        else:
+            is_same = kind in (types.ModuleType, types.MemberDescriptorType)
+        if not is_same:
+            yield f"{owner}.{name}"
