@@ -1,8 +1,11 @@
-"""After a Dask cluster restarts, interrupted work runs again and the client stays usable."""
+"""Starts and restarts of Dask, and a sample of `bin/differential --dask`."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +15,9 @@ from tests.adapters.job_promises import PATIENCE_S
 from tests.polling import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(missing("dask")), reason=missing("dask") or "")]
+
+ONE_WORKER = "import zcluster.adapters.dask\nzcluster.adapters.dask.LOOPBACK_CLUSTER['n_workers'] = 1\n"
+SAMPLE = ("arguments_outlive", "joblib_state", "set_up_own", "set_up_numpy", "output_of", "globals_identity")
 
 
 @zcluster.job
@@ -50,3 +56,27 @@ def test_restart_runs_the_job_again_and_leaves_the_client_usable() -> None:
             with pytest.raises(zcluster.WorkerDied, match="restart"):
                 future.result(PATIENCE_S)
         assert client.submit(int).result(PATIENCE_S) == 0
+
+
+def test_sample_of_the_corpus_gives_its_answers_or_notices() -> None:
+    harness = Path(__file__).parents[1] / "differential" / "harness.py"
+    subprocess.run([sys.executable, harness, "--dask", "--jobs=1", *(f"-k{word}" for word in SAMPLE)], check=True)
+
+
+def run_script(directory: Path, text: str) -> subprocess.CompletedProcess[str]:
+    (directory / "script.py").write_text(text)
+    command = [sys.executable, "-m", "script"]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=280, check=False)
+
+
+def test_script_without_a_guard_gets_one_error(tmp_path: Path) -> None:
+    done = run_script(tmp_path, ONE_WORKER + "zcluster.connect('dask://')")
+    assert done.returncode == 1
+    assert done.stderr.count("Traceback") == 1
+    assert 'if __name__ == "__main__":' in done.stderr.partition("zcluster.errors.NotRunning")[2]
+
+
+@pytest.mark.deep
+def test_guard_of_another_form_is_enough(tmp_path: Path) -> None:
+    task = "print(zcluster.connect('dask://').submit(abs, -7).result())"
+    assert run_script(tmp_path, f"{ONE_WORKER}__name__ == '__main__' and {task}").stdout == "7\n"

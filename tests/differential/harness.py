@@ -17,8 +17,9 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack, closing, suppress
 from multiprocessing.connection import wait
 from pathlib import Path
+from typing import Any
 
-from verdict import REFERENCES, Outcome, Program, judge
+from verdict import DASK, NOTICE, REFERENCES, Outcome, Program, judge
 
 import zcluster
 from zcluster import platform
@@ -27,6 +28,7 @@ HERE = Path(__file__).resolve().parent
 RUN_SECONDS_MAX = 120
 STANDARD_MODULES = "concurrent.futures.process multiprocessing.synchronize multiprocessing.popen_fork textwrap"
 OUR_MODULES = "multiprocessing textwrap zcluster.executor"
+DASK_MODULES = f"{OUR_MODULES} numpy zcluster.adapters.external zcluster.adapters.dask"
 
 
 class Launcher:
@@ -48,14 +50,19 @@ class Launcher:
             )
         self._answers = self._socket.makefile("rb", buffering=0)
 
-    def run(self, directory: Path, variables: dict[str, str], outputs: list[Path]) -> int | None:
-        """Return the exit code; None if the run exceeded its time limit."""
+    def run(self, directory: Path, variables: dict[str, str], outputs: list[Path], notice: str = "") -> int | None:
+        """Return the exit code; None if the run exceeded its time limit.
+
+        The run is ended once it has given `notice`, because it may then wait forever for what the notice denies.
+        """
         self._socket.sendall(json.dumps([directory, variables, outputs], default=str).encode() + b"\n")
         pid = int(self._answers.readline())
-        in_time = bool(wait([self._socket], RUN_SECONDS_MAX))
-        if not in_time:
-            with suppress(ProcessLookupError):
-                os.killpg(pid, signal.SIGKILL)
+        deadline, in_time = time.monotonic() + RUN_SECONDS_MAX, True
+        while not wait([self._socket], 1):
+            in_time = time.monotonic() < deadline
+            if not in_time or (notice and notice.encode() in outputs[1].read_bytes()):
+                with suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGKILL)
         code = int(self._answers.readline())
         return code if in_time else None
 
@@ -73,10 +80,24 @@ class Lane:
         self._scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zcd-")))
         self._script = self._scratch / "program" / "main.py"
         self._clusters: dict[str, str] = {}
+        self._dasks: dict[int, Any] = {}
         self._launchers: dict[str, Launcher] = {}
 
-    def _cluster_variables(self, source: str) -> dict[str, str]:
-        for workers in (2, 1) if "Pool(1" in source else (2,):
+    def _pool_sizes(self) -> tuple[int, ...]:
+        return (2, 1) if "Pool(1" in self._script.read_text() else (2,)
+
+    def _dask_variables(self) -> dict[str, str]:
+        from dask_cluster import SharedDask
+
+        variables = {}
+        for workers in self._pool_sizes():
+            if workers not in self._dasks:
+                self._dasks[workers] = self._stack.enter_context(closing(SharedDask(workers)))
+            variables[f"DIFFERENTIAL_CLUSTER_{workers}"] = self._dasks[workers].prepare(self._script.parent)
+        return variables
+
+    def _cluster_variables(self) -> dict[str, str]:
+        for workers in self._pool_sizes():
             variable = f"DIFFERENTIAL_CLUSTER_{workers}"
             if variable not in self._clusters:
                 cluster = self._stack.enter_context(zcluster.LocalCluster(nodes=1, workers=workers))
@@ -90,13 +111,20 @@ class Lane:
         for output in outputs:
             output.touch()
         variables = {"DIFFERENTIAL_MODE": mode, "DIFFERENTIAL_DIRECTORY": str(directory)}
-        private = private or program.private
-        if mode not in REFERENCES and not private:
-            variables |= self._cluster_variables(self._script.read_text())
-        modules = "" if private else STANDARD_MODULES if mode in REFERENCES else OUR_MODULES
+        if mode == DASK:
+            modules = DASK_MODULES
+            variables |= self._dask_variables()
+        elif private or program.private:
+            modules = ""
+        elif mode in REFERENCES:
+            modules = STANDARD_MODULES
+        else:
+            modules = OUR_MODULES
+            variables |= self._cluster_variables()
         if modules not in self._launchers:
             self._launchers[modules] = self._stack.enter_context(closing(Launcher(self._script, modules)))
-        code = self._launchers[modules].run(directory, variables, outputs)
+        remedy = program.remedies.get(mode, "")
+        code = self._launchers[modules].run(directory, variables, outputs, remedy if NOTICE in remedy else "")
         outcome = Outcome(code, *(output.read_bytes().decode(errors="backslashreplace") for output in outputs))
         for output in outputs:
             output.unlink()
@@ -121,8 +149,11 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=platform.allowed_processors() + 1)
     parser.add_argument("--private", action="store_true")
     parser.add_argument("--verbose", action="store_true")
+    parser.add_argument("--dask", action="store_true")
     options = parser.parse_args()
     programs = select(options.k, *options.share)
+    if options.dask:
+        programs = [program.on_dask() for program in programs]
     version = f"Python {sys.version.split()[0]}{sys.abiflags}"
     began, failed = time.monotonic(), []
     lanes: queue.LifoQueue[Lane] = queue.LifoQueue()

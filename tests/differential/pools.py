@@ -20,8 +20,15 @@ def executor_class():
     return Executor
 
 
+def dask_address(workers):
+    """The harness's Dask of this size, or else that of two workers."""
+    return os.environ.get(f"DIFFERENTIAL_CLUSTER_{workers}", os.environ["DIFFERENTIAL_CLUSTER_2"])
+
+
 def Pool(max_workers=2, **arguments):  # noqa: N802
     """A ProcessPoolExecutor or a zcluster.Executor. Ours uses a running cluster of this size if the harness has one."""
+    if MODE == "dask":
+        return executor_class()(dask_address(max_workers), **arguments)
     if MODE != "default":
         arguments["mp_context"] = context
     return executor_class()(os.environ.get(f"DIFFERENTIAL_CLUSTER_{max_workers}", max_workers), **arguments)
@@ -34,7 +41,9 @@ def backend(**arguments):
     if MODE != "loky":
         import zcluster.joblib  # noqa: F401
 
-        if "DIFFERENTIAL_CLUSTER_2" in os.environ:
+        if MODE == "dask":
+            arguments["cluster"] = dask_address(2)
+        elif "DIFFERENTIAL_CLUSTER_2" in os.environ:
             arguments["cluster"] = os.environ["DIFFERENTIAL_CLUSTER_2"]
     return joblib.parallel_config(backend="loky" if MODE == "loky" else "zcluster", **arguments)
 

@@ -46,3 +46,20 @@ def test_the_headers_of_the_corpus_are_valid() -> None:
     assert [Program.parse(path, path.read_text()) for path in Path(__file__).parent.glob("corpus/*.py")]
     with pytest.raises(ValueError, match="modes needs"):
         Program.parse(Path("example.py"), "# modes: fork spawn\n")
+
+
+def passes_on_dask(name: str, outcome: Outcome) -> bool:
+    return not judge(Program.parse(Path(name), "").on_dask(), {"fork": RIGHT, "dask": outcome})
+
+
+def test_on_dask_only_the_listed_notice_excuses_a_difference() -> None:
+    notice = "zcluster: on Dask, the output of tasks"
+    assert passes_on_dask("output_of_tasks.py", Outcome(0, "", notice))
+    assert not passes_on_dask("output_of_tasks.py", Outcome(0, "", ""))
+    assert not passes_on_dask("set_up_numpy.py", Outcome(0, "", notice))
+    assert not passes_on_dask("example.py", Outcome(0, "", notice))
+
+
+def test_on_dask_a_needless_notice_fails() -> None:
+    assert passes_on_dask("example.py", RIGHT)
+    assert not passes_on_dask("example.py", RIGHT._replace(stderr="zcluster: on Dask, the output of tasks"))

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import difflib
 import re
-from dataclasses import dataclass
+import tomllib
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
 REFERENCES = ("fork", "spawn", "loky")
+DASK = "dask"
+NOTICE = "zcluster: on Dask, "
 _DIRECTIVE = re.compile(r"^# (python|modes|cluster|refused(?: in \w+)?): (.+)$", re.MULTILINE)
 
 
@@ -46,6 +49,16 @@ class Program:
             {mode: text for mode in ours if (text := directives.get(f"refused in {mode}", directives.get("refused")))},
         )
 
+    def on_dask(self) -> Program:
+        """Return the program with two runs: on Dask, and on the reference whose answer a cluster must give."""
+        reference = next(mode for mode in self.modes if mode in REFERENCES)
+        table = tomllib.loads(Path(__file__).with_name("on_dask.toml").read_text())
+        remedies = {}
+        for text, names in table.items():
+            if self.path.stem in names:
+                remedies[DASK] = f"zcluster.errors.{text}" if text[0].isupper() else NOTICE + text
+        return replace(self, modes=(reference, DASK), remedies=remedies)
+
 
 def judge(program: Program, outcomes: dict[str, Outcome]) -> list[str]:
     """Describe each breach of the rule, and each reason why the program proves nothing."""
@@ -66,6 +79,8 @@ def judge(program: Program, outcomes: dict[str, Outcome]) -> list[str]:
                 expected.stdout.splitlines(), outcome.stdout.splitlines(), first, mode, lineterm=""
             )
             problems.append("\n".join([f"{mode} differs from {first}", *lines, _describe(outcome)]))
+        elif NOTICE in outcome.stderr:
+            problems.append(f"{mode} gives a needless notice\n{_describe(outcome)}")
     return problems
 
 

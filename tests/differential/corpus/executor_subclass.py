@@ -23,6 +23,7 @@ class Counting(executor_class()):
 
 
 if __name__ == "__main__":
-    with Counting(os.environ.get("DIFFERENTIAL_CLUSTER_2") or 2, None if MODE == "default" else context) as pool:
+    chosen = None if MODE in ("default", "dask") else context
+    with Counting(os.environ.get("DIFFERENTIAL_CLUSTER_2") or 2, chosen) as pool:
         print(list(pool.map(look, range(4))), pool.submitted)
         print(list(pool.map(pow, range(5), range(5), chunksize=2)), pool.submitted)
