@@ -75,7 +75,7 @@ def lose_ray(port: str) -> None:
         init.side_effect = None
         relay.switch_to(int(port))
         until(lambda: client.submit(int).exception(120) is None)
-        assert isinstance(client.submit(len, scattered).exception(120), zcluster.Error)
+        assert isinstance(client.submit(len, scattered).exception(120), zcluster.Closed)
         assert client.submit(len, [1]).result(120) == 1
         assert actors.create(deque, [7]).pop().result(120) == 7
         assert {call.args for call in init.call_args_list} == {(f"ray://{relay.address}",)}

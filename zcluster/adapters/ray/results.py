@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 import ray
 from ray import exceptions
@@ -16,9 +18,28 @@ from zcluster.release.moved import keep_pickled_names
 class ObjectStore:
     """The `Keeper` for all clients of the program's Ray."""
 
+    def __init__(self) -> None:
+        self._noted: WeakValueDictionary[int, Any] = WeakValueDictionary()  # by id, because hashing one may block
+        self._lost: WeakValueDictionary[int, Any] = WeakValueDictionary()
+
+    def note(self, reference: Any) -> Any:
+        """Remember that a reference belongs to the present connection, and return it."""
+        with suppress(TypeError):  # that of a local Ray, which has no connection to lose
+            self._noted[id(reference)] = reference
+        return reference
+
+    def lose_all(self) -> None:
+        self._lost.update(self._noted.copy())
+
+    def check(self, references: list[Any]) -> None:
+        """Raise Closed for a reference of an earlier connection, on which Ray's server would end the present one."""
+        if any(id(reference) in self._lost for reference in references):
+            raise Closed("a value was lost with an earlier connection to Ray; scatter or compute it again")
+
     def fetch(self, reference: Any) -> Future[bytes | BaseException]:
         if not ray.is_initialized():  # a call of Ray would start another one
             raise Closed("Ray was shut down before the program had this large result")
+        self.check([reference])
         outcome: Future[bytes | BaseException] = Future()
 
         def report(ended: Future[Any]) -> None:

@@ -124,6 +124,7 @@ class SharedRay:
 def _shut_down() -> None:
     if (channel := sys.modules.get("zcluster.adapters.ray.actors.channel")) is not None:
         channel.end_channels()
+    OBJECT_STORE.lose_all()
     ray.shutdown()
 
 
@@ -270,13 +271,14 @@ class RayAdapter(TaskAdapter):
             options = {"name": call.name, "num_returns": 2} | ({} if call.rerun else {"max_retries": 0})
             prepared = self._prepared[key] = ray.remote(**options)(run_task)  # `.options()` costs at each call
         with self._connected():
+            OBJECT_STORE.check(references)
             reference, large = prepared.remote(data, *references)
         self._collector.add(reference, partial(self._report, done, large))
         return reference
 
     def _report(self, done: Done, large: Any, outcome: Outcome) -> None:
         """Pass an outcome to `done` in the callback thread. An empty one means that Ray keeps it as `large`."""
-        self.callbacks.call(done, Kept(OBJECT_STORE, large) if outcome == b"" else outcome)
+        self.callbacks.call(done, Kept(OBJECT_STORE, OBJECT_STORE.note(large)) if outcome == b"" else outcome)
 
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
         if not running:
@@ -290,7 +292,7 @@ class RayAdapter(TaskAdapter):
 
     def scatter(self, value: Any) -> Any:
         with self._connected():
-            return ray.put(value)
+            return OBJECT_STORE.note(ray.put(value))
 
     def workers(self) -> int:
         """Return the number of CPUs in Ray's cluster, or the last one known while Ray is away."""

@@ -64,6 +64,7 @@ class RayActors:
         packed = pack(RAY, cls, args, kwargs)
         self._notices.examine(cls, packed)
         construction, references = with_inputs(packed, OBJECT_STORE)
+        OBJECT_STORE.check(references)
         settings = {"name": identity.name_in_ray, "namespace": NAMESPACE, "max_restarts": options.get("restarts") or 0}
         if not identity.name:
             with self._connected():

@@ -192,6 +192,7 @@ class Channel:
             return
         try:
             data, references = with_inputs(packed, OBJECT_STORE)
+            OBJECT_STORE.check(references)
         except Exception as error:
             call.fail(error)
             return
