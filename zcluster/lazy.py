@@ -54,8 +54,8 @@ class LazyClient(Client):
 
     Reading an attribute such as `jobs`, `kv` or `aio` counts as a use, and raises the errors of `connect`. The client
     connects again after such an error, after `close`, and when the environment names another cluster, as it does for
-    each of zcluster's pytest fixtures. In the last case it closes the earlier connection. An address of PostgreSQL
-    is tried only at the first call without `connection=`.
+    each of zcluster's pytest fixtures. In the last case it closes the earlier connection. With an address of
+    PostgreSQL, `jobs` and `aio` connect only at their first call without `connection=`.
 
     Args:
         name, kv, streams: see `connect`.
@@ -83,6 +83,12 @@ class LazyClient(Client):
         return self._locks.setdefault(liveness.forks, threading.RLock())
 
     def _connected(self) -> Client:
+        client = self._current()
+        client.systems.store.finish_connecting()
+        return client
+
+    def _current(self) -> Client:
+        """Return the ordinary client, which may not have tried its address of PostgreSQL yet."""
         if self._arguments[0] is None and (store := job_store.current()):
             return self._connected_for_job(store)
         environment = [os.environ.get(variable) for variable in self._variables]
@@ -129,13 +135,15 @@ class LazyClient(Client):
     @property
     def jobs(self) -> Jobs:
         """See Client.jobs. A job or a job runner stays with the cluster that it comes from."""
-        _ = self.kv  # opened here, under the lock
-        return self._connected().jobs
+        client = self._current()
+        with self._lock():
+            _ = client.kv  # opened here, under the lock
+        return client.jobs
 
     @property
     def aio(self) -> AsyncClient:
         """See Client.aio."""
-        client = self._connected()
+        client = self._current()
         with self._lock():
             return client.aio
 

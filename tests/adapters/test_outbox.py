@@ -121,6 +121,21 @@ def test_a_lazy_client_reports_an_absent_server_as_connect_does(tmp_path):
             lazy.jobs.enqueue(ship, 1)
         with pytest.raises(zcluster.NotRunning):
             asyncio.run(lazy.aio.jobs.enqueue(ship, 1))
+        for attribute in ("kv", "address"):
+            with pytest.raises(zcluster.NotRunning):
+                getattr(lazy, attribute)
+
+
+def test_a_first_async_call_lets_its_loop_free_the_poolers_one_connection(postgres, client, schema):
+    async def main():
+        async with await psycopg.AsyncConnection.connect(pooler.url) as own:
+            await lazy.aio.jobs.options(connection=own).enqueue(ship, 1)
+            await asyncio.gather(lazy.aio.jobs.enqueue(ship, 2), own.commit())
+
+    require("pgbouncer")
+    with PgBouncer(postgres, default_pool_size=1) as pooler, zcluster.LazyClient(pooler.address(schema)) as lazy:
+        asyncio.run(main())
+    assert sorted(orders(client)) == [1, 2]
 
 
 def test_an_async_connection_needs_the_async_client(postgres, client, connection):

@@ -60,6 +60,10 @@ class Postgres(System):
             self.close()
             raise
 
+    def finish_connecting(self) -> None:
+        if self._backend.is_check_due:
+            self._backend.check_running()
+
     def open_kv(self) -> KV:
         return KV.from_backend(self._backend)
 

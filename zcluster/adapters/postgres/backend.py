@@ -7,7 +7,7 @@ import queue
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -51,6 +51,12 @@ def _all_results(values: list[Any]) -> list[Any]:
     return [make_error(*value) if is_error(value) else value for value in values]
 
 
+def _pass_on_error(request: Request, error: Exception | None) -> None:
+    if error is not None:
+        request.is_abandoned = True
+        request.deliver(error)
+
+
 def _call_in(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *arguments: object) -> None:
     with suppress(RuntimeError):  # the loop is closed
         loop.call_soon_threadsafe(function, *arguments)
@@ -64,7 +70,7 @@ class BasePostgresBackend(BaseBackend):
     def __init__(self, address: PostgresAddress) -> None:
         self.address = address
         self.place = f"{address.shown}?schema={address.schema}"
-        self.is_check_due = False  # the first use of the link makes `check_running`
+        self.is_check_due = False  # until the server has answered, a request fails as `check_running` does
         self._is_closed = False
         self._link: Link | None = None
         self._release: Callable[[], object] = lambda: None
@@ -77,11 +83,6 @@ class BasePostgresBackend(BaseBackend):
         link = self._link
         if self._is_closed:
             raise Closed(CLOSED)
-        if self.is_check_due:
-            with closing(PostgresBackend(self.address)) as probe:
-                probe.check_running()
-                self.is_check_due = False
-                return self.link()  # which keeps the probe's connection
         if link is None or link.forks != liveness.forks:
             if link is not None:
                 self._pending, self._leases, self._feeds = set(), weakref.WeakSet(), weakref.WeakSet()
@@ -170,8 +171,19 @@ class BasePostgresBackend(BaseBackend):
         self._pending.add(request)
         if self._is_closed:
             request.deliver(Closed(CLOSED))
-        else:
-            thread.submit(request)
+            return
+        if self.is_check_due:
+            check = Request(lambda session: None if request.is_abandoned else self._check(session))
+            check.deliver = partial(_pass_on_error, request)
+            thread.submit(check)
+        thread.submit(request)
+
+    def _check(self, session: Session) -> None:
+        try:
+            session.read("state")
+        except Unavailable as error:
+            raise NotRunning(f"PostgreSQL at {self.address.shown} does not answer: {error}") from None
+        self.is_check_due = False
 
     def _give_up(self, thread: ConnectionThread, request: Request) -> Error:
         """Abandon a request whose time is over, and return its error."""
@@ -212,14 +224,7 @@ class PostgresBackend(BasePostgresBackend, Backend):
             NotRunning: No server takes a connection.
             InvalidInput: The login is refused, or the user lacks a permission.
         """
-
-        def check(session: Session) -> None:
-            try:
-                session.read("state")
-            except Unavailable as error:
-                raise NotRunning(f"PostgreSQL at {self.address.shown} does not answer: {error}") from None
-
-        self.call(check, timeout)
+        self.call(self._check, timeout)
 
     def health(self, timeout: float = 5) -> Health:
         health: Health = self.call(requests.read_health, timeout)
