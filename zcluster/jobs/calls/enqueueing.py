@@ -55,14 +55,13 @@ def named_template(function: str, chosen: Options, value_bytes_max: int) -> Step
     """Return the Template for a function's name, with the options of its definition or of its stored declaration."""
     name = options.checked_name("the name of a job function", function)
     known = definition.defined.get(name)
-    path = name if known is None else f"{known.__module__}:{known.__name__}"
-    task = django_tasks.imported_task(path)
+    task = None if known is None else django_tasks.imported_task(f"{known.__module__}:{known.__name__}")
     if known is None:
         spec, parameters = yield from _read(chosen, _stored_spec(name, chosen))
     else:
         spec, parameters = definition.required_spec(known), parameter_names(known)
-    if task is not None and (known is not None or spec is None):
-        spec = (spec or JobSpec(name))._replace(queue=task.queue_name, priority=int(task.priority))
+        if task is not None:
+            spec = spec._replace(queue=task.queue_name, priority=int(task.priority))
     may_be_repeat = (chosen.id or chosen.unique) and not chosen.queue and (known is None or task is not None)
     if spec is not None and may_be_repeat and (yield from _read(chosen, _is_held_in_default_queue(spec, chosen))):
         spec = spec._replace(queue=DEFAULT_QUEUE)

@@ -52,9 +52,10 @@ class EnqueueTests(TransactionTestCase):
                 self.assertEqual(described(job), described(jobs[0]))
                 assert task.get_result(job.id).task == task
         for view in views:
-            for name in ("orders.tasks:confirm", "remind"):
+            # Before its first deploy, a plain task's name must lead to the same queue in every program.
+            for name, place in {"orders.tasks:confirm": ("default", 0), "remind": ("mail", 5)}.items():
                 info = view.enqueue(name, 1).info()
-                self.assertEqual((info.queue, info.priority), ("mail", 5))
+                self.assertEqual((info.queue, info.priority), place)
             assert view.options(priority=1).enqueue(confirm, 1).info().priority == 1
             earlier = view.options(id="once").enqueue(remind.func, 1).info()
             assert view.options(id="once").enqueue("remind", 1).queue == earlier.queue == "default"
