@@ -1,7 +1,9 @@
-"""Lead Django in a test's runners to the test's databases. The settings that they import name the real ones."""
+"""Lead Django in a test's runners to the test's databases and mail backend. Their settings name the real ones."""
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
 from typing import Any, Final
 
 _PLACE: Final = ("NAME", "HOST", "PORT", "USER", "PASSWORD")
@@ -30,3 +32,19 @@ def write(places: dict[str, dict[str, Any]]) -> None:
         if hasattr(connection, "close_pool"):
             connection.close_pool()
         connection.settings_dict.update(place)
+
+
+def read_environment() -> dict[str, bool]:
+    """Return the arguments for Django's `setup_test_environment` if it is in force, which its mail outbox shows."""
+    if tests and hasattr(sys.modules.get("django.core.mail"), "outbox"):
+        return {"debug": sys.modules["django.conf"].settings.DEBUG}
+    return {}
+
+
+def write_environment(arguments: dict[str, bool]) -> None:
+    """Set up a runner as Django sets up the processes of a parallel test run."""
+    if arguments:
+        from django.test.utils import setup_test_environment
+
+        with suppress(RuntimeError):  # it is in force already
+            setup_test_environment(**arguments)

@@ -176,6 +176,7 @@ def _torch_setting(reader: str, writer: str) -> Setting:
     return Setting("torch", lambda m: getattr(m, reader)(), lambda m, v: getattr(m, writer)(v), early=False)
 
 
+_REDIRECTION: Final = "zcluster.databases.redirection"
 SETTINGS: Final = {
     "recursion limit": Setting("sys", lambda m: m.getrecursionlimit(), lambda m, v: m.setrecursionlimit(v)),
     "integer digits": Setting("sys", lambda m: m.get_int_max_str_digits(), lambda m, v: m.set_int_max_str_digits(v)),
@@ -188,7 +189,8 @@ SETTINGS: Final = {
     "CSV field size": Setting("_csv", lambda m: m.field_size_limit(), lambda m, v: m.field_size_limit(v)),
     "decimal context": Setting("decimal", _read_decimal, _write_decimal),
     "Django settings": Setting("django.conf", _read_django, _write_django),
-    "test databases": Setting("zcluster.databases.redirection", lambda m: m.read(), lambda m, v: m.write(v)),
+    "test databases": Setting(_REDIRECTION, lambda m: m.read(), lambda m, v: m.write(v)),
+    "test environment": Setting(_REDIRECTION, lambda m: m.read_environment(), lambda m, v: m.write_environment(v)),
     "Django overrides": Setting("django.conf", _read_django_overrides, _write_django_overrides, early=False),
     "NumPy error handling": Setting("numpy", lambda m: m.geterr(), lambda m, v: m.seterr(**v), early=False),
     "NumPy print options": Setting("numpy", _read_print_options, lambda m, v: m.set_printoptions(**v), early=False),
@@ -401,6 +403,7 @@ DEFAULTS: Final[dict[str, Callable[[Any], object]]] = {
         value == {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
     ),
     "test databases": lambda places: not places,
+    "test environment": lambda arguments: not arguments,
     "Django overrides": lambda overrides: not overrides,
     "pandas options": _are_default_options,
     "Matplotlib settings": lambda value: value == _read_plot_settings(sys.modules["matplotlib"], "rcParamsOrig"),

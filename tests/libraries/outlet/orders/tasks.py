@@ -1,3 +1,4 @@
+from django.core.mail import send_mail
 from django.db.models import F
 from django.tasks import task
 
@@ -7,6 +8,7 @@ from orders.models import Order
 
 @task(queue_name="mail", priority=5)
 def confirm(order_id):
+    send_mail("Confirmed", "", "shop@example.com", ["buyer@example.com"])
     return Order.objects.filter(pk=order_id).update(confirmations=F("confirmations") + 1)
 
 
