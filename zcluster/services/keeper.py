@@ -12,6 +12,7 @@ sleeps while the service has no calls. A second thread follows the callers' repo
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 import threading
@@ -81,7 +82,7 @@ class _Replica:
         self.probe: Future[Reading] | None = None
         self.reading: Reading | None = None
         self.mean_load = 0.0
-        self.answer_by: float | None = None  # the end of RESUME_S
+        self.answer_by: float | None = None  # the end of RESUME_S; infinite during a pause
         self.is_closed = False  # it has confirmed that it begins no more calls from outside its release
 
     @property
@@ -297,12 +298,13 @@ class Keeper(Part):
         if not 0 < self._service.timeout_s < self._silence_s(replica, now):
             return False
         state = replica.reference.idle_state()
-        if state is None or replica.state == "draining" or self._is_draining:
+        was_idle = state is not None or replica.answer_by is not None  # after a pause, a call may overtake the probe
+        if not was_idle or replica.state == "draining" or self._is_draining:
             return True
         if state == "paused":
-            replica.answer_by = None
+            replica.answer_by = math.inf
             return any(key.startswith(f"{replica.reference.address}/") for key in self._reports)
-        replica.answer_by = replica.answer_by or now + RESUME_S
+        replica.answer_by = min(replica.answer_by or math.inf, now + RESUME_S)
         return now > replica.answer_by
 
     def _silence_s(self, replica: _Replica, now: float) -> float:
