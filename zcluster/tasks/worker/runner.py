@@ -73,6 +73,8 @@ is_waiting = False
 on_work: Callable[[], object] | None = None
 """Called when that wait ends, for a thread that sleeps meanwhile."""
 _worker: socket.socket | None = None
+before_exit: Callable[[], None] | None = None
+"""Is called after `exit_after_task`, before any clean-up. It may block, because another runner takes the tasks."""
 _namespace: Namespace | None = None
 
 
@@ -473,6 +475,8 @@ def main(
         with suppress(interrupt.Interrupted):
             interrupt.install(progress, rp.PROGRESS_BYTES)
             join_threads = runner.run(settings.keep)
+            if join_threads and before_exit is not None:
+                before_exit()
         if not join_threads:
             vars(process)["_children"].clear()  # do not join them: they die with the process group
             _exit(0)
