@@ -91,6 +91,25 @@ async def impatient(tag: str) -> None:
     run.receive("never")
 
 
+def book_when_told(tag: str) -> None:
+    while not current_job().client.kv.get(f"go/{tag}"):
+        time.sleep(0.05)
+    current_job().undo("hotel", note, tag, "hotel undone")
+
+
+@zcluster.job
+def late(tag: str) -> None:
+    run = current_job()
+    threads.PATIENCE_S = 3600
+    run.undo("car", note, tag, "car undone")
+    first = run.step("pid", os.getpid)
+    with suppress(zcluster.TaskTimeout):
+        run.options(timeout=0.01).step("hotel", book_when_told, tag)
+    run.receive("go on")
+    note(tag, "same process" if os.getpid() == first else "new process")
+    raise KeyError("flight")
+
+
 @zcluster.job
 def patient(tag: str) -> None:
     current_job().options(retries=99, backoff=3600).step("charge", refuse, tag)

@@ -89,6 +89,16 @@ def test_a_stuck_thread_keeps_its_process_until_a_compensation_waits_for_it(clie
     assert (job.wait(WAIT_S).state, effects(client, "impatient")) == ("cancelled", ["hanging", "shipped", "released"])
 
 
+def test_the_process_of_a_late_try_takes_no_further_run_but_lets_that_try_finish(client):
+    job = client.jobs.enqueue(sagas.late, "late")
+    until(lambda: "go on" in job.info().waiting_for, WAIT_S)
+    job.send("go on", None)
+    until(lambda: job.info().undoing, WAIT_S)
+    client.kv.put("go/late", b"1")
+    job.wait(WAIT_S)
+    assert effects(client, "late") == ["new process", "hotel undone", "car undone"]
+
+
 def test_the_commands_and_the_dashboard_show_and_end_the_back_off_of_a_step(client):
     job, command = client.jobs.enqueue(sagas.patient, "patient"), ("-c", client.spec.directory, "jobs")
     controls = (

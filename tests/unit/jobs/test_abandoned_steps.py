@@ -155,3 +155,17 @@ def test_a_renewed_executor_has_room_beside_stuck_threads(gate):
 
 def test_a_stored_note_stays_readable():
     assert threads._goes_on("key", b"\x93\xa4host\x07\x09", has_lease=True)
+
+
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_a_late_try_retires_its_process_which_waits_only_for_an_unfinished_saga(gate, sleeps, monkeypatch):
+    def flow():
+        current_job().undo("hotel", note, "release")
+        give_up_on(gate.wait)
+        if sleeps:
+            current_job().sleep("day", DAY)
+
+    monkeypatch.setattr(threads.runner, "exit_after_task", lambda: note("exit"))
+    monkeypatch.setattr(threads.runner, "before_exit", None)
+    Flow(flow).run()
+    assert (effects, threads.runner.before_exit is not None) == (["exit"], sleeps)

@@ -83,10 +83,14 @@ def leave_behind(journal: Journal) -> None:
     if not (journal.threads or journal.in_flight) or interrupt.requested:
         return
     is_saga = journal.has_compensations()
-    if is_saga or journal.raised is not None or journal.ending is not None:
-        _Note(journal).store()
-    if journal.has_late_try and not is_saga:
-        runner.exit_after_task()  # nothing else stops a thread
+    has_succeeded = journal.raised is None and journal.ending is None
+    if is_saga or not has_succeeded:
+        note = _Note(journal)
+        note.store()
+        if journal.has_late_try and is_saga and not has_succeeded:
+            runner.before_exit = note.wait
+    if journal.has_late_try:
+        runner.exit_after_task()  # nothing else stops a thread, which may hold a lock that the next run needs
 
 
 class _Note:
@@ -120,17 +124,19 @@ class _Note:
     def _maybe_delete(self) -> None:
         if not self._is_needed():
             _own_notes.discard(self._key)
-            self._ended.set()
             with suppress(Error):  # the process is exiting
                 patiently(lambda: self._journal.connect().kv.delete_prefix(self._key))
                 self._lease.revoke()
+            self._ended.set()
+
+    def wait(self) -> None:
+        if self._journal.after_landing is not None:
+            self._ended.wait(PATIENCE_S + CHECK_S)  # `_watch` warns first
 
     def _watch(self, own_task: object) -> None:
         """End this process if the threads hold up compensations after PATIENCE_S. A later task may finish first."""
         if self._ended.wait(PATIENCE_S):
             return
-        if self._journal.has_late_try:
-            runner.exit_after_task()
         while (job := self._journal.read_job()) is None or job.record.undoing is None:
             if job is None or job.record.state == "done" or self._ended.wait(PATIENCE_S / 10):
                 return
