@@ -34,7 +34,7 @@ from zcluster.text.notices import notify
 class Difference(enum.Enum):
     """The text of a notice, with a place for its evidence."""
 
-    MODULES = "workers import your modules themselves, so tasks miss any change of {}. Pass such values as arguments"
+    MODULES = "workers import your modules themselves, so tasks miss changes of values like {}. Pass them as arguments"
     SETUP = "tasks may miss the set-up of libraries ({}). Do it in the task"
     GLOBALS = "each function has its own copy of the script's globals ({}). Keep data that tasks change in a module"
     LOOKUP = "a task finds only the parts of the script that it names, also with {}. Put the others into a module"
