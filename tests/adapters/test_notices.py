@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import sys
 from collections.abc import Callable, Iterator
@@ -15,7 +16,7 @@ from zcluster.adapters.calls import pack
 
 RATES = """
 from __future__ import annotations
-import logging
+import abc, logging
 from dataclasses import dataclass
 
 log = logging.getLogger(__name__)
@@ -23,7 +24,7 @@ RATE = 1
 TABLE = {"tea": [2]}
 
 @dataclass
-class Order:
+class Order(abc.ABC):
     count: int = 1
 
 def configure(rate):
@@ -59,8 +60,10 @@ def pricing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 @pytest.fixture
 def told(capsys: pytest.CaptureFixture[str]) -> Callable[..., str]:
+    client_notices = functools.cache(lambda: notices.Notices("Dask", shows_output=False))
+
     def examine(function: Any, *arguments: Any) -> str:
-        notices.Notices("Dask", shows_output=False).examine(function, pack("Dask", function, arguments, {}))
+        client_notices().examine(function, pack("Dask", function, arguments, {}))
         return capsys.readouterr().err
 
     return examine
@@ -81,6 +84,28 @@ def test_change_gets_one_notice(change: str, is_late: bool, pricing: Any, told: 
 def test_module_is_found_through_globals_and_arguments(call: str, pricing: Any, told: Callable[..., str]) -> None:
     pricing.rates.RATE = 2
     assert "noticed_rates.RATE" in told(*eval(call, {"pricing": pricing, "__name__": "__main__"}))
+
+
+def test_end_of_a_word_names_no_module(pricing: Any, told: Callable[..., str]) -> None:
+    pricing.rates.RATE = 2
+    assert told(len, "unnoticed_rates") == ""
+
+
+@pytest.mark.usefixtures("pricing")
+def test_changed_class_of_the_script_gets_a_notice(told: Callable[..., str]) -> None:
+    config: Any = type("Config", (), {"__module__": "__main__", "rate": 1})
+    task = eval("lambda: Config.rate", {"Config": config, "__name__": "__main__"})
+    assert told(task) + told(task) == ""
+    config.rate = 2
+    assert "another value of Config.rate" in told(task)
+
+
+@pytest.mark.usefixtures("pricing")
+@pytest.mark.parametrize("body", ["out.append(TABLE[0])", "out[0] = TABLE[0]", "TABLE[0].append(1)", "TABLE[0] += out"])
+def test_only_a_global_that_is_written_gets_a_notice(body: str, told: Callable[..., str]) -> None:
+    script = {"TABLE": {0: [1]}, "__name__": "__main__"}
+    exec(f"def task(out): {body}", script)
+    assert ("globals (TABLE)" in told(script["task"], [])) == body.startswith("TABLE")
 
 
 def test_notices_can_be_hidden(pricing: Any, told: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> None:

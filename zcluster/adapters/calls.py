@@ -25,7 +25,7 @@ KEPT_BYTES_MIN: Final = 1 << 20
 """Smaller results are sent to the program at once, which costs less than a second request for them."""
 
 _thread_state = threading.local()
-"""Holds a call's `functions` and scattered `references` while it is pickled, and its `values` while it is unpickled."""
+"""Holds a call's `definitions` and `references` while it is pickled, and its `values` while it is unpickled."""
 
 
 class Pickled(NamedTuple):
@@ -50,14 +50,14 @@ class Packed(NamedTuple):
     """A pickled call, with the references to its scattered values and the futures whose results it needs.
 
     Attributes:
-        functions: those that cloudpickle has met, for `notices`.
+        definitions: the functions and classes that cloudpickle has met, for `notices`.
         arguments: the originals, kept alive because one may own a resource of the task, such as a temporary file.
     """
 
     pickled: Pickled
     scattered: list[Any]
     futures: list[Any]
-    functions: Sequence[FunctionType] = ()
+    definitions: Sequence[FunctionType | type] = ()
     arguments: object = None
 
     def join(self, outcomes: list[bytes | None]) -> bytes:
@@ -93,8 +93,8 @@ def _scattered_value(index: int) -> Any:
 
 
 def _note_and_reduce(value: Any) -> Any:
-    if type(value) is FunctionType and hasattr(_thread_state, "functions"):
-        _thread_state.functions.append(value)
+    if issubclass(type(value), (FunctionType, type)) and hasattr(_thread_state, "definitions"):
+        _thread_state.definitions.append(value)
     return reduce_future(value) if is_future(value) else NotImplemented
 
 
@@ -155,8 +155,8 @@ def pack(
     """
     references: list[Any] = []
     _thread_state.references = references
-    functions: list[FunctionType] = []
-    _thread_state.functions = functions
+    definitions: list[FunctionType | type] = []
+    _thread_state.definitions = definitions
     pickled_function = None
     try:
         pickled_function = _dump_function(function)
@@ -173,10 +173,10 @@ def pack(
             culprit = pickled_function and payload.culprit(tuple(arguments), keywords or {}, _by_value)
         raise Unpicklable(f"{culprit or 'the code or data'} of {name}() cannot be pickled: {error}") from error
     finally:
-        del _thread_state.references, _thread_state.functions
+        del _thread_state.references, _thread_state.definitions
     pickled = Pickled(system, pickled_function, is_plain, data, buffers, keep_large)
     originals = None if buffers or payload.names_nothing(data) else (arguments, keywords)  # bulk data is let go
-    return Packed(pickled, references, list(futures), functions, originals)
+    return Packed(pickled, references, list(futures), definitions, originals)
 
 
 def run_call(call: bytes, *values: Any) -> bytes | list[bytes]:

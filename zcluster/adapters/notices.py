@@ -6,6 +6,7 @@ comes from `zcluster.shipping`. It decides only whether there is a notice, and n
 
 from __future__ import annotations
 
+import abc
 import enum
 import logging
 import os
@@ -16,11 +17,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from zcluster.adapters.calls import Packed
 from zcluster.shipping.globals.variables import is_light
-from zcluster.shipping.pickling.bytecode import analyze, uses
+from zcluster.shipping.pickling.bytecode import analyze, filled_globals
 from zcluster.shipping.pickling.modules import goes_by_value
 from zcluster.shipping.pickling.value_types import CONTAINERS, is_frozen, own_attributes
 from zcluster.shipping.setup import own_modules, settings
@@ -37,6 +38,7 @@ class Difference(enum.Enum):
     MODULES = "workers import your modules themselves, so tasks miss changes of values like {}. Pass them as arguments"
     SETUP = "tasks may miss the set-up of libraries ({}). Do it in the task"
     GLOBALS = "each function has its own copy of the script's globals ({}). Keep data that tasks change in a module"
+    CLASSES = "tasks share a class of the script, so they may see another value of {}. Pass it as an argument"
     LOOKUP = "a task finds only the parts of the script that it names, also with {}. Put the others into a module"
     CALLABLE = "calls may share one copy of a callable's data ({}). Pass data that they change as an argument"
     MEMMAP = "a {} is copied, so writes do not reach its file. Pass the path, and open it in the task"
@@ -66,6 +68,7 @@ class Notices:
         self._shows_output = shows_output
         self._has_read_setup = False
         self._examined: WeakSet[types.CodeType] = WeakSet()
+        self._first_values: WeakKeyDictionary[type, dict[str, str]] = WeakKeyDictionary()
         self._is_on = os.environ.get("ZCLUSTER_ADAPTER_NOTICES") != "0"
 
     def give(self, difference: Difference, evidence: str) -> None:
@@ -90,16 +93,27 @@ class Notices:
             yield Difference.MEMMAP, "numpy.memmap"
         if not all(map(is_frozen, _held_by(function))):
             yield Difference.CALLABLE, type(function).__name__
-        for one in (function, *packed.functions):
+        for one in (function, *packed.definitions):
             if type(one) is types.FunctionType and one.__code__ not in self._examined:
                 self._examined.add(one.__code__)
                 if own_modules.is_own_function(one):
                     yield from _differences_in_code(one)
+            elif isinstance(one, type) and goes_by_value(one.__module__):
+                yield from ((Difference.CLASSES, name) for name in self._changed_attributes(one))
         if function is print:
             yield Difference.OUTPUT, "print"
         if not self._has_read_setup:
             self._has_read_setup = True
             yield from ((Difference.SETUP, one) for one in _setup() if not one.startswith(self._system.lower()))
+
+    def _changed_attributes(self, kind: type) -> Iterator[str]:
+        """Yield the small, plain attributes of a class that differ from those that were first sent."""
+        first = self._first_values.setdefault(kind, {})
+        for name, value in dict(vars(kind)).items():
+            if not name.startswith("__") and is_light(value, plain=True):
+                text = repr(value)
+                if first.setdefault(name, text) != text:
+                    yield f"{kind.__name__}.{name}"
 
 
 def _held_by(function: Any) -> list[Any]:
@@ -114,9 +128,10 @@ def _differences_in_code(function: types.FunctionType) -> Iterator[tuple[Differe
     code = analyze(function.__code__)
     for difference, names in NAMES.items():
         yield from ((difference, name) for name in sorted(names & code.names))
+    filled = set(filled_globals(code.code, MUTATORS))
     for name in code.reads:
         kind = type(function.__globals__.get(name))
-        is_filled = kind in CONTAINERS and (MUTATORS & code.names or uses(code.code, "STORE_SUBSCR"))
+        is_filled = kind in CONTAINERS and name in filled
         if (is_filled or name in code.stores) and goes_by_value(function.__module__):
             yield Difference.GLOBALS, name
         elif kind is types.ModuleType and "getattr" in code.loads:
@@ -151,7 +166,9 @@ def _doubtful_in_modules(pickles: list[bytes]) -> Iterator[str]:
 
 def _pickled_name(package: str) -> re.Pattern[bytes]:
     """Return a pattern for the end of a pickled string that names a package or something in it."""
-    return re.compile(re.escape(package.encode()) + rb"([.:][\w.:]+)?\x94")
+    name = re.escape(package.encode())
+    whole = rb"(?<![^\x8c]\w%b)" % name  # not the end of a longer word; the byte after \x8c is a length
+    return re.compile(name + whole + rb"([.:][\w.:]+)?\x94")
 
 
 @lru_cache(maxsize=1)
@@ -189,6 +206,6 @@ def _doubtful(owner: str, attributes: Mapping[str, Any], literals: Mapping[str, 
         elif name in literals:
             is_same = kind is type(literals[name]) and is_light(value, plain=True) and value == literals[name]
         else:
-            is_same = kind in (types.ModuleType, types.MemberDescriptorType)
+            is_same = kind in (types.ModuleType, types.MemberDescriptorType) or name in vars(abc.ABC)
         if not is_same:
             yield f"{owner}.{name}"
