@@ -27,7 +27,7 @@ GROUP_BYTES_MAX: Final = 4 << 20
 """Bytes of entries in one write: bounds how long a hard state waits behind data. A single larger batch goes alone."""
 
 LAG_MAX: Final[Nanoseconds] = 1000 * MS
-"""Buffered writes are held back while a sync has not ended this long after it was due."""
+"""New buffered writes wait once the background sync is this far behind its schedule."""
 
 FSYNC: Final = "fsync"
 BUFFERED: Final = "buffered"
