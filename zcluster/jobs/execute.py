@@ -397,6 +397,7 @@ class JobTask:
         if undoing is not None and not undoing.is_given_up and (wait := threads.wait_before_compensations(journal)):
             return Suspended(wait)
         journal.timeout = spec.timeout
+        journal.has_retries = journal.record.failures < spec.retries
         return arguments
 
     def _invoke(self, arguments: bytes) -> Any:

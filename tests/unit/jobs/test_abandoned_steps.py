@@ -1,4 +1,4 @@
-"""Only compensations wait for a step that goes on after its run."""
+"""Only compensations and its own retries wait for a step that goes on after its run."""
 
 from __future__ import annotations
 
@@ -66,6 +66,7 @@ def test_only_a_compensation_waits_for_a_try_that_has_timed_out(gate, between):
 @pytest.mark.parametrize("retries", [0, 1])
 def test_a_try_that_has_outlasted_its_run_still_stores_its_step_and_its_compensation(gate, retries, monkeypatch):
     begun = threading.Semaphore(0)
+    monkeypatch.setattr(threads, "PATIENCE_S", 0)  # the try also outlasts the wait before a retry
     monkeypatch.setattr(threading.Thread, "join", lambda *_: begun.acquire())  # a try times out in its inner step
 
     def request():
@@ -85,6 +86,47 @@ def test_a_try_that_has_outlasted_its_run_still_stores_its_step_and_its_compensa
     assert_held_back(life)
     finish(life, gate)
     assert (effects, life.info().steps) == (["room 7", "car"], ["request"])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("retried", ["job", "step"])
+def test_a_retry_does_not_charge_beside_its_abandoned_call(gate, retried, is_async, monkeypatch):
+    pauses = threads.pauses
+
+    def answer_during_a_pause(journal, *arguments):
+        for seconds in pauses(journal, *arguments):
+            gate.set()
+            until(lambda: not journal.threads)
+            yield seconds
+
+    def charge():
+        if "charge" not in effects:
+            note("request")
+            gate.wait()
+            note("charge")
+
+    def step(*call):
+        run = current_job()
+        run.undo("card", note, "refund")
+        options = {"retries": 1, "backoff": DAY} if retried == "step" else {}
+        return run.options(timeout=DAY if gate.is_set() else 0.01, **options).step("card", *call)
+
+    async def charge_on_a_thread():
+        if "charge" not in effects:
+            await asyncio.shield(asyncio.get_running_loop().run_in_executor(ThreadPoolExecutor(1), charge))
+
+    async def awaiting():
+        await step(charge_on_a_thread)
+
+    def blocking():
+        step(charge)
+
+    monkeypatch.setattr(threads, "pauses", answer_during_a_pause)
+    life = Flow(awaiting if is_async else blocking, retries=int(retried == "job"))
+    life.run()
+    assert effects == ["request", "charge"]
+    life.end()
+    assert (life.info().state, effects) == ("done", ["request", "charge"])
 
 
 @pytest.mark.parametrize("place", ["this host", "another host"])

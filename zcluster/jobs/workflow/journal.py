@@ -140,6 +140,8 @@ class Journal:
         has_failed: this run is over, and has ended with an exception of the job's function.
         after_landing: is set if this run has left steps behind, and is called when one of them ends; see `threads`.
         registering: is held while a compensation is being registered.
+        has_retries: the job runs again if this run fails.
+        retried_steps: the steps that this run has left in a back-off, with their inner steps.
         timeout: the nanoseconds that a run may take; 0 means no limit.
         returned: the steps whose first call has returned in this run.
         leftovers: name -> the keys of that step's failures and back-offs that this run has come to.
@@ -159,6 +161,8 @@ class Journal:
     has_received = False
     has_late_try = False
     has_failed = False
+    has_retries = False
+    retried_steps: frozenset[str] = frozenset()
     timeout = 0
     may_rerun = True
     ending: Ending | None = None

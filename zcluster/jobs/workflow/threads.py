@@ -61,19 +61,28 @@ def follow(journal: Journal, call: Future[Any]) -> None:
     call.add_done_callback(journal.land)
 
 
+def _must_wait(journal: Journal, is_stopped: bool) -> bool:
+    """Return whether a retry would call a step that still runs, or a stopped run has threads."""
+    on_threads = set(journal.threads.values())
+    if journal.in_flight or (is_stopped and on_threads):
+        return True
+    if journal.ending is None and journal.has_retries:
+        return bool(on_threads - journal.returned)
+    return bool(on_threads & journal.retried_steps)
+
+
 def pauses(journal: Journal, is_stopped: bool = False) -> Iterator[float]:
-    """Yield the seconds that a failed saga sleeps for its steps in flight, which a retry would otherwise repeat.
+    """Yield the seconds that a saga sleeps before a retry, so that no step is called beside its own earlier call.
 
     A run that its job runner has stopped also waits for its threads, so that the job runner ends their process.
     """
-    threads = journal.threads if is_stopped else {}
-    if not (journal.in_flight or threads) or interrupt.requested or not journal.has_compensations():
+    if not _must_wait(journal, is_stopped) or interrupt.requested or not journal.has_compensations():
         return
     seconds = PATIENCE_S
     if journal.timeout and not is_stopped:
         seconds = min(seconds, (journal.record.started + journal.timeout - time.time_ns()) / SECOND / 2)
     deadline = monotonic() + seconds
-    while (journal.in_flight or threads) and not interrupt.requested and monotonic() < deadline:
+    while _must_wait(journal, is_stopped) and not interrupt.requested and monotonic() < deadline:
         yield POLL_S
 
 
