@@ -1,26 +1,48 @@
-"""The router's policies, under the load of `zcluster bench tasks --balance all`: sleeping tasks of mixed lengths."""
+"""The router's policies on four workers: with empty tasks, and with one slow worker and capacity to spare.
+
+The tasks of the second load sleep, so its figures show how they were placed, whatever the number of processors.
+"""
 
 from __future__ import annotations
 
+import time
+
 from benchmarks import loads
 from benchmarks.scorecard import ONE_NODE, OWN, Experiment, Figures, measure_one
-from zcluster.bench.balancing import run_mix
 from zcluster.bench.loops import Load
+from zcluster.bench.placement import report_placement
+from zcluster.bench.workload import run_tasks
 from zcluster.config import BALANCERS
+from zcluster.tasks.balancing import TaskInfo, WorkerInfo
 
-WORKERS, CALLERS = 4, 16
-POLICIES = {f"{OWN}-{policy}": policy for policy in BALANCERS}
+WORKERS = 4
+SLOW_WORKER = "n1.w1"
+POLICIES = {f"{OWN}-{policy}": policy for policy in BALANCERS} | {f"{OWN}-own": "benchmarks.policies:fast_first"}
+
+
+def fast_first(task: TaskInfo, workers: list[WorkerInfo]) -> WorkerInfo:
+    """Choose the least loaded worker, and the slow one last among equals."""
+    return min(workers, key=lambda worker: (worker.load, worker.name == SLOW_WORKER))
+
+
+def uneven_task() -> None:
+    worker, _ = report_placement()
+    time.sleep(0.05 if worker == SLOW_WORKER else 0.005)
 
 
 def mixed_tasks(system: str, scale: float) -> Figures:
     """Return figures whose titles are "ROW: COLUMN"."""
     policy = POLICIES[system]
+    seconds = max(2 * scale, 1)
     with loads.own_cluster(ONE_NODE, WORKERS, balance=policy) as (_, client):
-        result = loads.checked(run_mix(client, Load(callers=CALLERS, duration_s=max(2 * scale, 1), warmup_s=0.3)))
+        loads.many_callers(lambda: client.aio.submit(uneven_task), 16, 1)  # starts every runner
+        uneven = loads.many_callers(lambda: client.aio.submit(uneven_task), 2, seconds)
+        empty = loads.checked(run_tasks(client, Load(callers=64, duration_s=seconds / 2, warmup_s=0.3)))
+    row = f"`{policy.rpartition(':')[2]}`"
     return {
-        f"`{policy}`: tasks per second": result.throughput_per_s,
-        f"`{policy}`: median, ms": result.latency.p50 / 1000,
-        f"`{policy}`: p99, ms": result.latency.p99 / 1000,
+        f"{row}: empty tasks per second": empty.throughput_per_s,
+        f"{row}: tasks per second with a slow worker": uneven.throughput_per_s,
+        f"{row}: their p99, ms": uneven.latency.p99 / 1000,
     }
 
 

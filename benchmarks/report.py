@@ -26,6 +26,7 @@ from benchmarks import (
     headlines,
     hosts,
     jobs,
+    links,
     map_reduce,
     policies,
     postgres_callers,
@@ -75,7 +76,7 @@ OURS = {OWN: "zcluster"}
 MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
 MODES = {system: f"`{mode}`" for system, mode in durability.MODES.items()}
 STANDALONE = (
-    *("durability", "tasks", "grid", "skew", "workers"),
+    *("durability", "tasks", "grid", "skew", "workers", "policies", "links", "sweep"),
     *("hosts.slow_commits", "hosts.slow_jobs", "hosts.fast_commits"),
 )
 """These are compared with no other experiment. So they may be from another run, which their table names."""
@@ -115,6 +116,7 @@ TABLES = {
         {OWN: "Raft", PAXOS: "Multi-Paxos"},
         [store.PUT_TIME[1], store.PUTS[256], store.PUT_TIME[256], failover.OUTAGE],
     ),
+    "links": Table(["links"], links.ENGINES, pivot="engine and delay"),
     "tasks": Table(["tasks"], OURS | {tasks.POOL: f"`{tasks.POOL}`"}),
     "skew": Table(["skew"], OURS, pivot="load"),
     "workers": Table(["workers"], OURS | {tasks.POOL: ""}, pivot="cost"),
@@ -325,7 +327,8 @@ def summary(results: Results) -> str:
     text = markdown([["", "zcluster", "peers"], *rows], [f"On {cores}, with every write synced to disk.", link])
     if plot_of(results):
         path = f"docs/reference/{PLOT.name}"
-        text += f"\n\n`zcluster {sweep.COMMAND} --svg {PLOT.name}` drew this:\n\n"
+        when = "" if results[sweep.NAME].run == run_of(results) else " in a separate run"
+        text += f"\n\n`zcluster {sweep.COMMAND} --svg {PLOT.name}` drew this{when}:\n\n"
         text += f'<a href="{path}"><img src="{path}" width="520" alt="Throughput and latency by callers"></a>'
     return text
 
