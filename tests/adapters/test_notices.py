@@ -101,11 +101,13 @@ def test_changed_class_of_the_script_gets_a_notice(told: Callable[..., str]) -> 
 
 
 @pytest.mark.usefixtures("pricing")
-@pytest.mark.parametrize("body", ["out.append(TABLE[0])", "out[0] = TABLE[0]", "TABLE[0].append(1)", "TABLE[0] += out"])
-def test_only_a_global_that_is_written_gets_a_notice(body: str, told: Callable[..., str]) -> None:
+@pytest.mark.parametrize(
+    "body", ["return TABLE[0]", "out = TABLE; out[0] = 1", "TABLE[0].append(1)", "TABLE[0] += out"]
+)
+def test_only_a_global_that_may_be_written_gets_a_notice(body: str, told: Callable[..., str]) -> None:
     script = {"TABLE": {0: [1]}, "__name__": "__main__"}
     exec(f"def task(out): {body}", script)
-    assert ("globals (TABLE)" in told(script["task"], [])) == body.startswith("TABLE")
+    assert ("globals (TABLE)" in told(script["task"], [])) != body.startswith("return")
 
 
 def test_notices_can_be_hidden(pricing: Any, told: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from zcluster.adapters.calls import Packed
 from zcluster.shipping.globals.variables import is_light
-from zcluster.shipping.pickling.bytecode import analyze, filled_globals
+from zcluster.shipping.pickling.bytecode import analyze, uses
 from zcluster.shipping.pickling.modules import goes_by_value
 from zcluster.shipping.pickling.value_types import CONTAINERS, is_frozen, own_attributes
 from zcluster.shipping.setup import own_modules, settings
@@ -128,10 +128,10 @@ def _differences_in_code(function: types.FunctionType) -> Iterator[tuple[Differe
     code = analyze(function.__code__)
     for difference, names in NAMES.items():
         yield from ((difference, name) for name in sorted(names & code.names))
-    filled = set(filled_globals(code.code, MUTATORS))
+    may_fill = bool(MUTATORS & code.names) or uses(code.code, "STORE_SUBSCR")
     for name in code.reads:
         kind = type(function.__globals__.get(name))
-        is_filled = kind in CONTAINERS and name in filled
+        is_filled = kind in CONTAINERS and may_fill
         if (is_filled or name in code.stores) and goes_by_value(function.__module__):
             yield Difference.GLOBALS, name
         elif kind is types.ModuleType and "getattr" in code.loads:

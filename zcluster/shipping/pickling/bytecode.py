@@ -89,21 +89,6 @@ def uses(code: types.CodeType, operation: str) -> bool:
     return any(opcode.opmap[operation] in one.co_code[::2] for one in nested_code(code))
 
 
-def filled_globals(code: types.CodeType, mutators: set[str]) -> Iterator[str]:
-    """Yield `a` for code like `a[k] = 1` or `a[k].append(1)`, where the change begins at the position of the global."""
-    import dis
-
-    for part in nested_code(code):
-        loaded: dict[object, str] = {}
-        for one in dis.get_instructions(part):
-            start = one.positions and (one.positions.lineno, one.positions.col_offset)
-            is_mutator = one.opcode in dis.hasname and one.argval in mutators
-            if one.opname == "LOAD_GLOBAL":
-                loaded[start] = one.argval
-            elif start in loaded and (is_mutator or one.opname in ("STORE_SUBSCR", "STORE_SLICE", "DELETE_SUBSCR")):
-                yield loaded[start]
-
-
 def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
     """Yield a code object and all code objects inside it."""
     yield code
