@@ -205,9 +205,8 @@ class _Batches:
 
     def _send(self, batch: Any) -> Future[Any]:
         if self.workers.uses_adapter:
-            return self.workers.submit(
-                operator.call, batch
-            )  # workers would share a cached callable among equal batches
+            # Workers cache a callable, so equal batches would share their arguments if each were the callable.
+            return self.workers.submit(operator.call, batch)
         arguments = _chunk_arguments(batch)
         token = arrays.policy.set(partial(self._reduce_argument, next(self._numbers)))
         try:
