@@ -37,10 +37,10 @@ def mixed_tasks(system: str, scale: float) -> Figures:
     with loads.own_cluster(ONE_NODE, WORKERS, balance=policy) as (_, client):
         loads.many_callers(lambda: client.aio.submit(uneven_task), 16, 1)  # starts every runner
         uneven = loads.many_callers(lambda: client.aio.submit(uneven_task), 2, seconds)
-        empty = loads.checked(run_tasks(client, Load(callers=64, duration_s=seconds / 2, warmup_s=0.3)))
+        empty = loads.checked(run_tasks(client, Load(callers=1, duration_s=seconds / 2, warmup_s=0.3)))
     row = f"`{policy.rpartition(':')[2]}`"
     return {
-        f"{row}: empty tasks per second": empty.throughput_per_s,
+        f"{row}: round trip of an empty task, µs": empty.latency.p50,
         f"{row}: tasks per second with a slow worker": uneven.throughput_per_s,
         f"{row}: their p99, ms": uneven.latency.p99 / 1000,
     }
