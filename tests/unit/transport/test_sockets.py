@@ -83,7 +83,8 @@ def test_sockets_are_made_in_one_place() -> None:
     users = {name for name, what in found if what.startswith("import multiprocessing")}
     carriers = {f"shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
     carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
-    assert users == {"sim/prove.py", "bench/processes.py", "admin/job_program.py", *carriers}
+    observer = "adapters/dask.py"  # it only asks whether this process is a starting worker
+    assert users == {"sim/prove.py", "bench/processes.py", "admin/job_program.py", observer, *carriers}
 
 
 @pytest.mark.shows(mistake="LINGER hangs the exit")
