@@ -198,6 +198,7 @@ def delete_in_transaction(client: zcluster.Client, prefix: str) -> None:
 
 @pytest.mark.parametrize(("route", "version"), [("direct", 1), ("pooled", 2)])
 def test_a_write_that_changes_nothing_needs_no_standby_that_has_its_rows(standby, route, version, stack):
+    stack.enter_context(mock.patch("zcluster.adapters.postgres.threads.TIDY_S", 3_600))  # writes wait behind pruning
     schema = load_schema_1(standby.primary, SUPERUSER) if version == 1 else new_schema()
     address = entrance(standby.primary, route, stack).address(schema)
     writer, repeater = (stack.enter_context(zcluster.connect(f"{address}&application_name={n}")) for n in range(2))
