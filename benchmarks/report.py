@@ -76,10 +76,11 @@ OURS = {OWN: "zcluster"}
 MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
 MODES = {system: f"`{mode}`" for system, mode in durability.MODES.items()}
 STANDALONE = (
+    *("store", "failover", "jobs.backlog"),
     *("durability", "tasks", "grid", "skew", "workers", "policies", "links", "sweep"),
     *("hosts.slow_commits", "hosts.slow_jobs", "hosts.fast_commits"),
 )
-"""These are compared with no other experiment. So they may be from another run, which their table names."""
+"""Each of these includes its own peers. So it may be from another run, which its table names."""
 TABLES = {
     "processes": Table(
         ["store.processes"],
@@ -213,6 +214,15 @@ def run_of(results: Results) -> Run:
     return runs.pop()
 
 
+def run_of_headlines(results: Results) -> Run:
+    """Raises: ValueError, unless the README's rows are from one run."""
+    names = {name for headline in headlines.HEADLINES for name in headline.experiments}
+    runs = {results[name].run for name in names & results.keys()}
+    if len(runs) != 1:
+        raise ValueError(f"the README shows one run; measure these together: {' '.join(sorted(names))}")
+    return runs.pop()
+
+
 def describe(run: Run) -> str:
     commit = f"commit `{run.commit}`{'' if run.source else ' with uncommitted changes'}"
     return f"{run.started}, {commit}, {run.machine}, Python {run.python}"
@@ -228,12 +238,14 @@ def conditions(results: Results) -> str:
 def remarks(names: Sequence[str], systems: Iterable[str], results: Results) -> list[str]:
     """Say what is missing from these experiments, and which are from another run."""
     found = []
+    is_mixed = len({results[name].run for name in names if name in results}) > 1
     for name in names:
         if name not in results:
             found.append(f"Experiment {name} was not measured.")
             continue
         if results[name].run != run_of(results):
-            found.append(f"Measured separately: {describe(results[name].run)}.")
+            measured = f"`{name}` was measured" if is_mixed else "Measured"
+            found.append(f"{measured} separately: {describe(results[name].run)}.")
             versions = results[name].run.peers.split(", ")
             found += [f"{each}." for each in versions if each.partition(" ")[0] in systems]
         found += [f"Experiment {name} failed for {system}." for system in results[name].failures if system in systems]
@@ -323,11 +335,12 @@ def summary(results: Results) -> str:
     rows = list(headlines.rows(merged(results, results)))
     if not rows:
         return link
-    cores = run_of(results).machine.partition(" of ")[0]
+    run = run_of_headlines(results)
+    cores = run.machine.partition(" of ")[0]
     text = markdown([["", "zcluster", "peers"], *rows], [f"On {cores}, with every write synced to disk.", link])
     if plot_of(results):
         path = f"docs/reference/{PLOT.name}"
-        when = "" if results[sweep.NAME].run == run_of(results) else " in a separate run"
+        when = "" if results[sweep.NAME].run == run else " in a separate run"
         text += f"\n\n`zcluster {sweep.COMMAND} --svg {PLOT.name}` drew this{when}:\n\n"
         text += f'<a href="{path}"><img src="{path}" width="520" alt="Throughput and latency by callers"></a>'
     return text

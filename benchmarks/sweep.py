@@ -8,7 +8,7 @@ from benchmarks import loads
 from benchmarks.scorecard import Experiment, Figures, measure_one
 
 NAME = "sweep.plot"
-COMMAND = "bench sweep --engine raft,paxos --callers-max 32768"
+COMMAND = "bench sweep --engine raft,paxos --value-size 64K --keys 100"
 
 
 def plot(system: str, scale: float) -> Figures:

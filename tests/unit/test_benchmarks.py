@@ -36,6 +36,8 @@ def results() -> Results:
         "tasks.submits": Outcome(
             RUN, {tasks.ROUND_TRIP: {OWN: [150.0]}, tasks.SUBMITS: {OWN: [41_234.0]}, "a count": {OWN: [1]}}
         ),
+        "streams.one": Outcome(RUN, {}),
+        "streams.small": Outcome(RUN, {}),
     }
 
 
@@ -151,9 +153,10 @@ def test_page_names_its_run_once_and_says_what_is_missing(results: Results, page
     assert report.page(page, report.load(report.RESULTS)) == page
 
 
-def test_figures_of_two_runs_are_not_published(results: Results, pages: Path) -> None:
+@pytest.mark.parametrize("name", ["store.many", "streams.one"])
+def test_figures_of_two_runs_are_not_published(results: Results, pages: Path, name: str) -> None:
     before = contents(pages)
-    results["store.many"].run = replace(RUN, started="2032-01-01 00:00:00 UTC")
+    results[name].run = replace(RUN, started="2032-01-01 00:00:00 UTC")
     with pytest.raises(ValueError, match="one run"):
         report.publish(results)
     assert contents(pages) == before
@@ -164,6 +167,12 @@ def test_a_standalone_table_names_its_own_run(results: Results, pages: Path) -> 
     report.publish(results | {"durability.disk": Outcome(later, {PUTS: {"zcluster-buffered": [1.0]}})})
     page = report.PAGE.read_text()
     assert f"**The run:** {RUN.started}" in page and f"Measured separately: {later.started}" in page
+
+
+def test_a_table_of_two_runs_says_which_experiment_is_from_the_other(results: Results, pages: Path) -> None:
+    later = replace(RUN, started="2032-01-01 00:00:00 UTC")
+    report.publish(results | {"store.one": Outcome(later, {})})
+    assert f"`store.one` was measured separately: {later.started}" in report.PAGE.read_text()
 
 
 def test_pages_show_the_stored_results() -> None:
