@@ -336,7 +336,7 @@ def summary(results: Results) -> str:
     if not rows:
         return link
     run = run_of_headlines(results)
-    cores = run.machine.partition(" of ")[0]
+    cores = run.machine.partition(", ")[0].replace("(R)", "")
     text = markdown([["", "zcluster", "peers"], *rows], [f"On {cores}, with every write synced to disk.", link])
     if plot_of(results):
         path = f"docs/reference/{PLOT.name}"
