@@ -40,7 +40,7 @@ def _place_of(name: str | os.PathLike[str] | None) -> Path | str:
 
 
 def _lazy_postgres(address: str) -> Client:
-    """Open no connection yet, because the caller may hold a pooler's last one, and enqueue over that."""
+    """Run no statement yet, because the caller may hold a pooler's last connection, and enqueue over that."""
     modules.restore()
     from zcluster.adapters.external import Postgres
 
@@ -55,7 +55,7 @@ class LazyClient(Client):
     Reading an attribute such as `jobs`, `kv` or `aio` counts as a use, and raises the errors of `connect`. The client
     connects again after such an error, after `close`, and when the environment names another cluster, as it does for
     each of zcluster's pytest fixtures. In the last case it closes the earlier connection. With an address of
-    PostgreSQL, `jobs` and `aio` connect only at their first call without `connection=`.
+    PostgreSQL, `jobs` and `aio` only try a login. They connect at their first call without `connection=`.
 
     Args:
         name, kv, streams: see `connect`.
@@ -82,13 +82,7 @@ class LazyClient(Client):
         """Return this process's lock. Another thread may have held the parent's during a fork."""
         return self._locks.setdefault(liveness.forks, threading.RLock())
 
-    def _connected(self) -> Client:
-        client = self._current()
-        client.systems.store.finish_connecting()
-        return client
-
-    def _current(self) -> Client:
-        """Return the ordinary client, which may not have tried its address of PostgreSQL yet."""
+    def _connected(self, *, is_for_jobs: bool = False) -> Client:
         if self._arguments[0] is None and (store := job_store.current()):
             return self._connected_for_job(store)
         environment = [os.environ.get(variable) for variable in self._variables]
@@ -102,7 +96,7 @@ class LazyClient(Client):
             if earlier is not None and earlier.places == places:
                 self._connection = earlier._replace(environment=environment)
                 return earlier.client
-            if holds_streams(places[0]) and kv is None and streams is None:
+            if is_for_jobs and holds_streams(places[0]) and kv is None and streams is None:
                 client = _lazy_postgres(str(places[0]))
             else:
                 client = connect(name, kv=kv, streams=streams)
@@ -135,7 +129,7 @@ class LazyClient(Client):
     @property
     def jobs(self) -> Jobs:
         """See Client.jobs. A job or a job runner stays with the cluster that it comes from."""
-        client = self._current()
+        client = self._connected(is_for_jobs=True)
         with self._lock():
             _ = client.kv  # opened here, under the lock
         return client.jobs
@@ -143,7 +137,7 @@ class LazyClient(Client):
     @property
     def aio(self) -> AsyncClient:
         """See Client.aio."""
-        client = self._current()
+        client = self._connected(is_for_jobs=True)
         with self._lock():
             return client.aio
 

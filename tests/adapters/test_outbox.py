@@ -115,15 +115,35 @@ def test_a_first_call_creates_the_schema_behind_the_transactions_snapshot(postgr
         assert orders(lazy) == [1]
 
 
-def test_a_lazy_client_reports_an_absent_server_as_connect_does(tmp_path):
-    with zcluster.LazyClient(f"postgresql:///shop?host={tmp_path}") as lazy:
-        with pytest.raises(zcluster.NotRunning):
-            lazy.jobs.enqueue(ship, 1)
-        with pytest.raises(zcluster.NotRunning):
-            asyncio.run(lazy.aio.jobs.enqueue(ship, 1))
-        for attribute in ("kv", "address"):
-            with pytest.raises(zcluster.NotRunning):
-                getattr(lazy, attribute)
+@pytest.mark.parametrize("attribute", ["jobs", "aio", "kv", "address"])
+def test_a_lazy_client_reports_a_failed_login_as_connect_does(postgres, tmp_path, attribute):
+    with pytest.raises(zcluster.NotRunning):
+        getattr(zcluster.LazyClient(f"postgresql:///shop?host={tmp_path}"), attribute)
+    with pytest.raises(zcluster.InvalidInput):
+        getattr(zcluster.LazyClient(postgres.url.replace(postgres.password, "wrong")), attribute)
+
+
+def test_a_lazy_client_reports_a_read_only_server_at_its_calls(postgres):
+    def is_reported():
+        with pytest.raises((zcluster.NotRunning, zcluster.Timeout)) as caught:
+            lazy.kv.get("key", timeout=0.1)
+        return caught.type is zcluster.NotRunning
+
+    with zcluster.LazyClient(f"{postgres.address()}&options=-cdefault_transaction_read_only%3Don") as lazy:
+        assert lazy.jobs
+        until(is_reported)
+
+
+def test_a_first_call_needs_neither_a_second_login_nor_the_list_of_roles(postgres, client, schema, request):
+    postgres.administer(f"create user {schema} password '{postgres.password}' connection limit 1 in role shop")
+    postgres.administer("revoke select on pg_roles from public")
+    request.addfinalizer(lambda: postgres.administer("grant select on pg_roles to public"))
+    with (
+        psycopg.connect(postgres.url, user=schema) as connection,
+        zcluster.LazyClient(f"{postgres.address(schema)}&user={schema}") as web,
+    ):
+        web.jobs.options(connection=connection).enqueue("elsewhere:ship", 1)
+    assert orders(client) == [1]
 
 
 def test_a_first_async_call_lets_its_loop_free_the_poolers_one_connection(postgres, client, schema):

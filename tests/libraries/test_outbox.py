@@ -16,7 +16,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext import asyncio as aio
 
 import zcluster
-from zcluster.adapters.postgres.link import Link
+from zcluster.adapters.postgres.backend import BasePostgresBackend
 
 
 @pytest.fixture
@@ -128,10 +128,33 @@ def test_a_session_of_sqlmodel_that_routes_by_flushing_never_uses_its_reader(pos
     assert orders(client) == [1, 2]
 
 
-def test_a_first_call_opens_no_connection_with_any_library(postgresql, client, monkeypatch):
+def test_a_session_may_rely_on_a_mapper_while_it_flushes(postgresql, client):
+    engine = sqlalchemy.create_engine(postgresql.url.replace(":", "+psycopg:", 1), poolclass=sqlalchemy.NullPool)
+
+    class Routing(orm.Session):
+        def get_bind(self, mapper=None, clause=None):
+            return mapper.class_.engine if self._flushing else engine
+
+    with Routing() as session, session.begin():
+        client.jobs.options(connection=session).enqueue("ship", 1)
+    assert orders(client) == [1]
+
+
+def test_an_engine_that_leaves_the_database_of_its_url_is_refused(postgresql, client):
+    tenant = client.kv.backend.address.schema
+    postgresql.administer(f"create database {tenant} owner shop")
+    zcluster.connect(client.address.replace("/shop?", f"/{tenant}?")).close()
+    url = postgresql.url.replace(":", "+psycopg:", 1)
+    engine = sqlalchemy.create_engine(url, connect_args={"dbname": tenant}, poolclass=sqlalchemy.NullPool)
+    with orm.Session(engine) as session, pytest.raises(zcluster.InvalidInput, match="another database"):
+        client.jobs.options(connection=session).enqueue("ship", 1)
+
+
+def test_a_first_call_needs_no_second_connection_with_any_library(postgresql, client, monkeypatch):
     url = postgresql.url.replace(":", "+psycopg:", 1)
     engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
-    monkeypatch.delattr(Link, "acquire")
+    monkeypatch.setattr(client.kv.backend, "_submit", client.kv.backend._submit)
+    monkeypatch.delattr(BasePostgresBackend, "_submit")  # for all other clients
 
     async def enqueue(begin):
         async with begin(aio.create_async_engine(url, poolclass=sqlalchemy.NullPool)) as target:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 class Postgres(System):
     """Provides the store and the streams. Without `must_answer`, an absent server fails only the calls.
 
-    With `is_lazy`, the server must answer at the first call that needs a connection of the client's own.
+    With `is_lazy`, the server need only accept a login, and the client keeps no connection until a call needs one.
     """
 
     name = ADAPTERS["postgresql"].name
@@ -51,18 +51,15 @@ class Postgres(System):
         self._backend = PostgresBackend(self._parsed)  # it connects again in a forked child
         self._backend.outbox = Outbox(self._parsed)
         self._streams: dict[bool, ClusterStreams] = {}  # by `blocking`; all handles share one, which counts refusals
-        self._backend.is_check_due = is_lazy
-        if is_lazy or not must_answer:
-            return
+        self._backend.is_lazy = is_lazy
         try:
-            self._backend.check_running()
+            if is_lazy:
+                self._backend.check_login()
+            elif must_answer:
+                self._backend.check_running()
         except BaseException:
             self.close()
             raise
-
-    def finish_connecting(self) -> None:
-        if self._backend.is_check_due:
-            self._backend.check_running()
 
     def open_kv(self) -> KV:
         return KV.from_backend(self._backend)
@@ -75,7 +72,7 @@ class Postgres(System):
             raise Closed(CLOSED)
         backend = AsyncPostgresBackend(self._parsed)
         backend.outbox = self._backend.outbox
-        backend.is_check_due = self._backend.is_check_due
+        backend.is_lazy = self._backend.is_lazy
         return AsyncKV.from_backend(backend)
 
     def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:

@@ -70,9 +70,6 @@ class System:
     address: str
     spec: ClusterSpec | None = None
 
-    def finish_connecting(self) -> None:
-        """Raise the errors of `connect`, if this system has put off its first connection."""
-
     def open_kv(self) -> KV:
         raise self._no_store()
 

@@ -47,20 +47,24 @@ def _add_listeners() -> None:
     event.listen(orm.Session, "after_soft_rollback", _after_session_rollback)
 
 
-def writer_of(session: Any) -> Any:
+def _writer_of(session: Any) -> Any:
     """Return the bind for a session's writes. SQLAlchemy's manual has `get_bind` recognize them by `_flushing`."""
     was_flushing, session._flushing = session._flushing, True
+    clause = insert(table("outbox"))
     try:
-        return session.get_bind(clause=insert(table("outbox")))
+        return session.get_bind(clause=clause)
+    except Exception:  # it may rely on the mapper that a real flush passes
+        session._flushing = was_flushing
+        return session.get_bind(clause=clause)
     finally:
         session._flushing = was_flushing
 
 
-def connection_for_write(session: Any) -> Any:
+def connection_for_write(session: Any, *, may_flush: bool = True) -> Any:
     """Return a session's connection for writes. Autoflush first, so that row locks put concurrent jobs in order."""
-    if session.autoflush and not session._flushing:
+    if may_flush and session.autoflush and not session._flushing:
         session.flush()
-    return session.connection(bind_arguments={"bind": writer_of(session)})
+    return session.connection(bind_arguments={"bind": _writer_of(session)})
 
 
 # -- statements -------------------------------------------------------------------------------------------------------

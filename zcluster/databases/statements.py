@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -18,8 +19,11 @@ Execute = Callable[[str, Blobs], Any]
 """Takes a statement and the value of its parameter `:blobs`. Returns its first row, if any, or an awaitable of that."""
 
 
-def executor(connection: Any, *, is_async: bool) -> Execute:
+def executor(connection: Any, *, is_async: bool, is_logged: bool = True) -> Execute:
     """Return the function that runs statements on a connection or session.
+
+    Args:
+        is_logged: the statements appear in Django's log of queries, which `assertNumQueries` counts.
 
     Raises:
         WrongType: It is of an unknown kind, or does not suit `is_async`.
@@ -28,6 +32,8 @@ def executor(connection: Any, *, is_async: bool) -> Execute:
     execute = _choose(connection)
     if is_async != (execute in (_on_async_psycopg, _on_async_sqlalchemy)):
         raise WrongType("use client.jobs with a blocking connection, and client.aio.jobs with an async one")
+    if execute is _on_django:
+        execute = partial(_on_django, is_logged=is_logged)
     if is_async:
         return partial(execute, connection)
     return lambda statement, blobs: interruptible(execute, connection, statement, blobs)
@@ -43,11 +49,14 @@ def parameters_of(connection: Any) -> dict[str, Any]:
         return dict(connection.info.dsn_parameters)
     if execute in (_on_psycopg, _on_async_psycopg):
         return dict(connection.info.get_parameters())
-    from zcluster.databases.sqlalchemy_writes import writer_of
+    from zcluster.databases.sqlalchemy_writes import connection_for_write
 
     bind = _unscoped(connection)
     if not hasattr(bind, "dialect"):  # a session
-        bind = writer_of(getattr(bind, "sync_session", bind))
+        bind = connection_for_write(getattr(bind, "sync_session", bind), may_flush=False)
+    if bind.dialect.driver in ("psycopg", "psycopg2"):  # `connect_args` or a hook may have replaced parts of the URL
+        with suppress(WrongType):  # the program has wrapped the driver's connection
+            return parameters_of(getattr(bind, "sync_connection", bind).connection.driver_connection)
     return {**bind.engine.url.translate_connect_args(database="dbname"), **bind.engine.url.query}
 
 
@@ -104,9 +113,12 @@ def _on_psycopg2(connection: Any, statement: str, blobs: Blobs) -> Any:
     return _on_cursor(sys.modules["psycopg2.extensions"].cursor(connection), statement, blobs)
 
 
-def _on_django(connection: Any, statement: str, blobs: Blobs) -> Any:
+def _on_django(connection: Any, statement: str, blobs: Blobs, *, is_logged: bool = True) -> Any:
     _require_postgresql(connection.vendor)
-    return _on_cursor(connection.cursor(), statement, blobs)
+    cursor = connection.cursor()
+    if connection.queries_logged and not is_logged:
+        cursor = connection.make_cursor(cursor.cursor)
+    return _on_cursor(cursor, statement, blobs)
 
 
 def _on_sqlalchemy(target: Any, statement: str, blobs: Blobs) -> Any:

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from zcluster.adapters.postgres import requests, standby
 from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.adapters.postgres.batches import SETTINGS
-from zcluster.adapters.postgres.connection import Unavailable
+from zcluster.adapters.postgres.connection import Unavailable, try_login
 from zcluster.adapters.postgres.link import Link
 from zcluster.adapters.postgres.monitor import Asked
 from zcluster.adapters.postgres.requests import Health, Request, StoredValue
@@ -51,12 +51,6 @@ def _all_results(values: list[Any]) -> list[Any]:
     return [make_error(*value) if is_error(value) else value for value in values]
 
 
-def _pass_on_error(request: Request, error: Exception | None) -> None:
-    if error is not None:
-        request.is_abandoned = True
-        request.deliver(error)
-
-
 def _call_in(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *arguments: object) -> None:
     with suppress(RuntimeError):  # the loop is closed
         loop.call_soon_threadsafe(function, *arguments)
@@ -66,11 +60,11 @@ class BasePostgresBackend(BaseBackend):
     """The part of a backend that is the same for threads and event loops. Only `wait` differs."""
 
     settings = SETTINGS
+    is_lazy = False  # its client has only logged in, in place of `check_running`
 
     def __init__(self, address: PostgresAddress) -> None:
         self.address = address
         self.place = f"{address.shown}?schema={address.schema}"
-        self.is_check_due = False  # until the server has answered, a request fails as `check_running` does
         self._is_closed = False
         self._link: Link | None = None
         self._release: Callable[[], object] = lambda: None
@@ -171,19 +165,8 @@ class BasePostgresBackend(BaseBackend):
         self._pending.add(request)
         if self._is_closed:
             request.deliver(Closed(CLOSED))
-            return
-        if self.is_check_due:
-            check = Request(lambda session: None if request.is_abandoned else self._check(session))
-            check.deliver = partial(_pass_on_error, request)
-            thread.submit(check)
-        thread.submit(request)
-
-    def _check(self, session: Session) -> None:
-        try:
-            session.read("state")
-        except Unavailable as error:
-            raise NotRunning(f"PostgreSQL at {self.address.shown} does not answer: {error}") from None
-        self.is_check_due = False
+        else:
+            thread.submit(request)
 
     def _give_up(self, thread: ConnectionThread, request: Request) -> Error:
         """Abandon a request whose time is over, and return its error."""
@@ -193,6 +176,9 @@ class BasePostgresBackend(BaseBackend):
             text += f" ({thread.session.problem})"
         if request.is_sent:
             return Unknown(f"{text}; the write may or may not have been applied")
+        has_answered = thread.session.history.seen is not None or (self.outbox is not None and self.outbox.is_used())
+        if self.is_lazy and thread.session.problem and not has_answered:
+            return NotRunning(text)
         if self._link is not None and thread is self._link.writes:
             return NoQuorum(f"{text}; the write was not applied")
         return Timeout(text)
@@ -224,7 +210,22 @@ class PostgresBackend(BasePostgresBackend, Backend):
             NotRunning: No server takes a connection.
             InvalidInput: The login is refused, or the user lacks a permission.
         """
-        self.call(self._check, timeout)
+
+        def check(session: Session) -> None:
+            try:
+                session.read("state")
+            except Unavailable as error:
+                raise NotRunning(f"PostgreSQL at {self.address.shown} does not answer: {error}") from None
+
+        self.call(check, timeout)
+
+    def check_login(self) -> None:
+        """Raise those errors of `check_running` that a login shows. Unlike a statement, it passes a full pooler."""
+        self.link()  # it outlives the event loops that share it
+        try:
+            try_login(self.address)
+        except Unavailable as error:
+            raise NotRunning(f"PostgreSQL at {self.address.shown} does not answer: {error}") from None
 
     def health(self, timeout: float = 5) -> Health:
         health: Health = self.call(requests.read_health, timeout)

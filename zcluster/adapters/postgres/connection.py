@@ -7,7 +7,7 @@ import os
 import select
 import struct
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
@@ -29,6 +29,7 @@ MISSING_SCHEMA: Final = ("3F000", "42P01", "42883")
 
 _WRONG_LOGIN: Final = ("authentication failed", "no password supplied", "does not exist", "no such ", "pg_hba.conf")
 _WRONG_OPTION: Final = ("invalid ", "certificate", "does not support SSL", "definition of service", "service file")
+_FULL: Final = ("too many c", "connection slots", "no more connections")
 _PASSING: Final = ("40", "57", "25", "53300", LOCK_TIMEOUT, *MISSING_SCHEMA)
 """The beginnings of the SQLSTATEs after which another attempt may succeed."""
 
@@ -94,6 +95,37 @@ def _encode(number: int) -> bytes:
     return bytes([number]) if isinstance(number, bool) else _INT8(number)
 
 
+def _try_servers(address: PostgresAddress, connect: Callable[[servers.Options], None]) -> None:
+    """Call `connect` for each server until it succeeds. Raise the errors of `Connection`."""
+    try:
+        candidates = servers.candidates(address)
+    except psycopg.Error as error:
+        raise Unavailable(str(error)) from None
+    problems = []
+    for options in candidates:
+        try:
+            connect(options)
+        except (psycopg.Error, Unavailable) as error:
+            problems.append(_one_line(str(error).removeprefix("connection failed: ")))
+            servers.note_failure(options)
+        else:
+            servers.note_success(options)
+            return
+    text = "; ".join(problems)
+    if any(words in text for words in _WRONG_LOGIN + _WRONG_OPTION):
+        raise InvalidInput(f"cannot connect to PostgreSQL at {address.shown}: {text}. Check the address")
+    raise Unavailable(text)
+
+
+def try_login(address: PostgresAddress) -> None:
+    """Log in and out, without a statement. A full server passes, because the caller may hold its last connection."""
+    try:
+        _try_servers(address, lambda options: psycopg.connect(**options | {"target_session_attrs": "any"}).close())
+    except Unavailable as error:
+        if not any(words in str(error) for words in _FULL):
+            raise
+
+
 class Connection:
     """A connection to the primary of an address, for one thread at a time. It commits each statement.
 
@@ -116,24 +148,7 @@ class Connection:
         self._forks = liveness.forks
         self._prepared: dict[bytes, bytes] = {}
         self._warnings: set[str | None] = set()  # the server's functions that have sent one
-        try:
-            candidates = servers.candidates(address)
-        except psycopg.Error as error:
-            raise Unavailable(str(error)) from None
-        problems = []
-        for options in candidates:
-            try:
-                self._connect(options)
-            except (psycopg.Error, Unavailable) as error:
-                problems.append(_one_line(str(error).removeprefix("connection failed: ")))
-                servers.note_failure(options)
-            else:
-                servers.note_success(options)
-                return
-        text = "; ".join(problems)
-        if any(words in text for words in _WRONG_LOGIN + _WRONG_OPTION):
-            raise InvalidInput(f"cannot connect to PostgreSQL at {address.shown}: {text}. Check the address")
-        raise Unavailable(text)
+        _try_servers(address, self._connect)
 
     def _connect(self, options: servers.Options) -> None:
         """Ask the server whether it takes writes. libpq would trust the greeting, which a pooler never renews."""

@@ -104,12 +104,14 @@ class Outbox:
     def _check(self, connection: object, execute: Execute) -> Steps[_Access]:
         """Refuse an unsuitable connection. This reads only the catalog, so that it cannot abort the transaction."""
         address = self._address
-        access = _Access._make((yield lambda *_: execute(self._question("rolname = current_user"), None)))
+        access = _Access._make(
+            (yield lambda *_: execute(self._question("to_regrole(quote_ident(current_user))"), None))
+        )
         is_new_primary = access.database != self._database and not access.is_standby
         if is_new_primary and servers.has_database(address, parameters_of(connection)):
             self._database = access.database
         if access.database != self._database or access.may_insert is None:  # connecting may create the table
-            ask = partial(_read_access, self._question(f"r.oid = {access.role_id}"))
+            ask = partial(_read_access, self._question(access.role_id))
             self._database, may_insert = yield lambda kv, timeout: _backend(kv).call(ask, timeout)
             access = access._replace(may_insert=may_insert)  # the transaction's snapshot may be older than the table
         if access.database != self._database:
@@ -125,8 +127,8 @@ class Outbox:
             raise NoPermission(self._advice(access.role))
         return access
 
-    def _question(self, role_condition: str) -> str:
-        """Return the query for an `_Access`."""
+    def _question(self, role_id: str | int) -> str:
+        """Return the query for an `_Access`. It avoids `pg_roles`, which some servers hide."""
         rights = (
             "(select bool_and(has_schema_privilege(r.oid, n.oid, 'usage') and has_table_privilege(r.oid, c.oid, {})) "
             "from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace "
@@ -135,8 +137,8 @@ class Outbox:
         may_insert = rights.format("'insert'", "'outbox'")
         may_read = rights.format("'select'", "'keys', 'leases'")
         return (
-            f"select {_DATABASE}, pg_is_in_recovery(), r.oid, quote_ident(rolname), {may_insert}, {may_read} "
-            f"from (select) one left join pg_catalog.pg_roles r on {role_condition}"
+            f"select {_DATABASE}, pg_is_in_recovery(), r.oid, r.oid::regrole::text, {may_insert}, {may_read} "
+            f"from (select cast({role_id} as oid) as oid) r"
         )
 
     def _advice(self, role: str) -> str:

@@ -60,8 +60,9 @@ def named_template(function: str, chosen: Options, value_bytes_max: int) -> Step
         spec, parameters = yield from _read(chosen, _stored_spec(name, chosen))
     else:
         spec, parameters = definition.required_spec(known), parameter_names(known)
-        if task is not None:
-            spec = spec._replace(queue=task.queue_name, priority=int(task.priority))
+        if task is not None:  # it provides the options that `zcluster.job` leaves out
+            queue = task.queue_name if spec.queue == DEFAULT_QUEUE else spec.queue
+            spec = spec._replace(queue=queue, priority=spec.priority or int(task.priority))
     may_be_repeat = (chosen.id or chosen.unique) and not chosen.queue and (known is None or task is not None)
     if spec is not None and may_be_repeat and (yield from _read(chosen, _is_held_in_default_queue(spec, chosen))):
         spec = spec._replace(queue=DEFAULT_QUEUE)

@@ -50,18 +50,18 @@ def add(jobs: Sequence[NewJob], queue: str, connection: object, backend: BaseBac
 
 def read_over(connection: object, steps: Steps[T]) -> Steps[T]:
     """Carry out steps that only get and list keys, in the present transaction of a connection."""
-    table, execute = _open(connection, (yield _backend))
+    table, execute = _open(connection, (yield _backend), is_logged=False)
     return (yield from table.read(connection, execute, steps))
 
 
-def _open(connection: object, backend: BaseBackend) -> tuple[Outbox, Execute]:
+def _open(connection: object, backend: BaseBackend, *, is_logged: bool = True) -> tuple[Outbox, Execute]:
     if backend.outbox is None:
         raise NotSupported(
             "connection= needs the jobs in the same PostgreSQL database: use zcluster up --kv postgresql://..., or "
             "zcluster.connect('postgresql://...'), or in a test @pytest.mark.zcluster(database=...). "
             "Otherwise enqueue after the commit, with an id"
         )
-    return backend.outbox, executor(connection, is_async=isinstance(backend, AsyncBackend))
+    return backend.outbox, executor(connection, is_async=isinstance(backend, AsyncBackend), is_logged=is_logged)
 
 
 def drain() -> Steps[None]:

@@ -26,10 +26,10 @@ def is_task(value: object) -> bool:
 
 
 def imported_task(path: str) -> Any:
-    """Return the task at "module:name", or None. This imports nothing."""
+    """Return the task at "module:name" if its backend is a `JobsBackend`, or else None. This does not import it."""
     module, _, name = path.partition(":")
-    value = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-    return value if is_task(value) else None
+    value: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    return value if is_task(value) and hasattr(value.get_backend(), "child_call") else None
 
 
 def without_task(metadata: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,6 +18,18 @@ def remind(order_id):
     return order_id
 
 
+@task
+@zcluster.job(name="bill", queue="mail", priority=3)
+def bill(order_id):
+    return order_id
+
+
+@task(backend="other", queue_name="mail")
+@zcluster.job(name="audit")
+def audit(order_id):
+    return order_id
+
+
 @zcluster.service
 class Orders:
     def count(self):

@@ -53,7 +53,9 @@ class EnqueueTests(TransactionTestCase):
                 assert task.get_result(job.id).task == task
         for view in views:
             # Before its first deploy, a plain task's name must lead to the same queue in every program.
-            for name, place in {"orders.tasks:confirm": ("default", 0), "remind": ("mail", 5)}.items():
+            places = {"orders.tasks:confirm": ("default", 0), "remind": ("mail", 5)}
+            places |= {"bill": ("mail", 3), "audit": ("default", 0)}
+            for name, place in places.items():
                 info = view.enqueue(name, 1).info()
                 self.assertEqual((info.queue, info.priority), place)
             assert view.options(priority=1).enqueue(confirm, 1).info().priority == 1
@@ -81,6 +83,9 @@ class TransactionTests(TestCase):
         jobs = self.enterContext(jobs_under_test(database="default", nodes=1, workers=0))
         self.client.post("/orders")
         assert Order.objects.count() == 1
+        for name in ("orders.tasks:confirm", "remind"):
+            with self.assertNumQueries(2):
+                client.jobs.options(connection=connection, unique=name).enqueue(name, 1)
         assert jobs.wait() == []
 
 
