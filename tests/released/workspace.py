@@ -84,8 +84,15 @@ def build(release: Path, code: Path, mixed: Path) -> Workspace:
             else:
                 shutil.copy(source, target)
     (mixed / "bin" / "setup-venv").write_text("")  # bin/zcluster calls it, and it would replace the environment
+    _remove_warm_ups(mixed)
     _clone_environment(mixed)
     return Workspace(release, mixed)
+
+
+def _remove_warm_ups(tree: Path) -> None:
+    """Up to 0.8.0, the manual's tests shorten its benchmarks so that one slow request of a warm-up makes them fail."""
+    for path in tree.glob("tests/e2e/**/test_readme.py"):
+        path.write_bytes(path.read_bytes().replace(b"--duration 300ms --warmup 100ms", b"--duration 300ms --warmup 0"))
 
 
 def _clone_environment(tree: Path) -> None:

@@ -45,10 +45,13 @@ PROGRAMS = {
 
 
 def shortened(commands: str) -> str:
-    """Give each benchmark among the commands short steps, and each sweep few of them."""
+    """Give each benchmark among the commands short steps, and each sweep few of them.
+
+    There is no warm-up, because one of its requests could outlast such a step, which would then have measured nothing.
+    """
     commands = re.sub(r"bench sweep( --callers-max \d+)?", "bench sweep --callers-max 16", commands)
     commands = re.sub(r" --duration \d+s", "", commands)
-    return re.sub(r"zcluster bench \w+", r"\g<0> --duration 300ms --warmup 100ms", commands)
+    return re.sub(r"zcluster bench \w+", r"\g<0> --duration 300ms --warmup 0", commands)
 
 
 @pytest.fixture
