@@ -105,6 +105,18 @@ def wait_applied(cluster: zcluster.LocalCluster, node: str) -> None:
         polling.pause(state(cluster, node))
 
 
+def wait_synced(cluster: zcluster.LocalCluster) -> None:
+    """Wait until every node has the leader's whole log on its disk. A write is acknowledged before that."""
+    polling = Polling()
+    while True:
+        replies = cluster.ask_status(cluster.nodes).nodes.values()
+        synced = [reply.last_index for reply in replies if not reply.unsynced_bytes]
+        for leader in (reply for reply in replies if reply.role == "leader"):
+            if synced == list(leader.match_index.values()) == [leader.last_index] * len(cluster.nodes):
+                return
+        polling.pause(replies)
+
+
 def wait_other_leader(cluster: zcluster.LocalCluster, old: str, timeout: float = 30.0) -> str:
     """Until somebody else leads (the old one may still believe that it does). Returns its name."""
     polling = Polling(timeout)

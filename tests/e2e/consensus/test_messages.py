@@ -17,6 +17,7 @@ import pytest
 
 import zcluster
 from tests.e2e.cli.commands import COMMAND, in_process, z
+from tests.e2e.judging import wait_synced
 from tests.polling import until
 from zcluster.admin.messages import recording
 from zcluster.admin.messages.recording import Messages
@@ -39,6 +40,12 @@ def gated(sync, descriptor):
 for name in {"fsync", "fdatasync"}.intersection(dir(os)):
     setattr(os, name, functools.partial(gated, getattr(os, name)))
 """
+
+
+@pytest.fixture(autouse=True)
+def wait_for_every_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A recording would otherwise leave out a node that a busy machine holds up."""
+    monkeypatch.setattr(recording, "ANSWER_S", 60)
 
 
 @pytest.fixture(scope="module")
@@ -87,10 +94,12 @@ def check_failover(seen: Messages, engine: str) -> None:
 def test_a_write_and_a_failover_take_the_documented_messages_and_syncs(engine: str) -> None:
     with zcluster.LocalCluster(engine=engine, heartbeat_ms=500, **CALM) as cluster, cluster.connect() as client:
         client.kv.put("first", b"")
+        wait_synced(cluster)
         settle(cluster)
         with cluster.messages() as both:
             with cluster.messages() as write:
                 client.kv.put("secret", b"secret")
+                wait_synced(cluster)
             (killed,) = cluster.kill("leader")
         assert pipes(cluster) == []
 
@@ -112,7 +121,7 @@ def test_a_recording_awaits_the_election_after_a_timeout(monkeypatch: pytest.Mon
     monkeypatch.setattr(recording, "ELECTIONS_MAX", 100)
     with zcluster.LocalCluster(engine="paxos", workers=0) as cluster:
         with cluster.messages() as seen:
-            cluster.isolate("leader")
+            cluster.isolate(cluster.wait_leader().name)
         check_failover(seen, "paxos")
         assert seen.counts["TrialPrepare"]
 
@@ -130,7 +139,7 @@ def test_a_buffered_write_is_answered_before_any_sync(tmp_path: Path, monkeypatc
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     with zcluster.LocalCluster(nodes=1, durability="buffered:300ms", **CALM) as cluster, cluster.connect() as client:
         client.kv.put("first", b"")
-        settle(cluster)
+        wait_synced(cluster)
         gate = tmp_path / f"gate.{cluster.nodes['n1'].pid}"
         with cluster.messages() as seen:
             gate.touch()

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.e2e.judging import STEADY_MS, wait_synced
 from tests.polling import Polling, until
 
 pytestmark = pytest.mark.slow
@@ -37,6 +38,7 @@ def test_buffered_puts_go_on_then_wait_and_survive_kills(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     with zcluster.LocalCluster(nodes=nodes, workers=0, durability="buffered") as cluster, cluster.connect() as client:
         client.kv.put("before", b"v")
+        wait_synced(cluster)  # a slow sync of that put would use up the time for which later ones go on
         (tmp_path / "gate").touch()
         client.kv.put("first", b"v")
         until((tmp_path / "reached").exists)
@@ -65,13 +67,14 @@ def test_no_put_is_acknowledged_once_every_disk_stalls(
     """A burst keeps the turns quick. It is repeated, because the last put may happen to get a whole turn."""
     (tmp_path / "sitecustomize.py").write_text(GATED_SYNCS)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    with zcluster.LocalCluster(nodes=nodes, workers=0) as cluster, cluster.connect() as client:
+    cluster = zcluster.LocalCluster(nodes=nodes, workers=0, election_timeout_ms=STEADY_MS)
+    with cluster, cluster.connect() as client:
         for _ in range(4):
             for number in range(50):
                 client.kv.put("burst", b"%d" % number, timeout=30)
             (tmp_path / "gate").touch()
             try:
-                with pytest.raises((zcluster.Unknown, zcluster.Timeout)):
+                with pytest.raises((zcluster.Unknown, zcluster.NoQuorum)):
                     client.kv.put("burst", b"unsynced", timeout=0.3)
                 assert client.kv.get("burst", consistency="eventual", timeout=30) != b"unsynced"
             finally:

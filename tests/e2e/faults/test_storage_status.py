@@ -10,7 +10,7 @@ import pytest
 
 import zcluster
 from tests.e2e.cli.commands import z
-from tests.e2e.judging import both_engines, state, wait_applied
+from tests.e2e.judging import STEADY_MS, both_engines, state, wait_applied, wait_synced
 from tests.polling import until
 from zcluster.admin import lifecycle
 from zcluster.metrics.collect import collect
@@ -68,8 +68,10 @@ def test_stalled_disk_is_a_problem_until_it_answers(tmp_path: Path, monkeypatch,
     (tmp_path / "sitecustomize.py").write_text(STALLING_DISK)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr("zcluster.status.judge.STALLED_MS", 1000)
-    with zcluster.LocalCluster(nodes=3, workers=0, durability=durability) as cluster, cluster.connect() as client:
+    cluster = zcluster.LocalCluster(nodes=3, workers=0, durability=durability, election_timeout_ms=STEADY_MS)
+    with cluster, cluster.connect() as client:
         client.kv.put("k", b"before")
+        wait_synced(cluster)  # a leader whose disk is behind would hand over, and no election can end during the stall
         (tmp_path / "sitecustomize.py.stalled").touch()
         with suppress(zcluster.Error):
             client.kv.put("k", b"during", timeout=1)

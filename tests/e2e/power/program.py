@@ -62,7 +62,7 @@ def put_side_by_side(prefix, count, timeout):
     """Return the keys whose writes were acknowledged."""
 
     def put(key):
-        with suppress(zcluster.Timeout, zcluster.Unknown):
+        with suppress(zcluster.NoQuorum, zcluster.Unknown):
             client().kv.put(key, b"value", timeout=timeout)
             return key
 
