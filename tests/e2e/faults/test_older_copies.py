@@ -101,7 +101,7 @@ def test_copy_of_a_running_cluster_starts_and_survives_its_leader(private_home: 
         put_back(cluster.directory / "witness", copy / "witness")
     warnings = z("-c", "copy", "up").stderr
     assert "started from older copies" in warnings and "not restored" not in warnings
-    z("-c", "copy", "kill", "leader")
+    Cluster(copy).wait_leader().kill()
     assert z("-c", "copy", "get", "k").stdout.strip() == "old"
 
 
@@ -116,7 +116,7 @@ def test_restart_ends_the_suspicion_of_a_follower(tmp_path: Path) -> None:
     os.utime(cluster.directory / "witness" / str(cluster.spec.replica_id(name)), (1, 1))
     cluster.restart(name)
     assert (state(cluster, name)["rolled_back"], state(cluster, name)["suspect"]) == (True, False)
-    cluster.kill("leader")
+    cluster.wait_leader().kill()
     z("put", "k", "new")
 
 

@@ -15,7 +15,7 @@ import zcluster
 from tests.e2e.cli.commands import in_process
 from tests.e2e.judging import STEADY_MS, both_engines
 from tests.e2e.node_programs import LOADING
-from tests.polling import Polling
+from tests.polling import Polling, until
 from zcluster.admin import lifecycle, loading
 from zcluster.admin.cluster import Cluster
 from zcluster.machines.kv.listings import INDEX_LAG_MAX
@@ -115,6 +115,7 @@ def test_sender_waits_while_its_checkpoint_is_loaded() -> None:
                 client.kv.put("k", bytes(200_000))
         cluster.checkpoint()
         cluster.scale(2)
+        until(lambda: transfers(cluster))
         assert transfers(cluster) == [True]
 
 

@@ -56,7 +56,7 @@ def test_watches_tell_every_change_once_while_leaders_die() -> None:
             reader.start()
         for number in range(60):
             if number in (20, 40):
-                (killed,) = cluster.kill("leader")
+                (killed,) = cluster.kill(cluster.wait_leader().name)
             client.kv.put(f"k{number % 7}", b"%d" % number)
             if number == 30:
                 cluster.start(killed)

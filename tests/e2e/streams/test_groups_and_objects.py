@@ -123,7 +123,7 @@ def test_sums_are_exact_and_keys_in_order_while_consumers_and_leaders_are_killed
             numbers.append_all(more, timeout=WATCHDOG_S)
             until(lambda copied=copied: copy.info().end > copied)
             consumers.pop(0).kill()
-            cluster.kill("leader")
+            cluster.wait_leader().kill()
             cluster.start()
         until(lambda: numbers.info().first == len(sent))
 
@@ -148,7 +148,7 @@ def test_sleeping_members_wake_for_a_record_after_a_failover_and_when_their_clie
                 len(members) == 2 and all(member._notices and len(member._held.partitions) == 1 for member in members)
             )
         )
-        cluster.kill("leader")
+        cluster.wait_leader().kill()
         stream.append_all([b"0", b"1"], timeout=WATCHDOG_S)
         cluster.start()
         until(lambda: set(values) == {b"0", b"1"} and all(member._notices for member in members))
@@ -254,7 +254,7 @@ def test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_k
         with ExitStack() as stack:
             callers = [stack.enter_context(program(CALLER, cluster.directory, f"{round_}{name}")) for name in "ab"]
             lines += [caller.stdout.readline() for caller in callers for _ in range(30)]
-            cluster.kill("leader")
+            cluster.wait_leader().kill()
             end = client.stream("zcluster/objects/killed").info(timeout=WATCHDOG_S).end
             until(lambda end=end: client.stream("zcluster/objects/killed").info().end > end + 60)
             for caller in callers:

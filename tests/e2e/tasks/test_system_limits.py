@@ -119,7 +119,7 @@ def test_overlapping_job_waits_for_each_of_its_threads(limits: Path) -> None:
         for thread in threads:
             job = client.jobs.enqueue("limited:overlapping")
             until(lambda job=job: "ulimit -u" in str(job.info().error))
-            job.cancel()  # or it would keep the next one from being tried
+            until(job.cancel)  # between two tries; it would keep the next job from being tried
             thread.unlink()
         assert client.jobs.enqueue("limited:overlapping").result(timeout=60) == 1
 
