@@ -234,16 +234,19 @@ def test_a_cancelled_caller_leaves_the_operation(cluster: FakeCluster) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.usefixtures("patient")
 def test_time_is_kept_and_the_outcome_told(cluster: FakeCluster) -> None:
     kv = AsyncKV(cluster.spec)
 
     async def main() -> None:
         await kv.put("k", b"1")
         cluster.filter = lambda kind, replica: False
+        writes = cluster.counts[wire.WRITE]
         outcomes = await asyncio.gather(
             kv.put("k", b"2", timeout=0.1), kv.get("k", timeout=0.05), return_exceptions=True
         )
         assert [type(outcome) for outcome in outcomes] == [Unknown, Timeout]
+        cluster.wait_for(lambda: cluster.counts[wire.WRITE] > writes)
         cluster.filter = lambda kind, replica: True
         assert await kv.put("k", b"3") == 2
 

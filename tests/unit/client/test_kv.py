@@ -207,10 +207,12 @@ def test_lost_answer_does_not_repeat_a_write(cluster: FakeCluster) -> None:
     kv.close()
 
 
+@pytest.mark.usefixtures("patient")
 def test_time_is_kept_and_the_outcome_told(cluster: FakeCluster) -> None:
     kv = KV(cluster.spec)
     kv.put("k", b"1")
     cluster.filter = lambda kind, replica: False
+    writes = cluster.counts[wire.WRITE]
     started = time.monotonic()
     with pytest.raises(Unknown):
         kv.put("k", b"2", timeout=0.1)
@@ -218,6 +220,7 @@ def test_time_is_kept_and_the_outcome_told(cluster: FakeCluster) -> None:
         kv.get("k", timeout=0.1)
     assert isinstance(caught.value, TimeoutError)
     assert 0.2 <= time.monotonic() - started < 10, "so long each would take without a timeout"
+    cluster.wait_for(lambda: cluster.counts[wire.WRITE] > writes)
     cluster.filter = lambda kind, replica: True
     assert kv.put("k", b"3") == 2, "the write that was given up is gone for good"
     kv.close()

@@ -174,8 +174,8 @@ def test_ctrl_c_ends_a_watch(kv: KV) -> None:
     main = threading.main_thread().ident
     assert main is not None
     timer = threading.Timer(0.2, signal.pthread_kill, (main, signal.SIGINT))
-    timer.start()
     with pytest.raises(KeyboardInterrupt):
+        timer.start()  # on a busy machine, the signal may come before this call returns
         next(watch)
     timer.join()
     kv.put("k", b"v")
