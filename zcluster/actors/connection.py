@@ -60,6 +60,7 @@ class Hello(Message, tag=0):
     python: str
     pid: int
     takes_items: bool = False  # older callers do not know the messages about generators
+    reports_unread: bool = False  # older callers do not tell a service's keeper of calls to a paused replica
 
 
 AS_JSON: Final = "json"

@@ -247,7 +247,7 @@ class Link:
             raise LimitReached(f"cannot connect to {record.label}: {error.strerror}; see ulimit -n") from None
         self._incarnation = record.incarnation
         self._connection = Connection(self.channel, peer, self._on_message, self._on_closed)
-        self._connection.send(Hello(PROTOCOL, PYTHON, os.getpid(), takes_items=True))
+        self._connection.send(Hello(PROTOCOL, PYTHON, os.getpid(), takes_items=True, reports_unread=True))
 
     def _socket_file(self, record: ActorRecord) -> str:
         return socket_file_of(self._spec.socket_directory, record.id, record.pid)

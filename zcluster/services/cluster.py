@@ -242,7 +242,8 @@ class ClusterReplica:
         with suppress(Error, OSError):
             spec = self._actor.find_cluster()
             record = control.read(spec, self.address)
-            if record is not None and record.worker_process is not None and not ReplicaGauge(spec, self.address).load():
+            is_idle = not ReplicaGauge(spec, self.address).may_have_calls()
+            if record is not None and record.worker_process is not None and is_idle:
                 worker = platform.read_stat(record.worker_process.pid)
                 return "paused" if worker is not None and worker.paused else "running"
         return None

@@ -1,13 +1,14 @@
 """A replica's gauge: a small file that it maps into memory and writes, and that its callers map and read.
 
-    | load u64 | SLOTS marks, u64 each | is_free u64 | progress u64 |
+    | load u64 | SLOTS marks, u64 each | is_free u64 | progress u64 | has_old_caller u64 |
 
 `load` is the number of unanswered calls, so that callers in different processes can balance together. A mark names a
 call that has begun, and stays at least until the answer has left the process. So after a replica's death, a caller
 knows exactly which of its calls have not begun, without a message for each start.
 
 `is_free` and `progress` show where a waiting call would begin sooner; see `backend.Gauge`. The file of an older replica
-ends before them, and such a replica hands no call back on request.
+ends before them, and such a replica hands no call back on request. `has_old_caller` is set by the first `Hello` without
+`reports_unread`. A paused replica may then have calls of which its keeper does not hear.
 
 The file lies beside the actor's socket file, and the router removes both. A caller's mapping outlasts that.
 """
@@ -28,8 +29,9 @@ SLOTS: Final = 4095
 LOAD: Final = 0
 IS_FREE: Final = 1 + SLOTS
 PROGRESS: Final = 2 + SLOTS
+HAS_OLD_CALLER: Final = 3 + SLOTS
 _MARKS_END: Final = 8 * (1 + SLOTS)
-_BYTES: Final = 8 * (3 + SLOTS)
+_BYTES: Final = 8 * (4 + SLOTS)
 
 
 def path_of(socket_directory: str, actor_id: str) -> str:
@@ -58,12 +60,15 @@ class GaugeFile:
             size = os.fstat(file.fileno()).st_size
             if size < _MARKS_END:
                 raise FileNotFoundError(f"{path} is incomplete")
-            self.can_recall = size >= _BYTES
+            self.can_recall = size > 8 * PROGRESS
             self._map = mmap.mmap(file.fileno(), size, access=mmap.ACCESS_WRITE if create else mmap.ACCESS_READ)
         self.words = memoryview(self._map).cast("Q")
 
     def load(self) -> int:
         return self.words[LOAD]
+
+    def may_have_calls(self) -> bool:
+        return bool(self.load()) or any(self.words[HAS_OLD_CALLER : HAS_OLD_CALLER + 1])  # an older file lacks it
 
     def is_free(self) -> bool:
         return self.can_recall and bool(self.words[IS_FREE])

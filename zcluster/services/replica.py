@@ -126,6 +126,8 @@ class ReplicaServer(Server):
             return
         if type(message) is not Request:
             super().on_message(caller, message, buffers)
+            if type(message) is Hello and not message.reports_unread:
+                self._words[gauge.HAS_OLD_CALLER] = 1
             if type(message) is Hello and message.protocol == PROTOCOL and message.python != PYTHON:
                 caller.refusal, self._foreign[caller] = "", message.python
             return

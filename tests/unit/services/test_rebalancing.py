@@ -74,3 +74,10 @@ def test_calls_of_a_background_thread_do_not_keep_a_release_for_ever() -> None:
     release.report("Scorer", Usage(calls=1, earlier=0))
     assert not release.is_finished(0)
     assert release.is_finished(FOLLOW_UP_S)
+
+
+def test_the_gauge_of_release_0_8_0_allows_recalls_and_shows_no_calls(tmp_path) -> None:
+    path = tmp_path / "gauge"
+    path.write_bytes(bytes(8 * (3 + gauge.SLOTS)))
+    older = gauge.GaugeFile(str(path))
+    assert (older.can_recall, older.may_have_calls()) == (True, False)
