@@ -358,7 +358,7 @@ class JobTask:
         """Return whether `_begin` will call the store, and so must not run on the event loop's thread."""
         record, spec = journal.record, self._spec
         is_old = abs(time.time_ns() - record.started) > FRESH_CLAIM
-        if record.generation or record.undoing is not None:
+        if record.generation or records.waits_for_threads(record):
             return True
         return is_old or not record.arguments or spec.rate is not None or not spec.rerun or self._presence is None
 
@@ -393,11 +393,10 @@ class JobTask:
             return Lost("an earlier run was interrupted", charged=True)
         if journal.record.generation:
             restarting.delete_old_history(journal)
-        undoing = journal.record.undoing
-        if undoing is not None and not undoing.is_given_up and (wait := threads.wait_before_compensations(journal)):
+        if wait := threads.wait_before_run(journal):
             return Suspended(wait)
         journal.timeout = spec.timeout
-        journal.has_retries = journal.record.failures < spec.retries
+        journal.waits_after_failure = journal.record.failures < spec.retries or bool(spec.concurrency)
         return arguments
 
     def _invoke(self, arguments: bytes) -> Any:

@@ -91,6 +91,23 @@ async def impatient(tag: str) -> None:
     run.receive("never")
 
 
+async def book_again(tag: str, number: int) -> None:
+    await asyncio.to_thread(release if number else book_for_ever, tag)
+
+
+@zcluster.job
+async def insistent(tag: str) -> None:
+    run = current_job()
+    threads.PATIENCE_S = 0.2
+    run.undo("hotel", note, tag, "undone")
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(run.step("hotel 0", book_again, tag, 0))
+            group.create_task(run.step("flight", sell_out, tag))
+    run.receive("again")
+    await run.step("hotel 1", book_again, tag, 1)
+
+
 def book_when_told(tag: str) -> None:
     while not current_job().client.kv.get(f"go/{tag}"):
         time.sleep(0.05)

@@ -18,8 +18,14 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def client():
-    with zcluster.LocalCluster(nodes=1, workers=2) as cluster, cluster.connect() as client, client.jobs.run(sagas):
+    with zcluster.LocalCluster(nodes=1, workers=2) as cluster, cluster.connect() as client:
         yield client
+
+
+@pytest.fixture(scope="module", autouse=True)
+def job_runner(client):
+    with client.jobs.run(sagas) as job_runner:
+        yield job_runner
 
 
 def effects(client, tag):
@@ -87,6 +93,14 @@ def test_a_stuck_thread_keeps_its_process_until_a_compensation_waits_for_it(clie
     assert liveness.start_ticks(int(client.kv.get("pid/impatient"))) is not None
     job.cancel()
     assert (job.wait(WAIT_S).state, effects(client, "impatient")) == ("cancelled", ["hanging", "shipped", "released"])
+
+
+def test_a_repeat_ends_the_process_of_a_stuck_thread_and_the_job_runner_is_not_idle_meanwhile(client, job_runner):
+    job = client.jobs.enqueue(sagas.insistent, "insistent")
+    until(lambda: "again" in job.info().waiting_for, WAIT_S)
+    job.send("again", None)
+    assert job_runner.wait_idle(WAIT_S)
+    assert (job.info().state, effects(client, "insistent")) == ("done", ["hanging", "released"])
 
 
 def test_the_process_of_a_late_try_takes_no_further_run_but_lets_that_try_finish(client):

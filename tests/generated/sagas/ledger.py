@@ -37,6 +37,8 @@ class Ledger:
         for kind, key in takewhile(lambda entry: entry[0] != "operator", self.entries):
             if kind == "went on" and (kind, key) not in seen and ("land", key) in seen:
                 yield f"held up by an abandoned step: {key}"
+            if kind == "begin":  # a repeat has to wait for the earlier call
+                seen.discard(("land", key))
             seen.add((kind, key))
 
     def faults(self) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Only compensations and its own retries wait for a step that goes on after its run."""
+"""Only compensations and its own repeats wait for a step that goes on after its run."""
 
 from __future__ import annotations
 
@@ -11,10 +11,13 @@ from contextlib import closing, suppress
 import pytest
 
 import zcluster
+from tests.generated.workflows.simulation import Life
 from tests.polling import until
 from tests.unit.coordination.memory import Store
-from tests.unit.jobs.flows import DAY, Flow, effects, no_effects, note  # noqa: F401
+from tests.unit.jobs.flows import DAY, Flow, effects, no_effects, note, work  # noqa: F401
 from zcluster import current_job
+from zcluster.jobs.model.records import ABANDONED_STEP
+from zcluster.jobs.retries import Retry
 from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.branches.loop import new_loop
 
@@ -63,10 +66,9 @@ def test_only_a_compensation_waits_for_a_try_that_has_timed_out(gate, between):
     assert effects == ["book", "release"]
 
 
-@pytest.mark.parametrize("retries", [0, 1])
-def test_a_try_that_has_outlasted_its_run_still_stores_its_step_and_its_compensation(gate, retries, monkeypatch):
+@pytest.mark.parametrize("tries", [1, 2])
+def test_a_try_that_has_outlasted_its_run_still_stores_its_step_and_its_compensation(gate, tries, monkeypatch):
     begun = threading.Semaphore(0)
-    monkeypatch.setattr(threads, "PATIENCE_S", 0)  # the try also outlasts the wait before a retry
     monkeypatch.setattr(threading.Thread, "join", lambda *_: begun.acquire())  # a try times out in its inner step
 
     def request():
@@ -78,11 +80,12 @@ def test_a_try_that_has_outlasted_its_run_still_stores_its_step_and_its_compensa
         current_job().undo("hotel", note, current_job().step("request", request))
 
     def flow():
-        current_job().undo("car", note, "car")
+        if current_job().attempt == tries:  # without a compensation, the first attempt does not hold up the second
+            current_job().undo("car", note, "car")
         give_up_on(book)
         raise KeyError
 
-    life = Flow(flow, retries=retries)
+    life = Flow(flow, retries=tries - 1)
     assert_held_back(life)
     finish(life, gate)
     assert (effects, life.info().steps) == (["room 7", "car"], ["request"])
@@ -124,8 +127,11 @@ def test_a_retry_does_not_charge_beside_its_abandoned_call(gate, retried, is_asy
     monkeypatch.setattr(threads, "pauses", answer_during_a_pause)
     life = Flow(awaiting if is_async else blocking, retries=int(retried == "job"))
     life.run()
-    assert effects == ["request", "charge"]
-    life.end()
+    if retried == "step":
+        assert [life.run().wait.step for _ in range(2)] == [ABANDONED_STEP] * 2
+    else:
+        assert effects == ["request", "charge"]
+    finish(life, gate)
     assert (life.info().state, effects) == ("done", ["request", "charge"])
 
 
@@ -195,8 +201,72 @@ def test_a_renewed_executor_has_room_beside_stuck_threads(gate):
         assert loop.run_until_complete(asyncio.wait_for(asyncio.to_thread(int), 60)) == 0
 
 
-def test_a_stored_note_stays_readable():
-    assert threads._goes_on("key", b"\x93\xa4host\x07\x09", has_lease=True)
+async def on_a_thread(function):
+    await asyncio.shield(asyncio.get_running_loop().run_in_executor(ThreadPoolExecutor(1), function))
+
+
+@pytest.mark.parametrize("same", ["name", "function"])
+@pytest.mark.parametrize("between", ["sleep", "restart", "deferral", "retry"])
+def test_a_sagas_own_repeat_waits_for_the_abandoned_call(gate, same, between, monkeypatch):
+    async def charge(is_slow):
+        if is_slow:
+            await on_a_thread(lambda: gate.wait() and note("first"))
+        note("second")
+
+    async def flow():
+        run = current_job()
+        run.undo("card", note, "refund")
+        if not run.restarts and run.attempt == 1:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(run.step("card", charge, True), 1)
+            if between == "restart":
+                run.restart()
+            if between != "sleep":
+                raise KeyError if between == "retry" else Retry(after=1)
+            await run.aio.sleep("pause", 1)
+        call = ("card", work, "second", 0) if same == "name" else ("card 2", charge, False)
+        await asyncio.wait_for(run.step(*call), 1)
+
+    monkeypatch.setattr(threads, "PATIENCE_S", 0)
+    life = Flow(flow, retries=int(between == "retry"))
+    life.run()
+    assert ([life.run().wait.step for _ in range(3)], effects) == ([ABANDONED_STEP] * 3, [])
+    finish(life, gate)
+    assert (life.info().state, effects) == ("done", ["first", "second"])
+
+
+def test_other_steps_go_on_with_one_warning_although_they_share_a_helper(gate, caplog):
+    def call(function):
+        return function()
+
+    def flow():
+        run = current_job()
+        run.undo("card", note, "refund")
+        with suppress(zcluster.TaskTimeout):
+            run.options(timeout=0.01).step("recommend", call, lambda: gate.wait(DAY))
+        run.sleep("pause", 1)
+        run.step("ship", call, lambda: note("ship"))
+        run.step("mail", note, "mail")
+
+    life = Flow(flow)
+    life.run()
+    assert (life.run().state, effects) == ("done", ["ship", "mail"])
+    assert caplog.text.count("the abandoned step 'recommend'") == 1
+
+
+def test_a_failed_saga_keeps_its_place_in_a_concurrency_limit_until_its_step_ends(gate, monkeypatch):
+    @zcluster.job(name="flows:limited", concurrency=1)
+    def flow():
+        current_job().undo("hotel", note, "release")
+        give_up_on(lambda: gate.wait() and note("book"))
+        raise KeyError
+
+    pauses = threads.pauses
+    monkeypatch.setattr(threads, "pauses", lambda journal: (gate.set() or one for one in pauses(journal)))
+    life = Life()
+    life.enqueue(flow)
+    life.run_once(flow)
+    assert effects == ["book"]
 
 
 @pytest.mark.parametrize("sleeps", [False, True])

@@ -71,3 +71,22 @@ def test_a_retry_credits_the_stored_call():
 
 def test_an_equal_call_has_the_stored_digest():
     assert (load("greeted").finish(samples.greeting), effects) == ("Ada", [])
+
+
+@pytest.mark.parametrize(
+    ("sample", "before", "after"),
+    [("abandoned", ["mail"], ["hotel"]), ("held repeat", [], ["hotel"]), ("held compensation", [], ["cancel car"])],
+)
+def test_the_note_of_an_abandoned_step_holds_its_saga_until_its_lease_ends(sample, before, after):
+    life = load(sample, "0.9.0")
+    assert (life.run_once(samples.insisting).wait.step, effects) == ("(abandoned step)", before)
+    (lease,) = (key for key in life.data if key.endswith("/lease"))
+    life.client.kv.delete(lease)
+    life.finish(samples.insisting)
+    assert effects == before + after
+
+
+def test_a_compensation_that_has_outlasted_its_run_comes_first():
+    life = load("late compensation", "0.9.0")
+    life.cancel()
+    assert (life.finish(samples.insisting), effects) == ("cancelled: ", ["cancel hotel", "cancel car"])

@@ -8,17 +8,21 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import date
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from tests.generated.workflows.simulation import Life
+from tests.polling import until
 from tests.unit.jobs.flows import DAY, HANDLE, effects, fail_first, note, work
-from zcluster import current_job, job
+from zcluster import TaskTimeout, current_job, job
 from zcluster.coordination import steps
 from zcluster.jobs.calls import single_job
+from zcluster.jobs.workflow import threads
 
 
 @job(name="samples:trip")
@@ -95,11 +99,38 @@ def greeting() -> str:
     return run.step("tips", address)
 
 
+hotel_answers = threading.Event()
+
+
+def book_hotel(is_slow: bool) -> None:
+    if is_slow:
+        hotel_answers.wait()
+        current_job().undo("hotel", note, "cancel hotel")
+    note("hotel")
+
+
+@job(name="samples:insisting")
+def insisting() -> None:
+    run = current_job()
+    run.undo("car", note, "cancel car")
+    with suppress(TaskTimeout):
+        run.options(timeout=0.01).step("hotel 1", book_hotel, True)
+    run.sleep("pause", 1)
+    run.step("mail", note, "mail")
+    run.step("hotel 2", book_hotel, False)
+
+
+def answer_late(life: Life) -> None:
+    hotel_answers.set()
+    until(lambda: not life.leases)
+    hotel_answers.clear()
+
+
 def retry_now(life: Life) -> bool:
     return steps.run(life.client.kv, single_job.retry(HANDLE, True))
 
 
-CONTROLS = (Life.cancel, retry_now)
+CONTROLS = (Life.cancel, retry_now, answer_late)
 STORIES: dict[str, list[Callable[..., Any]]] = {  # each is a row of runs and controls
     "unfit": [trip, mistaken],
     "restarted": [subscription],
@@ -112,6 +143,10 @@ STORIES: dict[str, list[Callable[..., Any]]] = {  # each is a row of runs and co
     "reminded": [reminding] * 3,
     "paid": [paying],
     "greeted": [greeting],
+    "abandoned": [insisting],
+    "held repeat": [insisting] * 2,
+    "held compensation": [insisting, Life.cancel, insisting],
+    "late compensation": [insisting, answer_late],
 }
 
 
@@ -141,10 +176,12 @@ def write(release: str, *names: str) -> None:
                 life.run_once(event)
         keys = {key: stored.value.hex() for key, stored in life.data.items()}
         samples[name] = {"seconds": life.seconds, "keys": keys}
+        answer_late(life)
     sample_path(release).write_text(json.dumps(samples, indent=1) + "\n")
 
 
 if __name__ == "__main__":
     from tests.unit.jobs import workflow_samples  # the digest of a call includes the name of its function's module
 
-    workflow_samples.write(*sys.argv[1:])
+    with mock.patch.object(threads, "_this_process", lambda: threads.Owner("another host", 7, 9)):
+        workflow_samples.write(*sys.argv[1:])

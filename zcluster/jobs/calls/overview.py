@@ -186,7 +186,7 @@ def _describe_wait(wait: records.Wait, until: str) -> str:
     if len(wait.signals) > len(names[:SIGNALS_NAMED_MAX]):
         others += ", or for further children or signals"
     if wait.step == records.ABANDONED_STEP:
-        return "its compensations wait for an abandoned step, which still runs on a thread"
+        return "it waits for an abandoned step, which still runs on a thread"
     if records.is_for_child(wait):
         return f"it waits for its child {wait.step!r}{until}{others}"
     if wait.signal:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Final, Literal, NamedTuple
@@ -22,7 +22,16 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from zcluster.jobs.model.figures import Figures
-from zcluster.jobs.model.records import ENDED, FORMAT, JobRecord, SummaryRecord, hooked_id, id_of, reference
+from zcluster.jobs.model.records import (
+    ABANDONED_STEP,
+    ENDED,
+    FORMAT,
+    JobRecord,
+    SummaryRecord,
+    hooked_id,
+    id_of,
+    reference,
+)
 from zcluster.jobs.model.schedule import CLOCK_TOLERANCE, NEVER
 from zcluster.jobs.model.transitions import begin_by
 
@@ -297,6 +306,11 @@ class Backlog:
 
     def has_signal(self, entry: Entry, name: str) -> bool:
         return name in self.signals.get(reference(entry.id, entry.record.created), ())
+
+    def has_held(self, functions: Container[str]) -> bool:
+        """Return whether a job of these functions waits for a step that it has abandoned, and so is still at work."""
+        waits = (one.record.wait for one in self.jobs.values() if one.delayed and one.record.function in functions)
+        return any(wait is not None and wait.pending and wait.step == ABANDONED_STEP for wait in waits)
 
     def job_of(self, ref: str) -> Entry | None:
         """Return the job with this reference. A later job with the same id does not count."""

@@ -55,7 +55,7 @@ HOOK_PREFIX: Final = "on_failure:"
 UNDO_SIGNAL: Final = "undo"
 """The signal of a job that has registered a compensation."""
 ABANDONED_STEP: Final = "(abandoned step)"
-"""The name of the wait of compensations for a step that still runs."""
+"""The name of the wait of compensations, or of a repeat, for a step that still runs."""
 RENEWED: Final = "renewed"
 """The outcome of a restarted job that no longer has its old compensations."""
 UNDO_OUTCOMES: Final = "undo "
@@ -610,6 +610,13 @@ def awaits_retry(record: JobRecord) -> bool:
     if record.undoing is not None:
         return record.state == "waiting" and bool(record.due) and record.wait is None
     return record.state == "waiting" and bool(record.started and record.due) and not record.resumes
+
+
+def waits_for_threads(record: JobRecord) -> bool:
+    """Return whether a job's next run must come after the steps that its earlier runs have abandoned."""
+    if record.undoing is not None:
+        return not record.undoing.is_given_up
+    return record.wait is not None and record.wait.step == ABANDONED_STEP
 
 
 def is_being_cancelled(record: JobRecord) -> bool:

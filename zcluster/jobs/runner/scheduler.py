@@ -755,4 +755,6 @@ class Scheduler:
         if self._is_catching_up() or self._peers.claimable_at != NEVER:
             return False
         paced = (function for function in self.owned if self._functions[function].policy.start_interval)
-        return not self.runs and not self.orphans() and (self.is_paused or not any(map(self.backlog.peek_ready, paced)))
+        if self.runs or self.orphans():
+            return False
+        return self.is_paused or not (any(map(self.backlog.peek_ready, paced)) or self.backlog.has_held(self.owned))

@@ -140,8 +140,9 @@ class Journal:
         has_failed: this run is over, and has ended with an exception of the job's function.
         after_landing: is set if this run has left steps behind, and is called when one of them ends; see `threads`.
         registering: is held while a compensation is being registered.
-        has_retries: the job runs again if this run fails.
-        retried_steps: the steps that this run has left in a back-off, with their inner steps.
+        waits_after_failure: a retry follows a failure, or another job may wait for this one's place in `concurrency`.
+        outermost: each step that this run has called -> the outermost step around it or itself, and its function.
+        abandoned: the steps of a saga's earlier runs that still ran when this one began -> their functions.
         timeout: the nanoseconds that a run may take; 0 means no limit.
         returned: the steps whose first call has returned in this run.
         leftovers: name -> the keys of that step's failures and back-offs that this run has come to.
@@ -161,8 +162,7 @@ class Journal:
     has_received = False
     has_late_try = False
     has_failed = False
-    has_retries = False
-    retried_steps: frozenset[str] = frozenset()
+    waits_after_failure = False
     timeout = 0
     may_rerun = True
     ending: Ending | None = None
@@ -181,6 +181,8 @@ class Journal:
         self.failed_children: dict[str, tuple[str, str]] = {}
         self.in_flight: set[object] = set()
         self.threads: dict[object, str] = {}
+        self.outermost: dict[str, tuple[str, str]] = {}
+        self.abandoned: dict[str, str] = {}
         self.registering = threading.Lock()
         self.returned: set[str] = set()
         self.leftovers: defaultdict[str, list[str]] = defaultdict(list)

@@ -145,8 +145,6 @@ class RetriedStep:
         try:
             yield name, pause
         finally:
-            if journal.ending is not None:
-                journal.retried_steps |= {call.name, *inner}
             del journal.backoffs[name]
 
     def _fold(self, inner: Mapping[str, list[str]]) -> None:

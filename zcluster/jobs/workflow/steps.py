@@ -36,6 +36,7 @@ from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.transitions import Keys
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.values import Signature
+from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Unfit, enclosing_step, setting, step_write
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
@@ -277,6 +278,7 @@ class StepCall(Call):
     def calling(self) -> Iterator[None]:
         """Surround the call of the function."""
         self.journal.flush_history()
+        threads.before_step(self.journal, self.name, self.function)
         self.journal.fallbacks.warn_if_replaced(self.name)
         spans = tracing.active()
         span = nullcontext() if spans is None else spans.step(self.name, self.function)

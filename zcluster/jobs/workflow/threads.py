@@ -1,9 +1,9 @@
 """The threads that go on after their step was cancelled or has timed out.
 
 Such a thread could have its effect after the compensation that undoes it. So a run that leaves threads behind stores a
-note, which the last of them deletes. Only the job's compensations wait for that, in whichever process they run.
+note, which the last of them deletes. A saga's compensations wait for that, and so does a repeat of such a step.
 
-    thread/ID          the Owner of the threads. On the same host, its death makes the note void
+    thread/ID          a NoteRecord. On the same host, the death of its owner makes the note void
     thread/ID/lease    exists while that process lives. It decides for other hosts, which cannot see the process
 """
 
@@ -15,6 +15,8 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
+from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -38,6 +40,7 @@ PATIENCE_S: Final = 30.0
 POLL_S: Final = 0.05
 CHECK_S: Final = 1.0
 LEASE: Final = "/lease"
+_FUNCTIONS: Final = (FunctionType, MethodType, BuiltinFunctionType, partial)
 
 _own_notes: Final[set[str]] = set()
 
@@ -48,6 +51,13 @@ class Owner(NamedTuple):
     host: str
     pid: int
     start_ticks: int | None
+
+
+class NoteRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A stored note. In a saga, `steps` maps each outermost step that goes on to the name of its function."""
+
+    owner: Owner
+    steps: dict[str, str]
 
 
 def _this_process() -> Owner:
@@ -61,18 +71,45 @@ def follow(journal: Journal, call: Future[Any]) -> None:
     call.add_done_callback(journal.land)
 
 
+def _function_name(function: Any) -> str:
+    """Name a function together with those among its arguments, since `asyncio.to_thread` alone says nothing."""
+    if type(function) is partial:
+        passed = [value for value in (*function.args, *function.keywords.values()) if type(value) in _FUNCTIONS]
+        return " ".join(map(_function_name, (function.func, *passed)))
+    named = function if type(function) in _FUNCTIONS else getattr(function, "__wrapped__", type(function))
+    name = f"{getattr(named, '__module__', '')}:{getattr(named, '__qualname__', '')}"
+    return f"{name}:{named.__code__.co_firstlineno}" if type(named) is FunctionType and "<lambda>" in name else name
+
+
+def before_step(journal: Journal, step: str, function: object) -> None:
+    """End the run in order to wait, if a step has the name or the function of one that an earlier run has abandoned."""
+    if outer := journal.outermost.get(enclosing_step.get()):  # a wait here would cut the outer step short
+        journal.outermost[step] = outer
+        return
+    name = _function_name(function)
+    journal.outermost[step] = step, name
+    if not journal.abandoned or interrupt.requested or journal.is_cancelled():
+        return
+    if step in journal.abandoned or name in journal.abandoned.values():
+        LOGGER.warning("job %s waits before its step %r, until an abandoned call of it has ended", journal.id, step)
+        journal.end(Suspend(_next_wait(journal)))
+    journal.warn_once(
+        "abandoned",
+        f"job {journal.id} goes on with its step {step!r}, while the abandoned step {min(journal.abandoned)!r} may "
+        "still run on a thread. If a later step depends on its end, give the blocking call a timeout of its own",
+    )
+
+
 def _must_wait(journal: Journal, is_stopped: bool) -> bool:
-    """Return whether a retry would call a step that still runs, or a stopped run has threads."""
+    """Return whether a step is still to be stored, or a stopped or failed run has threads to wait for."""
     on_threads = set(journal.threads.values())
     if journal.in_flight or (is_stopped and on_threads):
         return True
-    if journal.ending is None and journal.has_retries:
-        return bool(on_threads - journal.returned)
-    return bool(on_threads & journal.retried_steps)
+    return journal.ending is None and journal.waits_after_failure and bool(on_threads)
 
 
 def pauses(journal: Journal, is_stopped: bool = False) -> Iterator[float]:
-    """Yield the seconds that a saga sleeps before a retry, so that no step is called beside its own earlier call.
+    """Yield the seconds that a saga sleeps after a failure, so that no part of the next run comes beside its steps.
 
     A run that its job runner has stopped also waits for its threads, so that the job runner ends their process.
     """
@@ -95,7 +132,7 @@ def leave_behind(journal: Journal) -> None:
     has_succeeded = journal.raised is None and journal.ending is None
     if is_saga or not has_succeeded:
         note = _Note(journal)
-        note.store()
+        note.store(is_saga)
         if journal.has_late_try and is_saga and not has_succeeded:
             runner.before_exit = note.wait
     if journal.has_late_try:
@@ -116,13 +153,17 @@ class _Note:
     def _is_needed(self) -> bool:
         return bool(self._journal.in_flight or set(self._journal.threads.values()) - self._in_background)
 
-    def store(self) -> None:
+    def store(self, is_saga: bool) -> None:
         if not self._is_needed():
             return
+        journal = self._journal
+        names = {*journal.threads.values(), *(getattr(call, "name", "") for call in list(journal.in_flight))}
+        steps = dict(journal.outermost[name] for name in names - journal.returned if name in journal.outermost)
+        record = NoteRecord(_this_process(), steps if is_saga else {})
         self._lease = patiently(self._kv.lease)
         _own_notes.add(self._key)
         patiently(lambda: self._kv.put(self._key + LEASE, b"", lease=self._lease))
-        patiently(lambda: self._kv.put(self._key, records.encode(_this_process())))
+        patiently(lambda: self._kv.put(self._key, records.encode(record)))
         with self._journal.registering:
             self._journal.after_landing = self._maybe_delete
         self._maybe_delete()
@@ -143,15 +184,15 @@ class _Note:
             self._ended.wait(PATIENCE_S + CHECK_S)  # `_watch` warns first
 
     def _watch(self, own_task: object) -> None:
-        """End this process if the threads hold up compensations after PATIENCE_S. A later task may finish first."""
+        """End this process if the threads hold up their job after PATIENCE_S. A later task may finish first."""
         if self._ended.wait(PATIENCE_S):
             return
-        while (job := self._journal.read_job()) is None or job.record.undoing is None:
+        while (job := self._journal.read_job()) is None or not records.waits_for_threads(job.record):
             if job is None or job.record.state == "done" or self._ended.wait(PATIENCE_S / 10):
                 return
         LOGGER.warning(
-            "job %s ends its process, because %s still runs on a thread, and a compensation must not come before it. "
-            "Give the blocking call a timeout of its own",
+            "job %s ends its process, because %s still runs on a thread, and a compensation or a repeat must not "
+            "come before it. Give the blocking call a timeout of its own",
             self._journal.id,
             next((f"the step {name!r}" for name in list(self._journal.threads.values())), "a step"),
         )
@@ -165,19 +206,31 @@ class _Note:
                 os._exit(1)
 
 
-def wait_before_compensations(journal: Journal) -> records.Wait | None:
-    """Return the wait that must come first, if a step of an earlier run still goes on."""
-    notes = patiently(lambda: journal.connect().kv.list(journal.data.threads))
-    if not any(_goes_on(key, notes[key], key + LEASE in notes) for key in notes if not key.endswith(LEASE)):
-        return None
+def wait_before_run(journal: Journal) -> records.Wait | None:
+    """Return the wait that must come first, if the job needs the end of an earlier run's step that still goes on."""
+    return _next_wait(journal) if records.waits_for_threads(journal.record) and _live_notes(journal) else None
+
+
+def load_abandoned(journal: Journal) -> None:
+    """Read which steps of earlier runs go on. This comes before the stored steps are read, since they may add some."""
+    for note in _live_notes(journal) if journal.record.has_data else ():
+        journal.abandoned |= note.steps
+
+
+def _live_notes(journal: Journal) -> list[NoteRecord]:
+    stored = patiently(lambda: journal.connect().kv.list(journal.data.threads))
+    notes = {key: msgspec.msgpack.decode(stored[key], type=NoteRecord) for key in stored if not key.endswith(LEASE)}
+    return [note for key, note in notes.items() if _goes_on(key, note.owner, key + LEASE in stored)]
+
+
+def _next_wait(journal: Journal) -> records.Wait:
     wait = records.Wait(records.ABANDONED_STEP, until=time.time_ns() + round(CHECK_S * SECOND))
     journal.places.add(deadlines.place_of(wait))
     deadlines.keep_displaced(journal)
     return wait
 
 
-def _goes_on(key: str, note: bytes, has_lease: bool) -> bool:
-    owner = msgspec.msgpack.decode(note, type=Owner)
+def _goes_on(key: str, owner: Owner, has_lease: bool) -> bool:
     this = _this_process()
     if owner == this:
         return key in _own_notes

@@ -81,7 +81,8 @@ class JobLoop(_Loop):
         return task
 
     def run_in_executor(self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        if enclosing_step.get() and (owner := _current.get()) and (chosen := executor or self._executor):
+        chosen = self._executor if executor is None else executor
+        if enclosing_step.get() and (owner := _current.get()) and chosen is not None:
             submitted = chosen.submit(func, *args)
             threads.follow(owner.journal, submitted)
             return asyncio.wrap_future(submitted, loop=self)
