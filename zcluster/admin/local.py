@@ -89,6 +89,7 @@ class OtherSettings(TypedDict, total=False):
     stream_segment_bytes: int
     queue_max: int
     queue_order: str
+    abandoned_tasks: str
     attempts_max: int
     job_lease_seconds: int
     worker_memory_bytes: int

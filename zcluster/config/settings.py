@@ -77,6 +77,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     stream_segment_bytes: int = 4 << 20  # a stream's newest records move from memory to a file at this size
     queue_max: int = 100_000  # tasks waiting in the router; then `submit` blocks
     queue_order: str = "turns"  # of programs with equal priority; or "arrival"
+    abandoned_tasks: str = "stop"  # the running tasks of a closed client; or "spare"
     attempts_max: int = 3  # starts of one task whose worker died under it
     job_lease_seconds: int = 10  # a job runner that is silent for this long is replaced
     worker_memory_bytes: int = 0  # a task that makes its processes need more is ended; 0: no limit
@@ -155,6 +156,7 @@ _CHOICES: Final[dict[str, tuple[str, ...]]] = {
     "engine": ENGINES,
     "transport": TRANSPORTS,
     "queue_order": ("turns", "arrival"),
+    "abandoned_tasks": ("stop", "spare"),
 }
 
 

@@ -48,6 +48,7 @@ BY_RESTART: Final[Mapping[str, tuple[str, ...]]] = {
     "balance": ("router",),
     "queue_max": ("router",),
     "queue_order": ("router",),
+    "abandoned_tasks": ("router",),
     "attempts_max": ("router", "jobs"),
     "job_lease_seconds": ("jobs",),
     "worker_memory_bytes": ("worker", "jobs"),

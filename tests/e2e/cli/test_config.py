@@ -48,6 +48,7 @@ BY_RESTART = {
     "balance": ("random", ["router"]),
     "queue_max": (100, ["router"]),
     "queue_order": ("arrival", ["router"]),
+    "abandoned_tasks": ("spare", ["router"]),
     "attempts_max": (1, ["router"]),
     "job_lease_seconds": (60, []),
     "worker_memory_bytes": (1 << 30, ["n1.w1"]),

@@ -140,7 +140,6 @@ def test_dropped_tasks_of_a_client_are_reported(end: str, reason: str, files: Pa
     done = run(files, body, cluster)
     assert (done.returncode, done.stderr.count("\n")) == (0, 1)
     assert done.stderr.startswith(f"zcluster: 3 unfinished tasks were dropped because {reason}.")
-    assert ("cancel(running=True)" in done.stderr) == bool(end)  # the pool is still open, so a task may go on
 
 
 def test_a_forked_child_neither_waits_for_nor_ends_its_parents_tasks(files: Path) -> None:

@@ -156,6 +156,29 @@ running.result(60)
         assert sorted(started(4)) == ["dropped", "once", "queued", "running"]
 
 
+def test_closed_client_releases_its_file_lock_in_a_shared_runner(cluster: Cluster) -> None:
+    code = """
+import fcntl, notes, os, pathlib, signal
+def hold():
+    fcntl.flock(os.open("order", os.O_RDONLY), fcntl.LOCK_EX)
+    notes.note("locked", "never")
+def wait_for_starts(count):
+    while len(pathlib.Path("order").read_text().split()) < count:
+        time.sleep(0.01)
+on_each_worker = [client.submit(notes.note, "used", "go") for _ in range(2)]
+wait_for_starts(2)
+pathlib.Path("go").touch()
+client.gather(on_each_worker)
+with zcluster.connect() as second:
+    held = second.submit(hold)
+    wait_for_starts(3)
+signal.alarm(60)
+fcntl.flock(os.open("order", os.O_RDONLY), fcntl.LOCK_EX)
+"""
+    with other_program(cluster, Path("locking.py"), code):
+        assert started(3) == ["used", "used", "locked"]
+
+
 def test_task_of_submit_outlives_the_timeout(cluster: Cluster) -> None:
     z("submit", "notes:note", "warm")
     z("submit", "notes:note", "kept", "go", "--timeout", "2s", code=7)

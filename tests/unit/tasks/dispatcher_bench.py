@@ -32,7 +32,7 @@ A, B = 101, 102  # clients
 class Bench:
     """A dispatcher, a clock, and what it said last."""
 
-    def __init__(self, queue_max: int = 100, attempts_max: int = 3, balance: str = "auto") -> None:
+    def __init__(self, queue_max: int = 100, attempts_max: int = 3, balance: str = "auto", **options) -> None:
         rng = random.Random(1)
         self.d = Dispatcher(
             make_policy(balance, rng),
@@ -40,6 +40,7 @@ class Bench:
             queue_max=queue_max,
             attempts_max=attempts_max,
             is_auto=balance == "auto",
+            **options,
         )
         self.now = 1_000 * MS
 

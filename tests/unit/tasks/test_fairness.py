@@ -67,9 +67,11 @@ def test_priorities_are_strict_between_tasks_and_jobs(low: int, high: int) -> No
 
 
 # -- closed clients ---------------------------------------------------------------------------------------------------
-def closed(used: int = 2, process: str = "same", program: Definition = P, known: tuple[bytes, ...] = ()) -> Bench:
+def closed(
+    used: int = 2, process: str = "same", program: Definition = P, known: tuple[bytes, ...] = (), spares: bool = True
+) -> Bench:
     """A has used some of two workers, and B has closed with a task on each."""
-    bench = Bench()
+    bench = Bench(spares_runners=spares)
     bench.d.client_joined(A, "same")
     bench.d.client_joined(B, process)
     own = context(program=program)
@@ -88,6 +90,10 @@ def closed(used: int = 2, process: str = "same", program: Definition = P, known:
 
 def ended(actions: Actions) -> tuple[list[int], list[int]]:
     return sorted(share.worker for share in actions.workers if share.end), notices(actions, b"lost")
+
+
+def test_runner_with_state_ends_with_a_notice_unless_runners_are_spared() -> None:
+    assert ended(later(closed(used=1, spares=False), 1)) == ([1, 2], [A])
 
 
 def test_runner_with_state_is_spared_until_a_task_needs_its_worker() -> None:

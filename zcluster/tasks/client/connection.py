@@ -50,10 +50,6 @@ from zcluster.transport.sockets import Security
 
 BYE_S: Final = 0.2
 """Time for the router to confirm BYE."""
-SHARED_RUNNER: Final = (
-    "A running task may go on if another open client has used its process. To stop it, call cancel(running=True) "
-    "before you close; that ends the process, with what other tasks keep there"
-)
 OVERDRAFT: Final = 1000
 OVERDRAFT_S: Final = 0.5
 """A full queue may be waiting for the worker of the very task that submits. So a task that has got no room for this
@@ -463,7 +459,7 @@ class Link:
         self.files.close()
         if isinstance(sys.exception(), SystemExit | None):  # any other exception tells the user enough
             is_last = all(link.closed for link in list(_links))
-            effect = "" if is_last else f". {SHARED_RUNNER}"
+            effect = "" if is_last else ". Stopping a running task ends its process, with what other tasks keep there"
             _report_dropped(dropped, f"the client was closed{effect}")
 
     def count_awaited(self) -> int:

@@ -1,7 +1,8 @@
 """When to end the runs of tasks whose client has gone. Pure.
 
 A run can only be ended with its runner, which all clients of a program share. A runner that has served another client
-may hold state of that client. It is spared until a task needs its worker, and then the program is told of the loss.
+may hold state of that client, so the program is told of the loss. With the setting `abandoned_tasks = "spare"`, such a
+runner ends only when a task needs its worker. That is not the default, because the run keeps its locks and children.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from zcluster.tasks.router.task import Client, Task, Worker
 
 LOST_STATE: Final = (
     "this program's process on {} has ended with a task of a closed client, so whatever other tasks kept there is "
-    "lost. To keep it, let a client's tasks and maps finish before you close it"
+    "lost. To keep it, let a client's tasks and maps finish before you close it, or see the setting abandoned_tasks"
 )
 
 
@@ -26,9 +27,10 @@ class AbandonedRuns:
     """Any task may run on for this long."""
     CHECK_NS: Final = 100 * MS
 
-    def __init__(self, clients: Mapping[int, Client], out: Outgoing) -> None:
+    def __init__(self, clients: Mapping[int, Client], out: Outgoing, spares_runners: bool) -> None:
         self.check_at: Nanoseconds = NEVER
         self._clients, self._out = clients, out
+        self._spares_runners = spares_runners
         self._runs: dict[Task, tuple[Hashable, Nanoseconds]] = {}  # the client's process, and the end of the grace
         self._ending: list[Task] = []
 
@@ -44,7 +46,7 @@ class AbandonedRuns:
         self._runs = {task: entry for task, entry in self._runs.items() if task.worker is not None}
         self._ending = [task for task in self._ending if task.worker is not None and not task.worker.silent]
         overdue = {task: task.worker for task, (_, due) in self._runs.items() if task.worker and now >= due}
-        spared = {task for task, worker in overdue.items() if self._owner(task, worker)}
+        spared = {task for task, worker in overdue.items() if self._spares_runners and self._owner(task, worker)}
         for task in sorted(overdue, key=spared.__contains__):
             worker = overdue[task]
             is_needed = waiting > len(self._ending) or worker.last_task().client is not None

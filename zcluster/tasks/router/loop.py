@@ -78,6 +78,7 @@ class Router:
             attempts_max=settings.attempts_max,
             is_auto=built_in == AUTO_BALANCE,
             takes_turns=settings.queue_order == "turns",
+            spares_runners=settings.abandoned_tasks == "spare",
         )
         self._spec = spec
         self._stopping = False

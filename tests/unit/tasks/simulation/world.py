@@ -41,6 +41,7 @@ class Machine:
     workers: int = 2
     balance: str = "auto"
     queue_order: str = "turns"
+    abandoned_tasks: str = "spare"  # some runs are then spared, and the others stopped
     queue_max: int = 100_000
     attempts_max: int = 3
     tasks_per_runner: int = 0
@@ -59,7 +60,7 @@ class Machine:
 
     @cached_property
     def spec(self):
-        names = ("workers", "balance", "queue_order", "queue_max", "attempts_max")
+        names = ("workers", "balance", "queue_order", "abandoned_tasks", "queue_max", "attempts_max")
         settings = msgspec.structs.replace(SETTINGS, **{name: getattr(self, name) for name in names})
         places = {"socket_directory": "/simulated", "directory": "/simulated"}
         return system.Spec(format=1, name="s", cluster_id="s", settings=settings, nodes=(NodeSpec("n1", 1),), **places)
