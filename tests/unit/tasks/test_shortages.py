@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.tasks.dispatcher_bench import Bench
+from tests.unit.tasks.dispatcher_bench import A, Bench, context
 from zcluster.base.types import SECOND
 from zcluster.tasks.protocol import LOST, NO_RERUN, Done, RecallReply, Result
 
@@ -44,3 +44,13 @@ def test_tasks_that_no_worker_can_start_fail_together_after_their_pauses() -> No
     _, results = refuse(bench, [1, 2], seconds=2)
     assert [result.status for result in results] == [LOST] * 20
     assert b"the limit" in results[0].payload
+
+
+def test_retries_let_a_task_wait_longer_for_a_process() -> None:
+    bench = two_workers(0)
+    patient = context(retries=1, backoff_ns=10 * SECOND)
+    bench.d.learn(A, [], [patient])
+    bench.submit(1, context=patient)
+    assert refuse(bench, [1, 2], seconds=14)[1] == []
+    _, results = refuse(bench, [1, 2], seconds=2)
+    assert [result.status for result in results] == [LOST]

@@ -1,6 +1,6 @@
 """The rules for a task that a worker returns because the system refuses it a process. Pure.
 
-The task has not started, so it uses no attempt.
+The task has not started, so it uses no attempt. Only a task that would otherwise fail uses its `retries`.
 
     another worker may be able to run it     it is queued again, and this worker rests, or it would get the task back
     all workers have refused its program     it pauses, while the workers serve other programs; in the end it fails
@@ -44,7 +44,7 @@ class Shortages:
                 self._resting.append((now + REST_NS, worker))
             return True
         if task.pauses == len(SHORTAGE_PAUSES_NS):
-            return False
+            return task.retry()
         task.backoff_ns = SHORTAGE_PAUSES_NS[task.pauses]
         task.pauses += 1
         task.refused_since = NEVER

@@ -48,10 +48,11 @@ def run(
         if interrupt.requested:  # the signal was meant for the waiting task
             raise interrupt.Interrupted
         if outcome.status == p.LOST and outcome.data.startswith(p.NO_PROCESS.encode()):
-            if (pause_ns := next(pauses_ns, None)) is None:
+            if (pause_ns := next(pauses_ns, None)) is not None:
+                time.sleep(pause_ns / 1e9)
+                continue
+            if retried >= options.retries:
                 return outcome
-            time.sleep(pause_ns / 1e9)
-            continue
         if outcome.status in (p.RETURNED, p.UNPREPARED) or flags & p.NO_RERUN:
             return outcome
         deaths += outcome.status == p.LOST

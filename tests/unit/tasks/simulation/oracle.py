@@ -241,7 +241,7 @@ class Oracle:
         padding = "" if error else " " * call.result_bytes
         if (error.token if error else value) not in [run.token + padding for run in call.runs]:
             kernel.fail("a call gets another's result", f"{call}: {value!r:.20}")
-        may_retry = not call.flags & p.NO_RERUN and not call.may_be_ended
+        may_retry = not call.flags & p.NO_RERUN and not call.may_be_ended and not self._has_lasting_shortage()
         if error and may_retry and len(call.runs) + self._unseen_attempts(call) <= call.options.retries:
             kernel.fail("a call is not retried", call)
 
@@ -260,10 +260,14 @@ class Oracle:
         if not 0 < call.options.timeout_ns <= longest_ns + self._runner_delay_ns(call):
             kernel.fail("a timeout comes early", f"{call} ran for {longest_ns} ns of {call.options.timeout_ns}")
 
+    def _has_lasting_shortage(self):
+        """Return whether no worker can fork for so long that a call uses up its retries without a run."""
+        lasting = [until for until in self.no_forks_until.values() if until >= BOOT + sum(p.SHORTAGE_PAUSES_NS)]
+        return len(lasting) >= kernel.machine.workers
+
     def _check_loss(self, call, error):
         if str(error).startswith(p.NO_PROCESS):
-            lasting = [until for until in self.no_forks_until.values() if until >= BOOT + sum(p.SHORTAGE_PAUSES_NS)]
-            if len(lasting) < kernel.machine.workers:
+            if not self._has_lasting_shortage():
                 kernel.fail("a call is given up although a worker can fork", call)
             self.reached["no worker can start a call"] += 1
             return
