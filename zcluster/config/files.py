@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+from contextlib import suppress
 from pathlib import Path, PosixPath
 
 import msgspec
@@ -106,7 +107,8 @@ def sync_parents(path: Path) -> None:
         if parent.stat().st_dev != device:
             return
         if os.access(parent, os.R_OK | os.W_OK):  # this user has created nothing in the others, or cannot sync them
-            sync_directory(parent)
+            with suppress(PermissionError):  # a sandbox may forbid what the permissions allow
+                sync_directory(parent)
 
 
 def sync_file(path: Path) -> None:

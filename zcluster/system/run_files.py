@@ -188,12 +188,8 @@ def remove_tree(path: Path | str) -> None:
 
 
 def sync_removal(path: Path) -> None:
-    """Keep a power cut from bringing back a removed name, unless its directory is gone or unreadable.
-
-    Raises:
-        OSError: The sync has failed.
-    """
-    with suppress(FileNotFoundError, PermissionError):
+    """Keep a power cut from bringing back a removed name, if possible. A full or failing disk must allow removals."""
+    with suppress(OSError):
         config.sync_directory(path.parent)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
@@ -12,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from zcluster import platform
+from zcluster import config, platform
 from zcluster.admin import directory, lifecycle
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, NodeSpec, load_spec, make_settings
@@ -191,6 +192,30 @@ def test_purge_linked_directory(home: Path, tmp_path: Path) -> None:
     (home / "one").symlink_to(tmp_path / "disk")
     lifecycle.down("one", purge=True)
     assert (os.listdir(home), (tmp_path / "disk").exists()) == ([], False)
+
+
+def fail_syncs(monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+    def sync(descriptor: int) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(platform, "sync", sync)
+
+
+def test_purge_frees_a_disk_that_cannot_sync(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory.create("one", make_settings())
+    fail_syncs(monkeypatch, errno.ENOSPC)
+    lifecycle.down("one", purge=True)
+    assert os.listdir(home) == []
+
+
+def test_forbidden_parents_are_left_out_but_failing_ones_are_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_syncs(monkeypatch, errno.EACCES)
+    config.sync_parents(tmp_path)
+    fail_syncs(monkeypatch, errno.EIO)
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        config.sync_parents(tmp_path)
 
 
 def test_unknown_node_is_silent() -> None:
