@@ -200,7 +200,7 @@ def _run_round(
     plan: Plan, variant: Variant, works: dict[str, Work], into: Measured, watcher: Watcher, on_progress: OnProgress
 ) -> None:
     with (
-        variants.start_private(variant.settings) as cluster,
+        variants.start_private(variant.settings, keeps_port="gateway" in variant.values) as cluster,
         cluster.connect() as client,
         into.observing(cluster.directory),
     ):

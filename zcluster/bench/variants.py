@@ -49,12 +49,12 @@ class Variant(NamedTuple):
 
 
 @contextmanager
-def start_private(settings: Settings) -> Iterator[Any]:
-    """Provide a temporary cluster with these settings. It takes neither the archive nor the port of a real one."""
+def start_private(settings: Settings, *, keeps_port: bool = False) -> Iterator[Any]:
+    """Provide a temporary cluster with these settings. It gets its own archive and, by default, its own port."""
     from zcluster.admin.local import LocalCluster
 
     values = msgspec.structs.asdict(settings)
-    if settings.gateway:
+    if settings.gateway and not keeps_port:
         values |= {"gateway": free_port(), "gateway_host": "127.0.0.1"}
     with ExitStack() as opened:
         if settings.archive:

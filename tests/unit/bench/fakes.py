@@ -184,7 +184,7 @@ class World:
         quiet_machine(monkeypatch)
 
     @contextmanager
-    def _start(self, settings: Settings) -> Iterator[Temporary]:
+    def _start(self, settings: Settings, keeps_port: bool = False) -> Iterator[Temporary]:
         self.clusters.append(Temporary(self, settings))
         self.prepare(self.clusters[-1])
         try:
