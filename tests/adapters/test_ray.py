@@ -49,6 +49,7 @@ def serve_ray(port: str) -> None:
     with zcluster.connect("ray://"):
         serving = server.serve("127.0.0.1", int(port))
         run("lose_ray", port)
+        run("shut_down_own_ray", port)
         serving.stop(0)
 
 
@@ -70,8 +71,9 @@ def lose_ray(port: str) -> None:
         for _ in range(3):
             assert isinstance(client.submit(int).exception(120), zcluster.NotRunning)
         for call in (actors.list, lambda: actors.create(deque), lambda: actors.get("a"), lambda: client.scatter(1)):
-            with pytest.raises(zcluster.NotRunning):
+            with pytest.raises(zcluster.NotRunning) as raised:
                 call()
+            assert isinstance(raised.value, ConnectionError)
         init.side_effect = None
         relay.switch_to(int(port))
         until(lambda: client.submit(int).exception(120) is None)
@@ -79,6 +81,18 @@ def lose_ray(port: str) -> None:
         assert client.submit(len, [1]).result(120) == 1
         assert actors.create(deque, [7]).pop().result(120) == 7
         assert {call.args for call in init.call_args_list} == {(f"ray://{relay.address}",)}
+
+
+def shut_down_own_ray(port: str) -> None:
+    import ray
+
+    address = f"ray://127.0.0.1:{port}"
+    ray.init(address)
+    with zcluster.connect("ray://") as client:
+        ray.shutdown()
+        assert isinstance(client.submit(int).exception(120), zcluster.Closed)
+        os.environ["RAY_ADDRESS"] = address
+        assert client.submit(int).result(120) == 0
 
 
 def run(program: str, *arguments: str) -> None:

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 import ray
+from ray.util.client import num_connected_contexts
 
 from zcluster.adapters.notices import Notices
 from zcluster.adapters.ray import run_task
@@ -55,8 +56,8 @@ RECONNECT_PAUSE_S: Final = 5
 """Calls fail at once for so long after an attempt to reconnect, because each failed attempt takes half a minute."""
 
 
-class RayAbsent(Closed, NotRunning):
-    """A call was not sent, because no Ray answers. Programs know this as Closed; a job runner waits."""
+class RayAbsent(Closed, NotRunning, ConnectionError):
+    """A call was not sent, because no Ray answers. Programs catch Closed or ConnectionError; a job runner waits."""
 
 
 class SharedRay:
@@ -96,12 +97,16 @@ class SharedRay:
 
         Raises:
             RayAbsent: Ray is still away.
-            Closed: The connection was not made for this client, so its settings are unknown.
+            Closed: The connection was not made for this client, and RAY_ADDRESS does not say where Ray is.
         """
         with self._lock:
             if ray.is_initialized():
                 return
             if client not in self._clients:
+                has_address = os.environ.get("RAY_ADDRESS", "") not in ("", "local")
+                if has_address or not client.uses_client_server:  # no local Ray replaces a lost connection
+                    OBJECT_STORE.lose_all()
+                    return  # the call initializes Ray, as the program's own calls would
                 raise Closed("this client has lost its Ray; call ray.shutdown(), and connect as you did at first")
             if monotonic() >= self._next_attempt_at:
                 _shut_down()
@@ -245,6 +250,7 @@ class RayAdapter(TaskAdapter):
         where = address.partition("://")[2]
         self.address = address if where else ""
         _shared.join(self, address)
+        self.uses_client_server = bool(num_connected_contexts())
         self._prepared: dict[tuple[str, bool], Any] = {}
         self._processors = 1
         self._collector = Collector()
