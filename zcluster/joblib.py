@@ -206,7 +206,7 @@ class _Batches:
     def _send(self, batch: Any) -> Future[Any]:
         if self.workers.uses_adapter:
             # Workers cache a callable, so equal batches would share their arguments if each were the callable.
-            return self.workers.submit(operator.call, batch)
+            return self.workers.options(name=type(batch).__name__).submit(operator.call, batch)
         arguments = _chunk_arguments(batch)
         token = arrays.policy.set(partial(self._reduce_argument, next(self._numbers)))
         try:

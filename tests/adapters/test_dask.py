@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -73,7 +74,13 @@ def test_script_without_a_guard_gets_one_error(tmp_path: Path) -> None:
     done = run_script(tmp_path, ONE_WORKER + "zcluster.connect('dask://')")
     assert done.returncode == 1
     assert done.stderr.count("Traceback") == 1
-    assert 'if __name__ == "__main__":' in done.stderr.partition("zcluster.errors.NotRunning")[2]
+    assert 'if __name__ == "__main__":' in done.stderr.partition("DaskNotStarted: ")[2]
+
+
+@pytest.mark.parametrize("caught", [RuntimeError, zcluster.NotRunning])
+def test_failed_start_is_an_error_of_both_libraries(caught: type[Exception]) -> None:
+    with mock.patch("zcluster.adapters.dask.LocalCluster", side_effect=RuntimeError), pytest.raises(caught):
+        zcluster.connect("dask://")
 
 
 @pytest.mark.deep

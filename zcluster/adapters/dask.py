@@ -83,6 +83,10 @@ class SchedulerLost(Closed, WorkerDied):
     """The scheduler went away with a task, which may have run."""
 
 
+class DaskNotStarted(NotRunning, RuntimeError):
+    """The workers of `dask://` did not start. A program may catch it as Dask's own RuntimeError."""
+
+
 class Unguarded(SystemExit, RuntimeError):
     """Ends a starting worker without a traceback. A script may catch it as the RuntimeError of `multiprocessing`."""
 
@@ -151,7 +155,7 @@ def _start_local_dask() -> LocalCluster:
     try:
         return LocalCluster(**LOOPBACK_CLUSTER)
     except RuntimeError as error:
-        raise NotRunning(f"Dask did not start ({error.__cause__ or error}): {GUARD_REMEDY}") from None
+        raise DaskNotStarted(f"Dask did not start ({error.__cause__ or error}): {GUARD_REMEDY}") from None
 
 
 class DaskAdapter(TaskAdapter):
