@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import functools
+import gc
 import importlib
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from zcluster.adapters import notices
 from zcluster.adapters.calls import pack
+from zcluster.adapters.tasks import AdapterBackend
+from zcluster.tasks.protocol import Options
 
 RATES = """
 from __future__ import annotations
@@ -53,6 +58,7 @@ def pricing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     (tmp_path / "noticed_pricing.py").write_text(PRICING)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(notices, "_given", {notices.Difference.SETUP})  # other tests set up libraries
+    monkeypatch.setattr(notices, "_unchanged", {})
     notices._own_packages.cache_clear()
     yield importlib.import_module("noticed_pricing")
     del sys.modules["noticed_pricing"], sys.modules["noticed_rates"]
@@ -114,3 +120,27 @@ def test_notices_can_be_hidden(pricing: Any, told: Callable[..., str], monkeypat
     monkeypatch.setenv("ZCLUSTER_ADAPTER_NOTICES", "0")
     pricing.rates.RATE = 2
     assert told(pricing.price, 10) == ""
+
+
+def test_unchanged_constant_is_examined_once(pricing: Any, told: Callable[..., str]) -> None:
+    told(pricing.price, 10)
+    with mock.patch.object(notices, "is_light", wraps=notices.is_light) as is_light:
+        told(pricing.price, 10)
+    is_light.assert_called_once_with(pricing.rates.TABLE, plain=True)
+
+
+@pytest.mark.parametrize("in_closure", [False, True])
+def test_waiting_call_keeps_no_original_alive(in_closure: bool, pricing: Any) -> None:
+    """A small pickle may stand for much memory, as that of a row of a large array does."""
+    adapter = mock.Mock(notices=notices.Notices("Dask", shows_output=False))
+    adapter.name = "Dask"
+
+    def submit() -> tuple[Any, weakref.ref[Any]]:
+        order = pricing.rates.Order()
+        call = (lambda: order, ()) if in_closure else (repr, (order,))
+        return AdapterBackend(adapter).submit(*call, {}, Options(), 0), weakref.ref(order)
+
+    future, original = submit()
+    gc.collect()
+    assert not future.done()
+    assert original() is None

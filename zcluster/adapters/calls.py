@@ -51,14 +51,12 @@ class Packed(NamedTuple):
 
     Attributes:
         definitions: the functions and classes that cloudpickle has met, for `notices`.
-        arguments: the originals, kept alive because one may own a resource of the task, such as a temporary file.
     """
 
     pickled: Pickled
     scattered: list[Any]
     futures: list[Any]
     definitions: Sequence[FunctionType | type] = ()
-    arguments: object = None
 
     def join(self, outcomes: list[bytes | None]) -> bytes:
         """Return the call with the outcome of each future, or None for one that follows the scattered values.
@@ -175,8 +173,7 @@ def pack(
     finally:
         del _thread_state.references, _thread_state.definitions
     pickled = Pickled(system, pickled_function, is_plain, data, buffers, keep_large)
-    originals = None if buffers or payload.names_nothing(data) else (arguments, keywords)  # bulk data is let go
-    return Packed(pickled, references, list(futures), definitions, originals)
+    return Packed(pickled, references, list(futures), definitions)
 
 
 def run_call(call: bytes, *values: Any) -> bytes | list[bytes]:

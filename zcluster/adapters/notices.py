@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, finalize, getweakrefs, ref
 
 from zcluster.adapters.calls import Packed
 from zcluster.shipping.globals.variables import is_light
@@ -41,6 +41,7 @@ class Difference(enum.Enum):
     CLASSES = "tasks share a class of the script, so they may see another value of {}. Pass it as an argument"
     LOOKUP = "a task finds only the parts of the script that it names, also with {}. Put the others into a module"
     CALLABLE = "calls may share one copy of a callable's data ({}). Pass data that they change as an argument"
+    FINALIZER = "an argument ({}) may be finalized before its task runs. Keep a reference until the task has ended"
     MEMMAP = "a {} is copied, so writes do not reach its file. Pass the path, and open it in the task"
     PROCESS = "a task runs in a worker's process and environment ({}). Pass settings as arguments, and use subprocess"
     LOGGING = "tasks do not use the program's levels and handlers ({}). Configure logging on the workers"
@@ -58,6 +59,8 @@ NAMES: Final = {
 SEARCHED_BYTES: Final = 1 << 20
 """So much of large arguments is searched for the names of modules."""
 _given: Final[set[Difference]] = set()
+_unchanged: Final[dict[str, dict[str, Any]]] = {}
+"""The frozen attributes of each module and class that have passed. They are examined again only if they are rebound."""
 
 
 class Notices:
@@ -83,6 +86,12 @@ class Notices:
             with suppress(Exception):  # an odd object must not fail a call that would work
                 for difference, evidence in self._differences(function, packed):
                     self.give(difference, evidence)
+
+    def examine_arguments(self, arguments: list[Any]) -> None:
+        """Give a notice for an argument that may own a resource of the task, such as a temporary file."""
+        with suppress(Exception):  # as in `examine`
+            for value in filter(_has_finalizer, arguments):
+                self.give(Difference.FINALIZER, type(value).__name__)
 
     def _differences(self, function: Any, packed: Packed) -> Iterator[tuple[Difference, str]]:
         pickled = packed.pickled
@@ -114,6 +123,13 @@ class Notices:
                 text = repr(value)
                 if first.setdefault(name, text) != text:
                     yield f"{kind.__name__}.{name}"
+
+
+def _has_finalizer(value: Any) -> bool:
+    if type(value).__module__.startswith("zcluster."):  # futures and handles stay valid for their tasks
+        return False
+    callbacks = [type(one.__callback__) for one in getweakrefs(value) if type(one) is ref]
+    return finalize in callbacks or hasattr(type(value), "__del__")
 
 
 def _held_by(function: Any) -> list[Any]:
@@ -192,7 +208,10 @@ def _read(module: types.ModuleType) -> tuple[dict[str, Any], set[str]]:
 
 def _doubtful(owner: str, attributes: Mapping[str, Any], literals: Mapping[str, Any]) -> Iterator[str]:
     """Yield the attributes of a module or class, except those that are evidently as its import has left them."""
+    unchanged = _unchanged.setdefault(owner, {})
     for name, value in dict(attributes).items():
+        if name in unchanged and unchanged[name] is value:
+            continue
         kind = type(value)
         if name.startswith("__") or kind in WRAPPERS or kind.__module__ in ("__future__", "typing", "re"):
             continue
@@ -209,3 +228,5 @@ def _doubtful(owner: str, attributes: Mapping[str, Any], literals: Mapping[str, 
             is_same = kind in (types.ModuleType, types.MemberDescriptorType) or name in vars(abc.ABC)
         if not is_same:
             yield f"{owner}.{name}"
+        elif is_frozen(value) and not issubclass(kind, type):
+            unchanged[name] = value

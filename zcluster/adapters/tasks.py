@@ -295,6 +295,7 @@ class AdapterBackend:
         rerun = not flags & NO_RERUN
         if not rerun and self.adapter.always_reruns:
             raise NotSupported(f"{self.name} does not support rerun=False: {self.adapter.always_reruns}")
+        self.adapter.notices.examine_arguments([*args, *kwargs.values()])
         return self._start(function, pack(self.name, function, args, kwargs, keep_large), options, rerun)
 
     def submit_chunks(self, request: MapRequest, items: list[Any]) -> list[Chunk]:
@@ -307,6 +308,7 @@ class AdapterBackend:
     def _start(self, function: Any, packed: Packed, options: Options, rerun: bool) -> AdapterFuture[Any]:
         self._check_open()
         self.adapter.notices.examine(function, packed)
+        packed = packed._replace(definitions=())  # a closure may hold far more than its pickle
         name = options.name or getattr(function, "__name__", type(function).__name__)
         if store := options.get(JOB_STORE):
             packed = packed._replace(pickled=packed.pickled._replace(store=bytes.fromhex(str(store))))

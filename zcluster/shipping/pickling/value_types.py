@@ -65,7 +65,7 @@ def is_frozen(value: Any) -> bool:
     if kind in _FROZEN:
         return True
     if kind in (tuple, frozenset):
-        return all(map(is_frozen, value))
+        return _FROZEN.issuperset(map(type, value)) or all(map(is_frozen, value))  # the first is far faster
     return issubclass(kind, (type, enum.Enum)) or f"{kind.__module__}.{kind.__qualname__}" in _FROZEN_BY_NAME
 
 
