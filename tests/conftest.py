@@ -24,6 +24,7 @@ pytest_plugins = [
     "tests.parallel",
     "tests.quick",
     "tests.skips",
+    "tests.threads",
 ]
 collect_ignore = ["libraries"]  # unless it is named, as by `bin/test --libraries`
 
