@@ -244,7 +244,7 @@ def remarks(names: Sequence[str], systems: Iterable[str], results: Results) -> l
             found.append(f"Experiment {name} was not measured.")
             continue
         if results[name].run != run_of(results):
-            measured = f"`{name}` was measured" if is_mixed else "Measured"
+            measured = f"Experiment {name} was measured" if is_mixed else "Measured"
             found.append(f"{measured} separately: {describe(results[name].run)}.")
             versions = results[name].run.peers.split(", ")
             found += [f"{each}." for each in versions if each.partition(" ")[0] in systems]

@@ -172,7 +172,7 @@ def test_a_standalone_table_names_its_own_run(results: Results, pages: Path) -> 
 def test_a_table_of_two_runs_says_which_experiment_is_from_the_other(results: Results, pages: Path) -> None:
     later = replace(RUN, started="2032-01-01 00:00:00 UTC")
     report.publish(results | {"store.one": Outcome(later, {})})
-    assert f"`store.one` was measured separately: {later.started}" in report.PAGE.read_text()
+    assert f"Experiment store.one was measured separately: {later.started}" in report.PAGE.read_text()
 
 
 def test_pages_show_the_stored_results() -> None:
