@@ -7,10 +7,12 @@ as a client that was never interrupted sees them.
 import itertools
 from collections import Counter
 
+import pytest
+
 import zcluster
 from tests.e2e.interruptions import deployed
 from zcluster.coordination import Lock
-from zcluster.objects import Replicated
+from zcluster.objects import Replicated, interrupts
 
 WAIT_S = 60
 
@@ -45,6 +47,9 @@ class Calls:
     def call_from_handler(self, token):
         self.prepare(token)
         self.call(token)
+
+    def call_from_finalizer(self, token):
+        self.call_from_handler(token)
 
     def finish(self):
         """Do what must follow a call, whether or not it was interrupted."""
@@ -168,12 +173,17 @@ class Iterating(Calls):
 class Watching(Iterating):
     def open(self):
         self.watch = self.client.kv.watch(f"{self.name}/")
+        self.start = self.watch.revision
 
     def produce(self, value):
         self.witness.kv.put(f"{self.name}/key", value, timeout=WAIT_S)
 
     def call(self, token):
         self.taken.append(int(self.watch.next(WAIT_S).value))
+
+    def call_from_finalizer(self, token):
+        with self.client.kv.watch(f"{self.name}/", since=self.start) as own:  # a watch has one reader at a time
+            assert own.next(WAIT_S).value == b"0"
 
 
 class Reading(Iterating):
@@ -298,6 +308,13 @@ class ObjectCall(Calls):
         answer, count = self.ledger.add(token)
         assert answer == token
         self.counts.append(count)
+
+    def call_from_finalizer(self, token):
+        if interrupts.thread.method is None:
+            return self.call(token)
+        with pytest.raises(zcluster.NotSupported, match="uses a handle"):  # it counts as the method's own call
+            self.call(token)
+        raise zcluster.Conflict("refused")
 
     def check_at_end(self):
         total = Replicated(self.witness, self.name, deployed.Ledger, timeout=WAIT_S).count

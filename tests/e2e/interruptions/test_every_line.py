@@ -110,9 +110,15 @@ class Trial:
         return token in self.interrupted
 
     def call_from_handler(self):
+        self._call_inside(self.subject.call_from_handler)
+
+    def call_from_finalizer(self):
+        self._call_inside(self.subject.call_from_finalizer)
+
+    def _call_inside(self, call):
         token = self.new_token()
         try:
-            self.subject.call_from_handler(token)
+            call(token)
             self.answered.add(token)
         except zcluster.Conflict:
             self.refused.add(token)
@@ -184,7 +190,7 @@ def test_handler_that_calls(trial, set_handler, client):
 @every_kind
 def test_finalizer_that_calls(trial):
     """The trace function calls directly, as the garbage collector would. No shield can defer that."""
-    lines = EveryLine(trial.call_from_handler, trial.subject.modules)
+    lines = EveryLine(trial.call_from_finalizer, trial.subject.modules)
     while lines.are_left():
         trial.call(lines.run)
     assert len(lines.visited) > LINES_MIN
