@@ -73,6 +73,20 @@ liveness.after_fork(futures_lock._at_fork_reinit)  # type: ignore[attr-defined]
 _holds_futures_lock: Final[Callable[[], bool]] = futures_lock._is_owned  # type: ignore[attr-defined]
 
 
+class _LatestCondition(threading.local):
+    """Tells whether this thread holds the condition of the future that its `wait` or `as_completed` has used last."""
+
+    is_held: Callable[[], bool] = bool
+
+
+latest_condition: Final = _LatestCondition()
+
+
+def holds_up_futures() -> bool:
+    """Return whether this thread holds a lock that the completion of a future needs."""
+    return _holds_futures_lock() or latest_condition.is_held()
+
+
 class _DelayedCall(NamedTuple):
     """A call that was passed to `Channel.after`."""
 
@@ -236,7 +250,7 @@ class Channel:
 
     def is_entered(self) -> bool:
         """Return whether this thread is inside the channel. At the start of a public call, that means a finalizer."""
-        return self._is_locked_here() or threading.get_ident() in self._waiting_threads or _holds_futures_lock()
+        return self._is_locked_here() or threading.get_ident() in self._waiting_threads or holds_up_futures()
 
     def postpones(self, function: Callable[..., object], *args: Any) -> bool:
         """If this thread is inside the channel, pass the call to `after` and return True."""

@@ -7,18 +7,28 @@ there would leave a condition locked, and the connection would hang when it comp
 from __future__ import annotations
 
 import concurrent.futures
+import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION, Future
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
-from zcluster.client.shield import ThreadWakeup, interruptible, shielded
+from zcluster.client.channel import latest_condition
+from zcluster.client.shield import ThreadWakeup, interruptible, reentered, shielded
 from zcluster.errors import InvalidInput
 from zcluster.platform.clock import monotonic
-from zcluster.tasks.client.task_future import CANCELLED, FINISHED
+from zcluster.tasks.client.task_future import CANCELLED, FINISHED, TaskFuture
 
 F = TypeVar("F", bound=Future[Any])
+
+
+def _condition_of(future: Future[Any]) -> threading.Condition:
+    """Return a future's condition, and let a finalizer find out whether this thread holds it."""
+    condition = future._condition
+    if not latest_condition.is_held():
+        latest_condition.is_held = cast("Any", condition)._is_owned
+    return condition
 
 
 class _Waiter:
@@ -35,6 +45,8 @@ class _Waiter:
         self.has_failure = False
         self.timeout = timeout
         self._needed = 1
+        first = next(iter(self.futures), None)
+        self._is_reentered = isinstance(first, TaskFuture) and first._is_held_up_here()
         self._wakeup = ThreadWakeup()
         self._deadline = None
         if timeout is not None:
@@ -57,7 +69,7 @@ class _Waiter:
         """Begin to collect. Return the futures that are done already."""
         done = []
         for future in self.futures:
-            with future._condition:
+            with _condition_of(future):
                 if future._state in (CANCELLED, FINISHED):
                     self.finished.append(future)
                     done.append(future)
@@ -67,11 +79,15 @@ class _Waiter:
 
     @shielded
     def detach(self) -> None:
-        for future in self.futures:
-            self.detach_from(future)
+        try:
+            for future in self.futures:
+                self.detach_from(future)
+        finally:
+            if not self._is_reentered:
+                latest_condition.is_held = bool  # another thread's exception may have left the condition locked
 
     def detach_from(self, future: Future[Any]) -> None:
-        with future._condition, suppress(ValueError):  # it was done before `attach`
+        with _condition_of(future), suppress(ValueError):  # it was done before `attach`
             future._waiters.remove(cast("Any", self))
 
     def sleep(self, needed: int, until_failure: bool = False) -> bool:
@@ -84,6 +100,8 @@ class _Waiter:
             seconds = None
             if self._deadline is not None:
                 seconds = max(0.0, self._deadline - monotonic())
+            if self._is_reentered and seconds != 0:
+                raise reentered("waiting for a result")
             if not interruptible(self._wakeup.wait, seconds):
                 return False
 

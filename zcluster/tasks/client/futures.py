@@ -97,6 +97,9 @@ class ClusterFuture(TaskFuture[T]):
             # Use another thread, because the caller may hold the conditions of other futures.
             threading.Thread(target=reclaim_in_thread, args=(self._link, self), daemon=True).start()
 
+    def _is_held_up_here(self) -> bool:
+        return self._link.channel.is_entered()
+
     def encoded_outcome(self) -> tuple[int, bytes, Buffers] | None:
         """Return how the task has ended, as it arrived; None if only `result` or `exception` has it."""
         encoded = self._outcome or self._original

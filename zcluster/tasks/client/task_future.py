@@ -24,7 +24,7 @@ from concurrent.futures import CancelledError, Future
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from zcluster.base.internals import HidesInternals
-from zcluster.client.channel import futures_lock
+from zcluster.client.channel import futures_lock, holds_up_futures
 from zcluster.client.shield import run_users_code, shielded
 from zcluster.shipping import payload
 from zcluster.shipping.pickling.futures import reduce_future
@@ -122,6 +122,10 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
     def _on_first_waiter(self) -> None:
         """React to the first use of the condition, by `wait`, `as_completed` or a callback."""
+
+    def _is_held_up_here(self) -> bool:
+        """Return whether this thread was interrupted in code that must go on before the future can complete."""
+        return holds_up_futures()
 
     def _wait(self, timeout: float | None) -> None:
         """Block until the future is done.
