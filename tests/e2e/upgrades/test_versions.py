@@ -9,6 +9,8 @@ segments of buffered writes, and marks that name the highest earlier index.
 
 `tests/data/salvaged.tar.gz`: a killed node of release 0.8.0, whose log begins with a filler in place of damaged frames.
 Its last ten keys are in that log alone.
+
+`tests/data/killed.tar.gz`: three killed nodes of release 0.9.0, with its new settings and the inodes in its witnesses.
 """
 
 from __future__ import annotations
@@ -112,6 +114,19 @@ def test_stored_salvaged_log_opens_whole(private_home: Path) -> None:
     finally:
         down("salvaged")
     assert set(private_home.rglob("*.damaged")) == damaged_files, "the filler was taken for damage"
+
+
+def test_stored_killed_cluster_opens_whole_and_keeps_its_settings(private_home: Path) -> None:
+    unpack("killed", private_home)
+    cluster, _ = up("killed", {}, 120)
+    try:
+        with cluster.connect() as client:
+            settings = client.spec.settings
+            assert (settings.oom_score_adj, settings.abandoned_tasks) == (500, "spare")
+            assert client.kv.list("", timeout=120) == {f"k{i:02}": b"value %02d" % i for i in range(20)}
+            assert client.kv.increment("n", timeout=120) == 1
+    finally:
+        down("killed")
 
 
 def check_stored_streams(client: zcluster.Client) -> None:
