@@ -96,7 +96,8 @@ def before_step(journal: Journal, step: str, function: object) -> None:
     journal.warn_once(
         "abandoned",
         f"job {journal.id} goes on with its step {step!r}, while the abandoned step {min(journal.abandoned)!r} may "
-        "still run on a thread. If a later step depends on its end, give the blocking call a timeout of its own",
+        "still run on a thread. A check for its effect can miss it, so that a repeat has that effect twice. Check "
+        "inside the repeated step, or give the blocking call a timeout of its own",
     )
 
 
