@@ -7,7 +7,7 @@
 The files are not written at the same moment, but that causes no false alarm. A wait for a call that has not started
 cannot end by itself, so it still holds when it is read; and so, step by step, do the waits that lead to it.
 
-Each actor in a cycle has an unanswered call. So in an actor without one, the thread sleeps until a call arrives.
+Each actor in a cycle has an unanswered call. So in a constructed actor without one, the thread sleeps.
 Likewise, a cycle leads through a runner only by its task, so the thread sleeps between tasks.
 """
 

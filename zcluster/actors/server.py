@@ -443,6 +443,8 @@ class Server:
 
     def is_idle(self) -> bool:
         """Return whether only a caller's message can give the monitor something to do."""
+        if self._instance is None and not self._is_closed:
+            return False  # the constructor may wait for a caller, whose calls are sent only afterwards
         is_paused = (call.sender is not None and not call.sender.may_continue() for call in self._running)
         return self._is_accepting and not self._queued and all(is_paused)
 

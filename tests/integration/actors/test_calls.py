@@ -361,7 +361,7 @@ def test_cycle_is_an_error_that_names_its_members(a, b) -> None:
     assert a.run(ask, b).result(LIMIT_S) == "answer"
 
 
-@pytest.mark.deep(keep=["ask", "through_a_task"])
+@pytest.mark.deep(keep=["ask", "through_a_task", "through_a_constructor"])
 @pytest.mark.parametrize(
     "way",
     [
