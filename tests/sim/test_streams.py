@@ -82,7 +82,7 @@ def skip_barrier(duty: fetches.Fetches, replica: Replica, *request: Any, right: 
 
 BUGS = {
     "aborted append stays": Bug(Streams, "_undo_append", lambda *_: None, (), "results"),
-    "aborted transaction trims": Bug(Journal, "on_commit", lambda _, work: work(), (), "retention", 14),
+    "aborted transaction trims": Bug(Journal, "on_commit", lambda _, work: work(), (), "retention", 2),
     "retention removes too much": Bug(StreamState, "first_to_keep", keep_one_too_few, (), "retention", 14),
     "trimmed records are skipped": Bug(fetches, "is_gone", skip_trimmed, (), "stream read"),
     "read without a barrier": Bug(fetches.Fetches, "take", skip_barrier, (CRASH,), "stream read"),
