@@ -86,6 +86,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
         StorageError: The data directory is unusable or refused, or the disk has failed.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    platform.share_heap()  # a thread restores a received checkpoint, and the loop overwrites its values
     raise_open_files()
     exit_with_owner()
     marks.hold(spec.path)

@@ -307,6 +307,15 @@ def trim_heap(*, keep_buffers: bool = False, buffer_bytes: int = 4 << 20) -> Non
             library.mallopt(trim_threshold, 4 * buffer_bytes)
 
 
+def share_heap() -> None:
+    """Let later threads reuse each other's free memory. glibc would give each an arena, which keeps its peak size."""
+    arena_max = -8
+    with suppress(ImportError, OSError, AttributeError):  # no ctypes, or another C library
+        import ctypes
+
+        ctypes.CDLL(None).mallopt(arena_max, 1)
+
+
 def raise_oom_score(adjustment: int, *, is_parent: bool = False) -> None:
     """Offer this process, and its later children, to the OOM killer. Does nothing where the system forbids that.
 

@@ -67,6 +67,25 @@ def test_large_state_is_overwritten_within_twice_its_size(engine: str) -> None:
 
 
 @pytest.mark.deep
+def test_received_checkpoints_reuse_the_memory_of_earlier_states() -> None:
+    keys = 3_840
+    with zcluster.LocalCluster(workers=0) as cluster:
+        write(cluster, keys, keys)
+        lagging = cluster.resolve("followers")[0]
+        for _ in range(2):
+            cluster.checkpoint(PATIENCE_S)
+            cluster.pause(lagging)
+            for _ in range(3):
+                write(cluster, keys, keys // 2)
+                cluster.checkpoint(PATIENCE_S)
+            cluster.resume(lagging)
+            check_peaks(cluster, keys)
+            write(cluster, keys, keys)
+        check_peaks(cluster, keys)
+        assert [event["event"] for event in cluster.events()].count("checkpoint_received") >= 2
+
+
+@pytest.mark.deep
 def test_flood_of_writes_waits_in_its_clients() -> None:
     value = os.urandom(VALUE_BYTES)
 
