@@ -254,6 +254,28 @@ def test_other_steps_go_on_with_one_warning_although_they_share_a_helper(gate, c
     assert caplog.text.count("the abandoned step 'recommend'") == 1
 
 
+@pytest.mark.parametrize("outlasts_its_run", [False, True])
+def test_a_saga_that_is_told_to_wait_finds_its_abandoned_payment(gate, outlasts_its_run, monkeypatch):
+    def flow():
+        run = current_job()
+        run.undo("card", note, "refund")
+        give_up_on(lambda: gate.wait() and note("pay"))
+        run.sleep("pause", 1)
+        if not run.step("was it paid", lambda: "pay" in effects):
+            run.step("pay again", note, "pay")
+
+    pauses = threads.pauses
+    monkeypatch.setenv("ZCLUSTER_SAGAS_WAIT", "1")
+    monkeypatch.setattr(threads, "PATIENCE_S", 0 if outlasts_its_run else 60)
+    monkeypatch.setattr(threads, "pauses", lambda journal: (gate.set() or one for one in pauses(journal)))
+    life = Flow(flow)
+    life.run()
+    assert effects == ([] if outlasts_its_run else ["pay"])
+    assert life.run().state == ("waiting" if outlasts_its_run else "done")
+    finish(life, gate)
+    assert (life.info().state, effects) == ("done", ["pay"])
+
+
 def test_a_failed_saga_keeps_its_place_in_a_concurrency_limit_until_its_step_ends(gate, monkeypatch):
     @zcluster.job(name="flows:limited", concurrency=1)
     def flow():

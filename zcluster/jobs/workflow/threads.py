@@ -2,6 +2,7 @@
 
 Such a thread could have its effect after the compensation that undoes it. So a run that leaves threads behind stores a
 note, which the last of them deletes. A saga's compensations wait for that, and so does a repeat of such a step.
+With ZCLUSTER_SAGAS_WAIT=1, the rest of the saga waits too.
 
     thread/ID          a NoteRecord. On the same host, the death of its owner makes the note void
     thread/ID/lease    exists while that process lives. It decides for other hosts, which cannot see the process
@@ -81,6 +82,10 @@ def _function_name(function: Any) -> str:
     return f"{name}:{named.__code__.co_firstlineno}" if type(named) is FunctionType and "<lambda>" in name else name
 
 
+def _waits_always() -> bool:
+    return os.environ.get("ZCLUSTER_SAGAS_WAIT", "") not in ("", "0")
+
+
 def before_step(journal: Journal, step: str, function: object) -> None:
     """End the run in order to wait, if a step has the name or the function of one that an earlier run has abandoned."""
     if outer := journal.outermost.get(enclosing_step.get()):  # a wait here would cut the outer step short
@@ -90,27 +95,29 @@ def before_step(journal: Journal, step: str, function: object) -> None:
     journal.outermost[step] = step, name
     if not journal.abandoned or interrupt.requested or journal.is_cancelled():
         return
-    if step in journal.abandoned or name in journal.abandoned.values():
-        LOGGER.warning("job %s waits before its step %r, until an abandoned call of it has ended", journal.id, step)
+    if step in journal.abandoned or name in journal.abandoned.values() or _waits_always():
+        LOGGER.warning("job %s waits before its step %r, until an abandoned call has ended", journal.id, step)
         journal.end(Suspend(_next_wait(journal)))
     journal.warn_once(
         "abandoned",
         f"job {journal.id} goes on with its step {step!r}, while the abandoned step {min(journal.abandoned)!r} may "
         "still run on a thread. A check for its effect can miss it, so that a repeat has that effect twice. Check "
-        "inside the repeated step, or give the blocking call a timeout of its own",
+        "inside the repeated step, give the blocking call a timeout of its own, or set ZCLUSTER_SAGAS_WAIT=1",
     )
 
 
 def _must_wait(journal: Journal, is_stopped: bool) -> bool:
-    """Return whether a step is still to be stored, or a stopped or failed run has threads to wait for."""
+    """Return whether a step is still to be stored, or the run has threads to wait for."""
     on_threads = set(journal.threads.values())
     if journal.in_flight or (is_stopped and on_threads):
+        return True
+    if on_threads - journal.returned and _waits_always():
         return True
     return journal.ending is None and journal.waits_after_failure and bool(on_threads)
 
 
 def pauses(journal: Journal, is_stopped: bool = False) -> Iterator[float]:
-    """Yield the seconds that a saga sleeps after a failure, so that no part of the next run comes beside its steps.
+    """Yield the seconds that a saga sleeps at the end of a run, so that the next run does not overlap its steps.
 
     A run that its job runner has stopped also waits for its threads, so that the job runner ends their process.
     """
