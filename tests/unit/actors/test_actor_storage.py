@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,6 +13,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from tests.polling import until
+from zcluster import config
 from zcluster.actors.hosting import router as actors
 from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import ActorRecord
@@ -50,6 +53,33 @@ def test_on_a_full_disk_a_worker_hears_of_an_actor_only_when_it_is_stored(router
     assert router.due == actors.RETRY_NS
     router.turn(router.due)
     backend.send.assert_called_once_with(b"w", [p.pack(p.HOST, [Placement("a", 1)])])
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "the sync fails", "it is ended"])
+def test_a_stalled_sync_holds_up_actors_and_not_the_router(router, backend, tmp_path, monkeypatch, meanwhile) -> None:
+    gate, writes, write = threading.Event(), [], config.write_durably
+
+    def stalled(*arguments):
+        assert gate.wait(20)
+        writes.append(arguments)
+        if meanwhile == "the sync fails" and len(writes) == 1:
+            raise OSError(5, "Input/output error")
+        write(*arguments)
+
+    monkeypatch.setattr(config, "write_durably", stalled)
+    is_ended = meanwhile == "it is ended"
+    router.create(replace(wanted("a"), name="model", restarts=1))
+    router.turn(0)
+    if is_ended:
+        router.end("a", "it was ended")
+    router.turn(router.due)
+    assert (ActorFiles(tmp_path).read("a"), backend.send.called) == (None, False)
+
+    gate.set()
+    until(lambda: router.turn(router.due) or backend.send.called)
+    backend.send.assert_called_once_with(b"w", [p.pack(p.HOST, [Placement("a", 1, end=is_ended)])])
+    assert (tmp_path / "actors" / "a.json").exists() == (not is_ended)
+    assert len(writes) == (2 if meanwhile == "the sync fails" else 1)
 
 
 def test_old_records_and_unclaimed_recipes_are_removed(router, tmp_path: Path, monkeypatch) -> None:

@@ -6,6 +6,8 @@
     records    the state of an actor
     files      stores records and recipes. Callers read them too
     kept       the actors that come back after the cluster was stopped
+    kept_writer
+               stores them on a thread
 
 `tasks.hosting` has the messages between router and workers, and the interfaces through which their loops call this.
 """

@@ -21,6 +21,7 @@ from zcluster import platform
 from zcluster.actors.hosting import records as a
 from zcluster.actors.hosting.files import ActorFiles, remove_sockets
 from zcluster.actors.hosting.kept import KeptActors
+from zcluster.actors.hosting.kept_writer import KeptWriter
 from zcluster.actors.hosting.records import ActorRecord
 from zcluster.actors.hosting.registry import Registry
 from zcluster.base.types import MS, SECOND, Nanoseconds
@@ -36,6 +37,8 @@ DEAD_KEPT: Final = 200
 RETRY_NS: Final = 100 * MS
 """Interval between attempts while there is no usable worker, a replica is ending, or a record cannot be stored."""
 SWEEP_NS: Final = 60 * SECOND
+SYNC_WAIT_S: Final = 0.05
+"""After this wait for the sync of a kept actor, the router goes on with its tasks."""
 
 
 class Actors:
@@ -50,8 +53,9 @@ class Actors:
         self._backend = backend
         self._files = ActorFiles(backend.spec.path)
         records = self._files.read_all()
-        self._kept = KeptActors(backend.spec.path)
-        restored = self._kept.restore(records)
+        kept = KeptActors(backend.spec.path)
+        self._kept = KeptWriter(kept)
+        restored = kept.restore(records)
         restored_ids = {record.id for record in restored}
         records = [record for record in records if record.id not in restored_ids]
         self._registry = Registry([*records, *restored])
@@ -103,8 +107,8 @@ class Actors:
             registry.process_died(self._died.pop(), now)
         if registry.next_due() <= now:
             registry.place(self._usable_workers(), now)
-        self._store()
-        self._send()
+        if self._store(SYNC_WAIT_S):
+            self._send()
         if sweeps := now >= self._sweep_at:
             self._sweep_at = now + SWEEP_NS
             self._files.remove_unclaimed_recipes(registry.records)
@@ -125,14 +129,18 @@ class Actors:
             if not workers[key].leaving and not peer.is_stopped()
         }
 
-    def _store(self) -> None:
-        """Write the changed records. One that cannot be written, on a full disk, stays in `changed`."""
+    def _store(self, wait_s: float | None = None) -> bool:
+        """Write the changed records in order. Return False if the rest must wait for a slow sync.
+
+        A record that cannot be written, on a full disk, stays in `changed`.
+        """
         changed = self._registry.changed
         for record in list(changed.values()):
             if not record.alive or (record.state == a.RUNNING and not record.restarts):
                 self._files.remove_recipe(record.id)
             try:
-                self._kept.update(record)
+                if record.is_kept and not self._kept.update(record, wait_s):
+                    return False
                 self._files.write(record)
             except OSError:
                 if record.alive:
@@ -147,6 +155,7 @@ class Actors:
                 self._dead.append(record.id)
         while len(self._dead) > DEAD_KEPT:
             self._files.remove(self._dead.popleft())
+        return True
 
     def _send(self) -> None:
         """Send HOST where it has changed. A worker that is not connected gets it when it joins."""
@@ -174,7 +183,9 @@ class Actors:
                 reactor.watch_process(watch, partial(self._on_death, process))
 
     def close(self) -> None:
-        """Stop watching processes. The actors go on running."""
+        """Store the last changes, and stop watching processes. The actors go on running."""
+        self._store()
+        self._kept.close()
         for watch in self._watches.values():
             watch.close()
 

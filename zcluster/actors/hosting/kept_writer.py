@@ -1,0 +1,62 @@
+"""Stores kept actors on a thread, so that a stalled disk does not hold up the router's tasks."""
+
+from __future__ import annotations
+
+import threading
+from functools import partial
+
+from zcluster.actors.hosting.kept import KeptActors
+from zcluster.actors.hosting.records import ActorRecord
+from zcluster.node.disk_thread import DiskThread
+
+
+class KeptWriter:
+    """Runs `KeptActors.update` for one record at a time."""
+
+    def __init__(self, kept: KeptActors) -> None:
+        self._kept = kept
+        self._finished = threading.Semaphore(0)
+        self._thread = DiskThread("zcluster-actors", self._finished.release)
+        self._writing: ActorRecord | None = None
+        self._error: Exception | None = None
+
+    def update(self, record: ActorRecord, wait_s: float | None) -> bool:
+        """Return whether the record is durable. Otherwise call this again later.
+
+        Args:
+            wait_s: how long to wait for a write that this call begins. With None, it waits for any write.
+
+        Raises:
+            OSError: The record or its recipe cannot be written.
+        """
+        earlier = self._writing
+        if earlier is not None and not self._finish(None if wait_s is None else 0):
+            return False
+        if earlier is not record:
+            self._writing = record
+            self._thread.submit(partial(self._write, record), self._note_outcome)
+            if not self._finish(wait_s):
+                return False
+        if self._error is not None:
+            raise self._error
+        return True
+
+    def _write(self, record: ActorRecord) -> OSError | None:
+        try:
+            self._kept.update(record)
+        except OSError as error:
+            return error
+        return None
+
+    def _note_outcome(self, error: Exception | None) -> None:
+        self._writing = None
+        self._error = error
+
+    def _finish(self, wait_s: float | None) -> bool:
+        """Return whether the current write has ended within this time."""
+        if self._finished.acquire(timeout=wait_s):
+            self._thread.deliver()
+        return self._writing is None
+
+    def close(self) -> None:
+        self._thread.close()
