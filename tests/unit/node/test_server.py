@@ -8,6 +8,7 @@ import shutil
 import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,16 +17,18 @@ import msgspec
 import pytest
 import zmq
 
+from tests.polling import until
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, Index, SnapshotMeta, WriteBatch
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings, save_spec
-from zcluster.consensus.api import Heartbeat
+from zcluster.consensus.api import Heartbeat, InstallSnapshot
 from zcluster.machines.host import ClusterMachine
 from zcluster.node import __main__ as node_main
 from zcluster.node import server as server_module
 from zcluster.node import start
 from zcluster.node.replica import Effects
 from zcluster.node.server import Server
+from zcluster.node.snapshot_transfer import Installed
 from zcluster.node.start import new_replica, open_node_store
 from zcluster.platform import Wakeup
 from zcluster.platform.clock_identity import clock_id
@@ -120,6 +123,33 @@ def run_until(server: Server, condition: Callable[[], bool]) -> None:
             return
         server._turn()
     raise AssertionError("that never happens")
+
+
+@pytest.mark.parametrize("is_captured", [False, True])
+def test_a_received_checkpoint_frees_the_state_that_it_replaces(server, monkeypatch, request, is_captured) -> None:
+    replica, arrived = server.replica, []
+
+    def receive():
+        meta = SnapshotMeta(replica.applied.index + 1, 1, replica.applied.configuration)
+        arrived.append(Installed(2, 1, InstallSnapshot(1, meta), ClusterMachine(64, 1024, 16)))
+        server.feed_events(0)
+        for duty in replica.duties:
+            duty.end_turn(replica)
+
+    monkeypatch.setattr(server._receiver, "installed", arrived.pop)
+    monkeypatch.setattr(
+        replica, "install", lambda _, __, sent, machine, now: replica._replace_state(machine, sent.meta)
+    )
+    monkeypatch.setattr(replica, "_checkpoint_complete", lambda meta: None)
+    receive()  # the fixture holds the first state
+    keys = weakref.ref(replica.applied.machine.first._map)
+    server._meter.describe(replica.applied.machine)
+    if is_captured:
+        server.work_out_digest(1, replica.applied.machine.capture())
+    gc.freeze()  # as the start does
+    request.addfinalizer(gc.freeze)  # as tests/conftest.py does
+    receive()
+    until(lambda: server.work_between_turns() and keys() is None)
 
 
 def test_loop_never_sleeps_on_unwritten_batch(server: Server, writer: HandWriter) -> None:
