@@ -6,6 +6,7 @@ import ast
 import importlib
 import importlib.util
 import re
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -74,7 +75,6 @@ def test_modules_exist(page: Path) -> None:
 
 
 SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
-WORDS = set(re.findall(r"\w+", "".join(SOURCES.values())))
 FOREIGN = {"SystemExit", "RuntimeWarning", "PicklingError", "RemoveIPC", "PrivateTmp", "quad_vec"}
 """Names of Python, systemd and SciPy."""
 OF_CELERY_AND_RQ = {"AsyncResult", "app.send_task", "get_current_job", "job.get_status", "job.latest_result"}
@@ -101,13 +101,18 @@ def test_files_exist(page: Path) -> None:
     assert [path for path in named if not any(any(base.glob(path)) for base in (ROOT, PACKAGE, page.parent))] == []
 
 
+@cache
+def source_words() -> set[str]:
+    return set(re.findall(r"\w+", "".join(SOURCES.values())))
+
+
 @pytest.mark.parametrize("page", sorted(ROOT.glob("docs/**/*.md")), ids=lambda page: str(page.relative_to(ROOT)))
 def test_classes_and_functions_exist(page: Path) -> None:
     """Every class name, `Class.member` and `function(` in backticks occurs in the source."""
     patterns = [r"`([A-Z][a-z]+[A-Z]\w+)[`(]", r"`([A-Z][a-z]\w+\.\w+)[`(]", r"`((?:\w+\.)*\w+)\("]
     named = {name for pattern in patterns for name in re.findall(pattern, prose(page))}
     ours = [name for name in named - FOREIGN - OF_CELERY_AND_RQ if not name.startswith(FOREIGN_MODULES)]
-    assert [name for name in ours if not WORDS.issuperset(name.split("."))] == []
+    assert [name for name in ours if not source_words().issuperset(name.split("."))] == []
 
 
 def definitions(path: Path) -> set[str]:
