@@ -87,13 +87,11 @@ def run_variants(
         progress_of: called before a curve's cluster starts; returns the function that gets its load's progress.
     """
     curves.extend(Curve(variant.label if len(chosen) > 1 else "", caveats=list(variant.caveats)) for variant in chosen)
-    ports = [variant.settings.gateway for variant in chosen]
     with ExitStack() as opened:
         running = []
         for variant, curve in zip(chosen, curves, strict=True):
             on_progress = progress_of(curve)
-            keeps_port = "gateway" in variant.values and ports.count(variant.settings.gateway) == 1
-            cluster = opened.enter_context(variants.start_private(variant.settings, keeps_port=keeps_port))
+            cluster = opened.enter_context(variants.start_private(variant.settings))
             client = opened.enter_context(cluster.connect())
             steps = run_sweep(client, variant.load, variant.work, variant.load.callers, on_progress)
             running.append((variant, curve, cluster, steps))

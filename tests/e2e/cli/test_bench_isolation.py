@@ -74,10 +74,9 @@ def test_temporary_cluster_leaves_an_archive_and_a_port_alone(tmp_path: Path) ->
     assert list(archive.iterdir()) == []
 
 
-@pytest.mark.parametrize("command", ["kv --rounds 1", "sweep kv --callers-max 1"])
-def test_gateway_takes_the_port_that_vary_names(command: str) -> None:
+def test_gateway_takes_the_port_that_vary_names() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        words = f"bench {command} --vary nodes=1 --vary gateway={port} --duration 100ms"
+        words = f"bench kv --vary nodes=1 --vary gateway={port} --rounds 1 --duration 100ms"
         run = subprocess.run([*COMMAND, *words.split()], capture_output=True, text=True, timeout=120, check=False)
     assert run.returncode != 0 and str(port) in run.stderr
