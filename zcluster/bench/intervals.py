@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import accumulate
 from statistics import fmean, variance
 from typing import Final, NamedTuple
@@ -37,6 +38,7 @@ def verdict(ratio: Ratio | None, *, is_time: bool = False) -> str:
     return "slower" if (ratio.value > 1) == is_time else "faster"
 
 
+@lru_cache
 def t_quantile(degrees: float) -> float:
     """Return the bound that Student's t stays within at CONFIDENCE.
 

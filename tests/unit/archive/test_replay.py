@@ -296,6 +296,7 @@ def test_a_base_with_a_malformed_state_or_format_is_passed_over(archive):
     assert len(warnings) == 2
 
 
+@pytest.mark.slow
 def test_ten_times_the_log_takes_no_more_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "AHEAD_BYTES", 100_000)
     archive = Recorder(tmp_path / "archive")

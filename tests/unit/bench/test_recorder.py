@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ def test_percentiles_of_samples_are_exact(values: list[int]) -> None:
 
 
 @given(st.lists(st.integers(0, 2**62), min_size=20, max_size=300))
+@pytest.mark.slow
 def test_folded_percentiles_are_within_a_bucket(values: list[int]) -> None:
     recorder = filled(values, 8)
     assert len(recorder) == len(values)

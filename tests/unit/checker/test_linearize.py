@@ -33,6 +33,7 @@ def test_bad_histories_are_refused_and_say_where(name: str) -> None:
 
 @given(st.integers(0, 1 << 60), st.integers(1, 6), st.integers(1, 4), st.sampled_from([4, 8, 12, 20]))
 @settings(max_examples=400)
+@pytest.mark.slow
 def test_small_histories_match_brute_force(seed: int, count: int, values: int, times: int) -> None:
     history = random_history(random.Random(seed), count, values=values, times=times)
     expected = brute_force(history)
@@ -158,6 +159,7 @@ def test_reasons_refute_stale_read() -> None:
     assert not Search(history, look_ahead=False).run(patience=20_000).linearizable
 
 
+@pytest.mark.slow
 def test_most_changed_outputs_are_refused() -> None:
     refused = 0
     for seed in range(60):

@@ -113,6 +113,7 @@ def test_failed_requests_do_not_win_a_verdict(run: Run, world: World) -> None:
 
 
 @pytest.mark.parametrize("late_s", [0, 0.2])
+@pytest.mark.slow
 def test_failover_without_a_return_has_no_recovery_time(run: Run, world: World, late_s: float) -> None:
     def prepare(cluster: Temporary) -> None:
         fail = partial(setattr, cluster.client.aio.kv, "fail_every", 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from functools import cache
 from pathlib import Path
 
 import click
@@ -292,9 +293,11 @@ ARGUMENTS = {
 }
 
 
+@cache
 def advised_verbs() -> list[str]:
     """What follows `{config.command(...)}`, `{command}` or `{app.command}` in any text of the package, and `Fix`es."""
     sources = [path.read_text() for path in Path(zcluster.__file__).parent.rglob("*.py")]
+    sources = [source for source in sources if "command" in source or "Fix(" in source]
     pattern = r"(?:\{[^{}]*command[^{}]*\} |\bFix\(\")([a-z]+)"
     found = {verb for source in sources for verb in re.findall(pattern, source)}
     return sorted(found & VERBS.keys())

@@ -89,6 +89,7 @@ def test_sub_commands_and_options_are_suggested_with_the_same_care(run: Run) -> 
     assert "--purge" not in run("down", "--pure-lookup").stderr + run("down", "--pause").stderr
 
 
+@pytest.mark.slow
 def test_help_is_what_the_option_shows(run: Run) -> None:
     for path in [(), *command_paths()]:
         done = run("help", *path)

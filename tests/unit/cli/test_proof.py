@@ -110,6 +110,7 @@ def simulated() -> Outcome:
     return run_case(Case(seed=19, nodes=3, groups=("network",)))
 
 
+@pytest.mark.slow
 def test_sim_json() -> None:
     code, output = call("--seed", "19", "--nodes", "3", "--faults", "network", "--json")
     found = json.loads(output)
@@ -122,6 +123,7 @@ def test_sim_json() -> None:
     assert len(found["trace_hash"]) == 32
 
 
+@pytest.mark.slow
 def test_sim_output() -> None:
     code, output = call("--seed", "19", "--nodes", "3", "--faults", "crash")
     assert code == 0
