@@ -55,23 +55,27 @@ def named_template(function: str, chosen: Options, value_bytes_max: int) -> Step
     """Return the Template for a function's name, with the options of its definition or of its stored declaration."""
     name = options.checked_name("the name of a job function", function)
     known = definition.defined.get(name)
-    task = None if known is None else _task_around(known)
-    if known is None:
-        spec, parameters = yield from _read(chosen, _stored_spec(name, chosen))
-    else:
-        spec, parameters = definition.required_spec(known), parameter_names(known)
-        if task is not None:  # it provides the options that `zcluster.job` leaves out
-            queue = task.queue_name if spec.queue == DEFAULT_QUEUE else spec.queue
-            spec = spec._replace(queue=queue, priority=spec.priority or int(task.priority))
-    may_be_repeat = (chosen.id or chosen.unique) and not chosen.queue and (known is None or task is not None)
-    if spec is not None and may_be_repeat and (yield from _read(chosen, _is_held_in(DEFAULT_QUEUE, spec, chosen))):
+    if known is not None:
+        return Template(_defined_spec(known, chosen), chosen, value_bytes_max, parameters=parameter_names(known))
+    spec, parameters = yield from _read(chosen, _stored_spec(name, chosen))
+    may_be_repeat = (chosen.id or chosen.unique) and not chosen.queue
+    if spec is not None and may_be_repeat and (yield from _read(chosen, _is_held_in_default_queue(spec, chosen))):
         spec = spec._replace(queue=DEFAULT_QUEUE)
     return Template(spec or JobSpec(name), chosen, value_bytes_max, is_declared=spec is not None, parameters=parameters)
 
 
-def _task_around(function: Function) -> Any:
-    """Return the imported Django task that decorates a job function, or None."""
-    return django_tasks.imported_task(f"{getattr(function, '__module__', '')}:{getattr(function, '__name__', '')}")
+def _defined_spec(function: Function, chosen: Options) -> JobSpec:
+    """Return a function's options. Its Django task provides those that `zcluster.job` leaves out.
+
+    An `id`, `unique` or `key` applies within one queue, so such a job stays where the function itself would put it.
+    """
+    spec = definition.required_spec(function)
+    task = django_tasks.imported_task(f"{function.__module__}:{function.__name__}")
+    if task is None:
+        return spec
+    if spec.queue == DEFAULT_QUEUE and not (chosen.id or chosen.unique or chosen.key):
+        spec = spec._replace(queue=task.queue_name)
+    return spec._replace(priority=spec.priority or int(task.priority))
 
 
 def _read(chosen: Options, steps: Steps[T]) -> Steps[T]:
@@ -88,14 +92,11 @@ def _stored_spec(name: str, chosen: Options) -> Steps[tuple[JobSpec | None, str]
     return (yield from declarations.find_spec(name, declared, queues)), parameters
 
 
-def _is_held_in(queue: str, spec: JobSpec, chosen: Options) -> Steps[bool]:
-    """Whether the function has a job with the `id` or `unique` text in another queue. A repeat must meet that job.
-
-    It is from before the function's first deploy, or was enqueued under the name of the function's Django task.
-    """
-    if spec.queue == queue:
+def _is_held_in_default_queue(spec: JobSpec, chosen: Options) -> Steps[bool]:
+    """Whether a job from before the function's first deploy has the `id` or `unique` text. A repeat must meet it."""
+    if spec.queue == DEFAULT_QUEUE:
         return False
-    keys = QueueKeys(queue)
+    keys = QueueKeys(DEFAULT_QUEUE)
     holder = ""
     if chosen.unique:
         _, holder = yield from unique_holder(keys, chosen.unique)
@@ -110,10 +111,6 @@ def _is_held_in(queue: str, spec: JobSpec, chosen: Options) -> Steps[bool]:
 def template_for(function: Function | str, chosen: Options, value_bytes_max: int) -> Steps[Template]:
     if isinstance(function, str):
         return (yield from named_template(function, chosen, value_bytes_max))
-    if (chosen.id or chosen.unique) and not chosen.queue and (task := _task_around(function)) is not None:
-        spec = definition.required_spec(function)
-        if spec.queue == DEFAULT_QUEUE and (yield from _read(chosen, _is_held_in(task.queue_name, spec, chosen))):
-            chosen = chosen._replace(queue=task.queue_name)
     return template_of(function, chosen, value_bytes_max)
 
 

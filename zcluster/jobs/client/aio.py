@@ -103,9 +103,9 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
             await calls.announce_async([enqueued])
             return enqueued
         kv, chosen = self._client.kv, self._options
-        if isinstance(function, str) or chosen.id or chosen.unique:
+        if isinstance(function, str):
             template = await run_async(
-                kv, enqueueing.template_for(function, chosen, kv.backend.current_settings().value_bytes_max)
+                kv, enqueueing.named_template(function, chosen, kv.backend.current_settings().value_bytes_max)
             )
         else:
             template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)

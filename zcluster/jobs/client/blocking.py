@@ -265,8 +265,10 @@ class Jobs(BaseJobs["Client"]):
             calls.announce([enqueued])
             return enqueued
         kv, chosen = self._client.kv, self._options
-        if isinstance(function, str) or chosen.id or chosen.unique:
-            template = run(kv, enqueueing.template_for(function, chosen, kv.backend.current_settings().value_bytes_max))
+        if isinstance(function, str):
+            template = run(
+                kv, enqueueing.named_template(function, chosen, kv.backend.current_settings().value_bytes_max)
+            )
         else:
             template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
         job = template.make(args, kwargs)

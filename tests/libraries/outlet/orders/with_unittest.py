@@ -61,8 +61,8 @@ class EnqueueTests(TransactionTestCase):
             assert view.options(priority=1).enqueue(confirm, 1).info().priority == 1
             earlier = view.options(id="once").enqueue(remind.func, 1).info()
             assert view.options(id="once").enqueue("remind", 1).queue == earlier.queue == "default"
-            by_name = view.options(unique="text").enqueue("remind", 1).info()
-            assert view.options(unique="text").enqueue(remind.func, 1).info().id == by_name.id
+            for option in ("id", "unique", "key"):
+                assert view.options(**{option: "named"}).enqueue("remind", 1).queue == "default"
 
 
 async def enqueue_async(task, argument):
