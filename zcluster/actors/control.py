@@ -152,14 +152,14 @@ def register(spec: ClusterSpec, record: ActorRecord) -> ActorRecord:
 
     Raises:
         NotRunning: The cluster does not exist or is not running.
-        Timeout: No record has appeared within ROUTER_S.
+        Timeout: No record has appeared within ROUTER_S. The router may still create the actor.
         Conflict: The router is of a release without actors.
     """
     for answer in _ask_repeatedly(spec, [queries.CreateActor(record)], ROUTER_S):
         for _ in _polls(ASK_S):
             if (stored := ActorFiles(spec.path).read(str(answer))) is not None:
                 return stored
-    raise _no_effect(spec, "the actor was not created", ROUTER_S)
+    raise _no_effect(spec, "the actor may still be created later", ROUTER_S)
 
 
 def end(spec: ClusterSpec, actor_id: str, cause: str = "it was ended", wait: bool = True) -> bool:
@@ -213,6 +213,6 @@ def _ask_repeatedly(spec: ClusterSpec, asked: list[queries.Query], timeout_s: fl
 
 def _no_effect(spec: ClusterSpec, consequence: str, timeout_s: float) -> Timeout:
     return Timeout(
-        f"the router of {spec.name!r} has not answered for {timeout_s:g} s, or its disk is full; {consequence}. "
-        f"For the cause and its fix, run: {command(spec.path)} status"
+        f"the router of {spec.name!r} has not answered for {timeout_s:g} s, or its disk is full or stalled; "
+        f"{consequence}. For the cause and its fix, run: {command(spec.path)} status"
     )
