@@ -140,7 +140,10 @@ def describe(inspection: Inspection) -> list[str]:
     lines = []
     for subject, rows in subjects.items():
         texts = [" · ".join(filter(None, row)) for row in rows]
-        lines += _with_label(subject, [text for text in texts if text])
+        if subject == "Workers":  # a script finds all of them by this label
+            lines += [_with_label(subject, [text])[0] for text in texts]
+        else:
+            lines += _with_label(subject, [text for text in texts if text])
     return lines
 
 

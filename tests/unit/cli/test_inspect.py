@@ -43,7 +43,7 @@ INSPECTED = Inspection(
     vote=Vote(2, "n3"),
     members=Members(["n2", "n3"], ["n4"]),
     followers=[Follower("n4", 18200, voter=False)],
-    workers=[WorkerStatus(name="n3.w1", pid=9, node="n3")],
+    workers=[WorkerStatus(name=f"n3.w{number}", pid=8 + number, node="n3") for number in range(1, 6)],
     data=DataFiles(log=LogFiles(2, 2048, 17001, 18204), checkpoints=[CheckpointFile(18000, 2, 1024, 70, None)]),
 )
 
@@ -78,6 +78,11 @@ def test_inspect_leader(run: Run, inspected: list[str]) -> None:
     assert shown["Network"] == "slow (out, n1) · 50 ms"
     assert "leads term 2" in shown["Events"]
     assert shown["Logs"] == "n3 | 2026-01-31T12:00:00.000 hello"
+
+
+def test_each_line_of_workers_has_the_label(run: Run, inspected: list[str]) -> None:
+    lines = run("inspect", "n3").stdout.splitlines()
+    assert [line.count(" pid ") for line in lines if line.startswith("Workers")] == [4, 1]
 
 
 def test_inspect_json(run: Run, inspected: list[str]) -> None:
