@@ -333,11 +333,6 @@ class SnapshotPump:
         self._bytes = 0
         self._digest: tuple[Index, Iterator[str | None]] | None = None
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether the pump holds no frozen state."""
-        return self._capture is None and self._digest is None
-
     def checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None:
         self._capture = (meta, snapshot.chunks(), self._begin(meta, snapshot.files))
         self._fed = False
