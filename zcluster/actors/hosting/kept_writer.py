@@ -49,12 +49,12 @@ class KeptWriter:
         return None
 
     def _note_outcome(self, error: Exception | None) -> None:
-        self._writing = None
         self._error = error
 
     def _finish(self, wait_s: float | None) -> bool:
         """Return whether the current write has ended within this time."""
         if self._finished.acquire(timeout=wait_s):
+            self._writing = None
             self._thread.deliver()
         return self._writing is None
 
