@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 PAUSE_MIN_S = 0.003
 PAUSE_MAX_S = 0.1
@@ -25,8 +25,15 @@ class Polling:
         self._cpu_s = time.thread_time()
 
     def pause(self, complaint: object = "the state did not come") -> None:
-        """Sleep, and the longer the more the last check has cost. After the time limit, fail with `complaint`."""
-        assert time.monotonic() < self._deadline, complaint
+        """Sleep. After the time limit, fail with `complaint`."""
+        assert not self.is_over(), complaint
+        self.sleep()
+
+    def is_over(self) -> bool:
+        return time.monotonic() >= self._deadline
+
+    def sleep(self) -> None:
+        """The more the last check has cost, the longer the sleep."""
         cost_s = time.thread_time() - self._cpu_s
         time.sleep(min(max(cost_s * PAUSE_PER_CPU_SECOND, PAUSE_MIN_S), PAUSE_MAX_S))
         self._cpu_s = time.thread_time()
@@ -37,3 +44,41 @@ def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
     polling = Polling(timeout_s)
     while not condition():
         polling.pause()
+
+
+class Attempt:
+    """One try of the assertions in a `with` block. It keeps their failure."""
+
+    def __init__(self) -> None:
+        self.failure: AssertionError | None = None
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if isinstance(error, AssertionError):
+            self.failure = error
+        return self.failure is not None
+
+
+def eventually(timeout_s: float = 60.0) -> Iterator[Attempt]:
+    """Repeat assertions until they hold. After the time limit, raise the last failure.
+
+        future.result()
+        for attempt in eventually():
+            with attempt:
+                assert caplog.messages == ["the router was replaced"]
+
+    Logs, events and the status are written by other threads and processes, so they may lag behind the event that a
+    test has waited for. Read them inside the block, and do nothing else there. Any error but a failed assertion ends
+    the test at once. Where a call promises a state on its return, use a plain assertion.
+    """
+    polling = Polling(timeout_s)
+    while True:
+        attempt = Attempt()
+        yield attempt
+        if attempt.failure is None:
+            return
+        if polling.is_over():
+            raise attempt.failure
+        polling.sleep()
