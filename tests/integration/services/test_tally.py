@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 import zcluster
 from tests.integration.services import tally
 from tests.integration.services.tally import ADD, SET_ALARM, TOTAL
+from tests.polling import eventually
 from zcluster.errors import FormatTooNew, InvalidInput
 from zcluster.node import features
 from zcluster.system import control
@@ -20,10 +20,9 @@ CALLERS, ADDS = 4, 50
 
 
 def wait_for_total(client: zcluster.Client, name: str, total: int) -> None:
-    deadline = time.monotonic() + 60
-    while client.kv.call(TOTAL, name) != total:
-        assert time.monotonic() < deadline, f"{name} never reached {total}"
-        time.sleep(0.02)
+    for attempt in eventually():
+        with attempt:
+            assert client.kv.call(TOTAL, name) == total, f"{name} never reached {total}"
 
 
 def add_while_the_leader_is_killed(cluster: zcluster.LocalCluster, client: zcluster.Client) -> list[int]:
@@ -80,7 +79,9 @@ def test_toy_feature_survives_what_the_store_survives(
         cluster.wipe("n1")
         cluster.start("n1")
         cluster.wait_healthy(60)
-        assert any(event["event"] == "checkpoint_received" for event in cluster.events())
+        for attempt in eventually():
+            with attempt:
+                assert any(event["event"] == "checkpoint_received" for event in cluster.events())
         verdict = cluster.verify()
         assert verdict["equal"] and len(verdict["digests"]) == 3
         cluster.transfer("n1")

@@ -19,6 +19,7 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.wire_peers import PROGRAM, HandCall, HandWorker, make_ready, run, wait
+from tests.polling import eventually
 from zcluster.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import Link
@@ -279,7 +280,9 @@ def test_the_next_router_gets_to_know_all_that_is_needed(
         assert set(worker.known) == {PROGRAM.key, DATA.key, b"f", call.prepared.context.wire.key}
         finish(worker)
         wait(link, call.done)
-    assert caplog.messages == ["the router was replaced; unfinished tasks resubmitted: 1"]
+    for attempt in eventually():
+        with attempt:
+            assert caplog.messages == ["the router was replaced; unfinished tasks resubmitted: 1"]
 
 
 def test_large_data_behind_a_function_is_worth_a_warning(link: Link, caplog: pytest.LogCaptureFixture) -> None:
@@ -288,8 +291,10 @@ def test_large_data_behind_a_function_is_worth_a_warning(link: Link, caplog: pyt
     sent_ahead = p.Definition(b"ahead", pack(Kind.SCATTERED, UNNAMED, large), "bytes")
     calls = [HandCall(make_ready(b"f", table, sent_ahead)) for _ in range(2)]
     put(link, *calls)
-    wait(link, lambda: calls[1].sent and bool(caplog.records))
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    wait(link, lambda: calls[1].sent)
+    for attempt in eventually():
+        with attempt:
+            assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert caplog.messages[0].startswith("m:table, 10.0 MB, ")
 
 

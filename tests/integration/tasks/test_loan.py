@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
 from pathlib import Path
@@ -15,6 +15,7 @@ import pytest
 
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.polling import eventually, until
 from tests.skips import linux_only
 from zcluster.errors import WorkerDied
 from zcluster.shipping.program import Program
@@ -34,10 +35,7 @@ def act(what: str, notes: str = "") -> object:
         with open(notes, "a") as file:
             file.write(f"{os.getpid()}\n")
     if what == "wait":
-        until = time.monotonic() + TIMEOUT_S
-        while not Path(f"{notes}.go").exists():
-            assert time.monotonic() < until
-            time.sleep(0.002)
+        until(Path(f"{notes}.go").exists)
     elif what == "die":
         os.kill(os.getpid(), signal.SIGKILL)
     elif what == "print":
@@ -51,19 +49,12 @@ def runs(notes: Path) -> int:
     return len(notes.read_text().split()) if notes.exists() else 0
 
 
-def wait_for(holds: Callable[[], bool]) -> None:
-    until = time.monotonic() + TIMEOUT_S
-    while not holds():
-        assert time.monotonic() < until
-        time.sleep(0.001)
-
-
 def borrow(pool: TaskPool) -> None:
     """Submit until a worker is lent to this pool. In the test itself: before, the environment is another one."""
-    until = time.monotonic() + TIMEOUT_S
+    give_up = time.monotonic() + TIMEOUT_S
     while not link_of(pool).sender.loans.by_worker:
         pool.submit(act, "quick").result(TIMEOUT_S)
-        assert time.monotonic() < until
+        assert time.monotonic() < give_up
 
 
 @pytest.fixture
@@ -93,14 +84,14 @@ def stopped(processes: Processes) -> Iterator[None]:
 
 
 def test_a_client_with_a_task_for_each_worker_borrows_them_all(shared: Processes, tmp_path: Path) -> None:
-    until, notes = time.monotonic() + TIMEOUT_S, tmp_path / "notes"
+    give_up, notes = time.monotonic() + TIMEOUT_S, tmp_path / "notes"
     with TaskPool(shared.spec) as pool:
         while len(link_of(pool).sender.loans.by_worker) < 2:
             for future in [pool.submit(act, "quick") for _ in range(2)]:
                 future.result(TIMEOUT_S)
-            assert time.monotonic() < until
+            assert time.monotonic() < give_up
         slow = [pool.submit(act, "wait", str(notes)) for _ in range(2)]
-        wait_for(lambda: runs(notes) == 2 and all(future.running() for future in slow))  # both were registered
+        until(lambda: runs(notes) == 2 and all(future.running() for future in slow))  # both were registered
         Path(f"{notes}.go").touch()
         assert len({future.result(TIMEOUT_S) for future in slow}) == 2
     assert runs(notes) == 2
@@ -119,8 +110,10 @@ def test_short_tasks_need_neither_router_nor_worker_and_are_counted(
     assert pids == {processes.runner("n1.w1")}
     after = processes.wait_status(lambda status: status["done_total"] >= before["done_total"] + 51)
     assert after["done_total"] == before["done_total"] + 51
-    assert after["failed_total"] == before["failed_total"] + 1
     assert after["workers"][0]["done"] == before["workers"][0]["done"] + 51
+    for attempt in eventually():  # the runner counts a task first, and then its failure
+        with attempt:
+            assert processes.status()["failed_total"] == before["failed_total"] + 1
 
 
 def test_long_task_is_seen_by_the_router_and_can_be_ended(processes: Processes, pool: TaskPool, tmp_path: Path) -> None:
@@ -128,7 +121,7 @@ def test_long_task_is_seen_by_the_router_and_can_be_ended(processes: Processes, 
     notes = tmp_path / "notes"
     future = pool.submit(act, "wait", str(notes))
     processes.wait_status(lambda status: status["running"] == 1)
-    wait_for(future.running)
+    until(future.running)
     assert not future.cancel()
     assert future.cancel(running=True)
     assert pool.submit(act, "quick").result(TIMEOUT_S)
@@ -165,10 +158,10 @@ def test_task_runs_again_when_its_worker_dies(processes: Processes, pool: TaskPo
     borrow(pool)
     notes = tmp_path / "notes"
     future = pool.submit(act, "wait", str(notes))
-    wait_for(lambda: runs(notes) == 1)
+    until(lambda: runs(notes) == 1)
     processes.kill(processes.workers["n1.w1"])
     processes.start_worker("n1.w1")
-    wait_for(lambda: runs(notes) == 2)
+    until(lambda: runs(notes) == 2)
     Path(f"{notes}.go").touch()
     assert future.result(TIMEOUT_S) == processes.runner("n1.w1")
 
@@ -184,7 +177,7 @@ def test_task_survives_the_router_and_runs_once(processes: Processes, pool: Task
     with link.channel.lock:
         link.sender.loans.register_overdue(time.monotonic_ns())  # forgets the distant deadline
     future = pool.submit(act, "wait", str(notes))
-    wait_for(lambda: runs(notes) == 1)
+    until(lambda: runs(notes) == 1)
     processes.start_router()
     processes.wait_status(lambda status: status["running"] == 1)
     Path(f"{notes}.go").touch()
@@ -203,7 +196,7 @@ def test_worker_that_stops_ends_its_task(processes: Processes, pool: TaskPool, t
     borrow(pool)
     notes = tmp_path / "notes"
     future = pool.submit(act, "wait", str(notes))
-    wait_for(lambda: runs(notes) == 1)
+    until(lambda: runs(notes) == 1)
     worker = processes.workers["n1.w1"]
     worker.send_signal(signal.SIGTERM)
     time.sleep(0.05)
@@ -217,7 +210,7 @@ def test_nothing_is_left_when_the_client_goes(processes: Processes, pool: TaskPo
     borrow(pool)
     runner = processes.runner("n1.w1")
     pool.close()
-    wait_for(lambda: not psutil.pid_exists(runner))
+    until(lambda: not psutil.pid_exists(runner))
     assert not list(Path(processes.spec.socket_directory).glob("*.loan"))
 
 
@@ -235,11 +228,11 @@ def test_runner_ends_with_its_worker(processes: Processes, pool: TaskPool) -> No
     borrow(pool)
     runner = processes.runner("n1.w1")
     processes.kill(processes.workers["n1.w1"])
-    wait_for(lambda: not psutil.pid_exists(runner))
+    until(lambda: not psutil.pid_exists(runner))
 
 
 def borrow_for(pool, workers, work):
-    wait_for(lambda: work() and len(link_of(pool).sender.loans.by_worker) == workers)
+    until(lambda: work() and len(link_of(pool).sender.loans.by_worker) == workers)
 
 
 @pytest.fixture
@@ -293,7 +286,7 @@ def test_a_loaned_chunk_does_not_wait_behind_a_long_task_while_a_worker_is_idle(
             notes, quick = tmp_path / f"long{number}", tmp_path / f"quick{number}"
             borrow_for(pool, 2, lambda: list(pool.map(act, ["quick"] * 2)))
             long = pool.options(name="long").submit(act, "wait", str(notes))
-            wait_for(notes.exists)
+            until(notes.exists)
             list(pool.map(act, ["quick"], [str(quick)], timeout=TIMEOUT_S / 2))
             Path(f"{notes}.go").touch()
             long.result(TIMEOUT_S)
