@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -16,6 +16,7 @@ from tests.adapters.conftest import missing
 from tests.adapters.etcd_nodes import EtcdNodes
 from tests.adapters.promises import fresh
 from tests.adapters.relay import Relay
+from tests.polling import until
 
 if reason := missing("etcd"):
     pytest.skip(reason, allow_module_level=True)
@@ -43,13 +44,6 @@ def relay(node: EtcdNodes) -> Iterator[Relay]:
         yield started
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    give_up = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < give_up
-        time.sleep(0.02)
-
-
 # -- watches ----------------------------------------------------------------------------------------------------------
 def test_watch_leaves_a_node_that_hangs(
     node: EtcdNodes, client: zcluster.Client, relay: Relay, monkeypatch: pytest.MonkeyPatch
@@ -73,7 +67,7 @@ def test_watches_of_quiet_keys_survive_compaction_and_a_restart(node: EtcdNodes,
         with client.kv.watch(prefix) as blocking:
             async with client.aio.kv.watch(prefix) as awaited:
                 last = [client.kv.put(fresh(), b"") for _ in range(3)][-1]
-                await asyncio.to_thread(wait_until, lambda: min(blocking.revision, awaited.revision) >= last)
+                await asyncio.to_thread(until, lambda: min(blocking.revision, awaited.revision) >= last)
                 node.compact(last)
                 node.kill(0)
                 await asyncio.to_thread(node.restart, 0)
@@ -113,9 +107,9 @@ def test_previous_value_that_was_compacted_is_not_taken_for_a_new_key() -> None:
 def test_dropped_watch_ends_and_a_closed_client_ends_its_watches(client: zcluster.Client) -> None:
     feeds = client.kv.backend._connection.feeds
     dropped = client.kv.watch(fresh())
-    wait_until(lambda: feeds)
+    until(lambda: feeds)
     del dropped
-    wait_until(lambda: not feeds)
+    until(lambda: not feeds)
 
     async def main() -> None:
         blocking, awaited = client.kv.watch(fresh()), await client.aio.kv.watch(fresh())
@@ -138,7 +132,7 @@ def test_revoke_whose_answer_was_lost_succeeds(client: zcluster.Client, relay: R
         holder.kv.put(key, b"", lease=lease)
         relay.passing.clear()
         revoked = thread.submit(lease.revoke, timeout=60)
-        wait_until(lambda: client.kv.get(key) is None)
+        until(lambda: client.kv.get(key) is None)
         relay.break_connections()
         assert revoked.result() is True
         assert lease.revoke(timeout=60) is False

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.polling import until
 from tests.skips import needs_proc
 from zcluster import platform
 from zcluster.errors import Conflict, Error
@@ -36,6 +36,13 @@ signal.pause()
 def spawn(tmp_path: Path, *arguments: str, **variables: str) -> system.Process:
     environment = system.child_environment(ZCLUSTER_DIRECTORY=str(tmp_path), **variables)
     return system.spawn("n1.w1", "worker", arguments, environment=environment, log=tmp_path / "log")
+
+
+def wait_for_output(tmp_path: Path) -> str:
+    """Return the log of a spawned process as soon as it is not empty."""
+    log = tmp_path / "log"
+    until(log.read_text)
+    return log.read_text()
 
 
 def end(process: system.Process) -> int | None:
@@ -106,7 +113,7 @@ def test_thread_id_is_no_process(tmp_path: Path) -> None:
     code = "import threading as t; i = t.Thread(target=t.Event().wait); i.start(); print(i.native_id, flush=True)"
     child = spawn(tmp_path, "-c", code)
     try:
-        thread = int(until((tmp_path / "log").read_text))
+        thread = int(wait_for_output(tmp_path))
         assert Path(f"/proc/{thread}/stat").exists()
         assert system.read_stat(thread) is None
         assert system.open_owner(f"{thread}:1") is None
@@ -152,7 +159,7 @@ def test_kill_reaches_stopped_group(tmp_path: Path) -> None:
         "print(child.pid, flush=True)\n" + SLEEPER
     )
     child = spawn(tmp_path, "-c", code)
-    grandchild_pid = int(until((tmp_path / "log").read_text))
+    grandchild_pid = int(wait_for_output(tmp_path))
     grandchild = platform.open_process(grandchild_pid)
     child.signal(signal.SIGSTOP)
     system.wait_paused(child, paused=True)
@@ -216,10 +223,10 @@ def test_find_processes_includes_one_that_dies_when_another_is_killed(tmp_path: 
 def test_kill_all_ends_the_group_of_a_child_that_was_not_reaped(tmp_path: Path) -> None:
     parent = spawn(tmp_path, "-c", LEAVES_A_GROUP)
     try:
-        child, grandchild = map(int, until(lambda: (tmp_path / "log").read_text().split()))
-        until(lambda: system.read_stat(child).dead)
+        child, grandchild = map(int, wait_for_output(tmp_path).split())
+        until(lambda: system.read_stat(child).dead, 10)
         system.kill_all(tmp_path)
-        until(lambda: (stat := system.read_stat(grandchild)) is None or stat.dead)
+        until(lambda: (stat := system.read_stat(grandchild)) is None or stat.dead, 10)
     finally:
         end(parent)
 
@@ -276,11 +283,3 @@ def test_supervisor_import_is_cheap() -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
-
-
-def until(condition, timeout_s: float = 10.0):  # type: ignore[no-untyped-def]
-    give_up = time.monotonic() + timeout_s
-    while not (found := condition()):
-        assert time.monotonic() < give_up, "nothing happened"
-        time.sleep(0.002)
-    return found

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 
 from tests.integration.tasks.processes import TIMEOUT_S
+from tests.polling import Polling
 
 
 def square(n: int) -> int:
@@ -14,10 +14,9 @@ def square(n: int) -> int:
 
 
 def wait_for(path: Path) -> None:
-    until = time.monotonic() + TIMEOUT_S
+    polling = Polling(TIMEOUT_S)
     while not path.exists():
-        assert time.monotonic() < until, path
-        time.sleep(0.002)
+        polling.pause(path)
 
 
 def touch_and_wait(started: str, release: str) -> int:

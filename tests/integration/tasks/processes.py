@@ -15,6 +15,7 @@ from typing import Any
 
 import zmq
 
+from tests.polling import Polling
 from zcluster.base import wire
 from zcluster.base.types import NEVER
 from zcluster.client.channel import Channel
@@ -143,10 +144,9 @@ class Processes:
 
     def wait_status(self, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Ask until it holds."""
-        until = time.monotonic() + TIMEOUT_S
+        polling = Polling(TIMEOUT_S)
         while not holds(status := self.status()):
-            assert time.monotonic() < until, status
-            time.sleep(0.005)
+            polling.pause(status)
         return status
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.polling import until
 from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.pool import TaskPool
@@ -84,10 +84,7 @@ def test_what_a_killed_client_leaves_is_removed(spec: ClusterSpec) -> None:
 
 def touch_and_wait(started: str, release: str) -> int:
     Path(started).touch()
-    until = time.monotonic() + TIMEOUT_S
-    while not Path(release).exists():
-        assert time.monotonic() < until
-        time.sleep(0.002)
+    until(Path(release).exists)
     return os.getpid()
 
 
@@ -95,10 +92,7 @@ def test_an_answer_needs_no_router_and_the_router_learns_of_it(tmp_path: Path, s
     with Processes(tmp_path / "c", short_directory + "/b", workers=1) as processes, TaskPool(processes.spec) as pool:
         started, release = tmp_path / "started", tmp_path / "release"
         future = pool.submit(touch_and_wait, str(started), str(release))
-        until = time.monotonic() + TIMEOUT_S
-        while not started.exists():
-            assert time.monotonic() < until
-            time.sleep(0.002)
+        until(started.exists)
         assert processes.router is not None
         processes.router.send_signal(signal.SIGSTOP)
         try:

@@ -17,6 +17,7 @@ import pytest
 
 from tests.integration.tasks.functions import square, touch_and_wait, wait_for
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.polling import until
 from zcluster.errors import TaskTimeout
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.futures import gather
@@ -104,10 +105,7 @@ def test_cancel_ends_a_running_task_and_only_it(pool: TaskPool, tmp_path: Path) 
 def test_a_future_knows_whether_its_task_runs(pool: TaskPool, tmp_path: Path) -> None:
     futures = [pool.submit(touch_and_wait, str(tmp_path / str(n)), str(tmp_path / "release")) for n in range(2)]
     queued = pool.submit(square, 2)
-    until = time.monotonic() + TIMEOUT_S
-    while not all(future.running() for future in futures):
-        assert time.monotonic() < until
-        time.sleep(0.001)
+    until(lambda: all(future.running() for future in futures))
     assert not queued.running()
     (tmp_path / "release").touch()
     queued.result(TIMEOUT_S)

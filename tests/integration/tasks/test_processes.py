@@ -25,6 +25,7 @@ import zmq
 from tests.integration.tasks.functions import square, touch_and_wait, wait_for
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes, raw_dealer
+from tests.polling import eventually, until
 from tests.skips import needs_full_device
 from zcluster.base import wire
 from zcluster.config import CLIENT, WORKER, load_spec, save_spec
@@ -382,10 +383,9 @@ def test_a_script_without_a_main_guard(tmp_path: Path, shared: Processes) -> Non
         """,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
-    until = time.monotonic() + TIMEOUT_S
-    while not any("to the log" in shared.log(name) for name in shared.workers):
-        assert time.monotonic() < until
-        time.sleep(0.01)
+    for attempt in eventually():
+        with attempt:
+            assert any("to the log" in shared.log(name) for name in shared.workers)
 
 
 @pytest.mark.shows(mistake="exit hangs")
@@ -724,8 +724,4 @@ def test_a_pool_lives_as_long_as_somebody_waits_for_its_results(shared: Processe
     del pool
     assert future.result(TIMEOUT_S) == 64
     del future
-    until = time.monotonic() + TIMEOUT_S
-    while (found := link()) is not None and not found.closed:
-        assert time.monotonic() < until
-        del found
-        time.sleep(0.005)
+    until(lambda: (found := link()) is None or found.closed)

@@ -9,7 +9,6 @@ import resource
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +17,7 @@ import pytest
 from tests.integration.tasks.large_values import Block, change, matching, shared_directory
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.polling import eventually
 from tests.skips import linux_only
 from zcluster import platform
 from zcluster.config import load_spec
@@ -334,10 +334,9 @@ def die_once(block: Block, seen: str) -> tuple[bytes, Block]:
 
 
 def wait_until_empty(directory: Path) -> None:
-    until = time.monotonic() + TIMEOUT_S
-    while left := files(directory):
-        assert time.monotonic() < until, left
-        time.sleep(0.01)
+    for attempt in eventually():
+        with attempt:
+            assert not files(directory)
 
 
 def test_there_and_back(shared: Processes) -> None:

@@ -18,6 +18,7 @@ import pytest
 import zmq
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.polling import until
 from zcluster.config import WORKER
 from zcluster.shipping.program import Program
 from zcluster.tasks import protocol as p
@@ -31,13 +32,6 @@ CLIENT = 7
 
 def task_id(number: int) -> p.TaskId:
     return p.TaskId(CLIENT, number)
-
-
-def wait_until(holds: Callable[[], Any]) -> None:
-    until = time.monotonic() + TIMEOUT_S
-    while not holds():
-        assert time.monotonic() < until
-        time.sleep(0.002)
 
 
 def touch_and_wait(started: str, release: str) -> int:
@@ -180,12 +174,12 @@ def test_a_cancelled_run_is_ended_with_what_it_has_started(router: FakeRouter, t
     note = tmp_path / "pid"
     router.give(1, start_child_and_sleep, str(note))
     router.give(2, pow, 2, 5)
-    wait_until(lambda: note.exists() and note.read_text())
+    until(lambda: note.exists() and note.read_text())
     router.say(p.END, [task_id(1)])
     found = [router.result()[:2] for _ in range(2)]
     assert found == [(1, p.ENDED), (2, p.RETURNED)]
     child = int(note.read_text())
-    wait_until(lambda: not psutil.pid_exists(child))
+    until(lambda: not psutil.pid_exists(child))
 
 
 def test_a_cancel_at_any_moment_ends_the_task(router: FakeRouter) -> None:
@@ -260,29 +254,29 @@ def test_a_runner_ends_when_its_program_is_forgotten(router: FakeRouter) -> None
     router.give(1, os.getpid, program=program)
     _, _, pid = router.result()
     router.forget(program.prepare(os.getpid).context.wire.program)
-    wait_until(lambda: not psutil.pid_exists(pid))
+    until(lambda: not psutil.pid_exists(pid))
 
 
 def test_runners_die_with_their_worker(router: FakeRouter, processes: Processes, tmp_path: Path) -> None:
     router.give(1, touch_and_wait, str(tmp_path / "started"), str(tmp_path / "release"))
-    wait_until((tmp_path / "started").exists)
+    until((tmp_path / "started").exists)
     worker, runner = processes.workers["n1.w1"], processes.runner("n1.w1")
     assert psutil.pid_exists(runner)
     processes.kill(worker)
-    wait_until(lambda: not psutil.pid_exists(runner))
+    until(lambda: not psutil.pid_exists(runner))
 
 
 def test_children_of_a_task_end_with_the_zygote_without_the_workers_help(
     router: FakeRouter, processes: Processes, tmp_path: Path
 ) -> None:
     router.give(1, start_child_and_sleep, str(tmp_path / "pid"))
-    wait_until(lambda: (tmp_path / "pid").exists() and bool((tmp_path / "pid").read_text()))
+    until(lambda: (tmp_path / "pid").exists() and bool((tmp_path / "pid").read_text()))
     child, worker = int((tmp_path / "pid").read_text()), psutil.Process(processes.workers["n1.w1"].pid)
     _, _, zygote, *_ = psutil.Process(child).parents()
     worker.suspend()
     try:
         zygote.kill()
-        wait_until(lambda: start_ticks(child) is None)
+        until(lambda: start_ticks(child) is None)
     finally:
         worker.resume()
 
@@ -293,11 +287,11 @@ def test_a_task_whose_runner_dies_with_its_ancestors_is_told_so(
 ) -> None:
     """The process that would report the runner's exit is dead: the program's template, or the zygote."""
     router.give(1, start_child_and_sleep, str(tmp_path / "pid"))
-    wait_until((tmp_path / "pid").exists)
+    until((tmp_path / "pid").exists)
     child = int((tmp_path / "pid").read_text())
     os.kill(psutil.Process(processes.runner("n1.w1")).parents()[generation - 1].pid, signal.SIGKILL)
     assert router.result()[:2] == (1, p.DIED)
-    wait_until(lambda: has_ended(child))
+    until(lambda: has_ended(child))
     router.give(2, pow, 2, 5)
     assert router.result() == (2, p.RETURNED, 32)
 
@@ -319,7 +313,7 @@ def test_a_worker_that_is_to_finish_returns_what_is_not_begun_and_ends_after_its
     started, release = tmp_path / "started", tmp_path / "release"
     for number in (1, 2):
         router.give(number, touch_and_wait, str(started), str(release), flags=flags)
-    wait_until(started.exists)
+    until(started.exists)
     assert flags_of_running(processes.spec.path / "run", "n1.w1", worker.pid) == flags
 
     worker.send_signal(FINISH)
@@ -347,7 +341,7 @@ def test_a_task_that_may_run_again_does_not_hold_up_a_worker_that_is_to_stop(
     router: FakeRouter, processes: Processes, tmp_path: Path
 ) -> None:
     router.give(1, touch_and_wait, str(tmp_path / "started"), str(tmp_path / "release"))
-    wait_until((tmp_path / "started").exists)
+    until((tmp_path / "started").exists)
     worker = processes.workers["n1.w1"]
     worker.send_signal(signal.SIGTERM)
     assert router.hear(p.LEAVE) == p.Leave(task_id(1))
@@ -365,7 +359,7 @@ def test_what_a_worker_has_finished_waits_for_a_router_that_is_being_restarted(
     started, release = tmp_path / "started", tmp_path / "release"
     router.greet()
     router.give(1, touch_and_wait, str(started), str(release), flags=p.NO_RERUN)
-    wait_until(started.exists)
+    until(started.exists)
     worker.send_signal(FINISH)
     assert router.hear(p.LEAVE) == p.Leave(task_id(1))
     router.close()
@@ -413,7 +407,7 @@ def test_what_is_stuck_behind_a_long_task_of_its_batch_can_be_recalled(router: F
     started, release = tmp_path / "started", tmp_path / "release"
     long = (touch_and_wait, (str(started), str(release)))
     give_together(router, [(1, pow, (2, 5)), (2, *long), (3, pow, (2, 6)), (4, pow, (2, 7))])
-    wait_until(started.exists)
+    until(started.exists)
     assert router.result() == (1, p.RETURNED, 32)  # although its batch goes on
     router.say(p.RECALL, [task_id(2), task_id(4)])
     assert router.wait_for(p.DONE).recalled == [p.RecallReply(task_id(2), False), p.RecallReply(task_id(4), True)]

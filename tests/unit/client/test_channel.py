@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from tests.polling import until
 from tests.unit.client.echo_server import TIMEOUT_S, Echo
 from zcluster.base.types import MS, NEVER
 from zcluster.client.channel import Channel
@@ -59,19 +60,16 @@ class Client:
             return self.channel.send(key, list(parts))
 
     def call(self, *parts: bytes, key: int = 1) -> bytes:
-        until = time.monotonic() + TIMEOUT_S
+        give_up = time.monotonic() + TIMEOUT_S
         while not self.send(*parts, key=key):
-            assert time.monotonic() < until
+            assert time.monotonic() < give_up
             self.channel.wait(lambda: bool(self.writable), 0.05)
         assert self.channel.wait(lambda: parts[-1] in self.answers, TIMEOUT_S)
         return parts[-1]
 
     def until(self, holds: Callable[[], bool]) -> None:
         """Without driving: only the background thread works."""
-        until = time.monotonic() + TIMEOUT_S
-        while not holds():
-            assert time.monotonic() < until
-            time.sleep(0.001)
+        until(holds, TIMEOUT_S)
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ import copy
 import gc
 import itertools
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from tests.polling import until
 from tests.unit.coordination.memory import GIVE_UP_S, KV, AsyncClient, Client, Store
 from zcluster.client.kv.pipeline import Pipeline
 from zcluster.coordination import AsyncLock, AsyncReadWriteLock, Dict, Election, Lock, ReadWriteLock, Semaphore
@@ -294,8 +294,7 @@ def test_changed_key_is_reported_to_its_holder_alone(store: Store, replacement: 
         lock.on_lost(lost.set)
         for semaphore in kept:
             semaphore.acquire()
-        while not client.kv.backend.watches:
-            time.sleep(0.01)
+        until(lambda: client.kv.backend.watches)
         with store.changed:
             store.set(key, replacement)
         assert lost.wait(GIVE_UP_S)
