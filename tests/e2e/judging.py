@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import zcluster
-from tests.polling import Polling
+from tests.polling import Polling, eventually
 from zcluster.chaos.traffic import Traffic
 from zcluster.checker.history import write_history
 from zcluster.cli.check import verdict_lines
@@ -88,13 +88,12 @@ def wait_for(cluster: zcluster.LocalCluster, node: str, role: str, timeout: floa
 
 def wait_hand_over(cluster: zcluster.LocalCluster, why: str) -> dict[str, Any]:
     """What the event file says of a leader that handed over for that reason; perhaps it does so a moment later."""
-    polling = Polling(30)
-    while True:
-        told = [event for event in cluster.events() if event["event"] == "hands_over"]
-        for event in told:
-            if why in event["why"]:
-                return event
-        polling.pause(told)
+    for attempt in eventually(30):
+        with attempt:
+            told = [event for event in cluster.events() if event["event"] == "hands_over"]
+            matching = [event for event in told if why in event["why"]]
+            assert matching, told
+    return matching[0]
 
 
 def wait_applied(cluster: zcluster.LocalCluster, node: str) -> None:

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 import zcluster
 from tests.e2e.judging import STEADY_MS
-from tests.polling import Polling
+from tests.polling import eventually
 from zcluster.cli.main import root
 from zcluster.cli.top import Meter
 
@@ -35,11 +35,10 @@ def test_looking_into_a_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         release = tmp_path / "release"
         running = [client.submit(wait_for_file, str(release)) for _ in range(3)]
         waiting = client.submit(pow, 2, 5)
-        polling = Polling(30)
-        found = ask("tasks", "-n", "5")
-        while sum(worker["task"] is not None for worker in found["workers"]) < 3 or not found["queue"]:
-            polling.pause(found)
+        for attempt in eventually(30):
             found = ask("tasks", "-n", "5")
+            with attempt:
+                assert sum(worker["task"] is not None for worker in found["workers"]) >= 3 and found["queue"], found
         assert {w["task"]["function"] for w in found["workers"]} == {f"{__name__}:wait_for_file"}
         assert [task["function"] for task in found["queue"]] == ["builtins:pow"]
         release.touch()

@@ -10,7 +10,7 @@ import pytest
 import zcluster
 from tests.depth import PACE_S, SEED, deep
 from tests.e2e.judging import STRONG, assert_linearizable, both_engines
-from tests.polling import Polling
+from tests.polling import eventually
 from zcluster.chaos.traffic import Traffic
 
 pytestmark = pytest.mark.slow
@@ -22,12 +22,10 @@ QUICK = {"election_timeout_ms": 300, "heartbeat_ms": 75}
 
 def wait_caught_up(cluster: zcluster.LocalCluster) -> None:
     """Until every node has applied what the leader has committed."""
-    polling = Polling(WATCHDOG_S)
-    while True:
-        nodes = cluster.status()["nodes"]
-        if len({node["last_applied"] for node in nodes}) == 1:
-            return
-        polling.pause(nodes)
+    for attempt in eventually(WATCHDOG_S):
+        with attempt:
+            nodes = cluster.status()["nodes"]
+            assert len({node["last_applied"] for node in nodes}) == 1, nodes
 
 
 def test_kill_cycles_lose_nothing(tmp_path: Path) -> None:

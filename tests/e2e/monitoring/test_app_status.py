@@ -6,13 +6,12 @@ import threading
 from collections.abc import Iterator
 from contextlib import chdir
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import zcluster
 from tests.e2e.browser import needs_browser, open_browser
-from tests.polling import Polling, until
+from tests.polling import eventually, until
 from zcluster.admin.deploy import deploy
 from zcluster.cli.events import sentence
 from zcluster.dashboard.server import Dashboard
@@ -60,14 +59,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zcluster.Local
         yield made
 
 
-def is_counted(status: dict[str, Any]) -> bool:
-    return (status["services"][0]["calls"], status["consumers"][0]["state"]) == (3, "blocked")
-
-
 def test_status_and_metrics_show_a_service_and_a_blocked_consumer(cluster: zcluster.LocalCluster) -> None:
-    polling = Polling(60)
-    while not is_counted(status := cluster.status()):
-        polling.pause()
+    for attempt in eventually():
+        with attempt:
+            status = cluster.status()
+            assert [service["calls"] for service in status["services"]] == [3]
+            assert [consumer["state"] for consumer in status["consumers"]] == ["blocked"]
     (service,), (consumer,) = status["services"], status["consumers"]
     assert (service["name"], service["replicas"], service["errors"], consumer["lag"]) == ("Divider", 1, 1, 1)
     assert service["latency_p50_seconds"] > 0

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.polling import Polling, until
+from tests.polling import eventually, until
 from zcluster.admin.apps import describe_apps
 from zcluster.admin.deploy import deploy
 from zcluster.cli.apps import _lines
@@ -64,13 +64,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zcluster.Local
 
 
 def method_after(cluster: zcluster.LocalCluster, name: str, calls: int) -> MethodStatus:
-    polling = Polling(WAIT_S)
-    while True:
-        for method in cluster.describe().services[0].methods:
-            if method.name == name and method.calls >= calls:
-                assert method.calls == calls
-                return method
-        polling.pause()
+    for attempt in eventually(WAIT_S):
+        with attempt:
+            found = [one for one in cluster.describe().services[0].methods if one.name == name and one.calls >= calls]
+            assert found
+    assert found[0].calls == calls
+    return found[0]
 
 
 def test_an_overload_shows_as_waiting_and_as_unserved_calls(cluster: zcluster.LocalCluster, tmp_path: Path) -> None:

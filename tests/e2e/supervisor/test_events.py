@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from tests.polling import Polling
+from tests.polling import eventually
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.faults import OneOrBoth
 from zcluster.admin.local import LocalCluster
@@ -26,13 +26,11 @@ Event = dict[str, Any]
 
 def wait_event(cluster: Cluster, matches: Callable[[Event], bool], after_ns: int) -> Event:
     """The first such event after a moment; events are written beside service, so a little later."""
-    polling = Polling(30)
-    while True:
-        events = [event for event in cluster.events() if event["monotonic_ns"] >= after_ns]
-        for event in events:
-            if matches(event):
-                return event
-        polling.pause(events)
+    for attempt in eventually(30):
+        with attempt:
+            events = [event for event in cluster.events() if event["monotonic_ns"] >= after_ns]
+            assert any(map(matches, events)), events
+    return next(filter(matches, events))
 
 
 def is_event(name: str, node: str | None = None) -> Callable[[Event], bool]:

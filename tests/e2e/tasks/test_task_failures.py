@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
 import zcluster
+from tests.polling import eventually
 from zcluster.cli.logs import log_files, recent
 from zcluster.dashboard.sampler import TaskSampler
 
@@ -47,10 +47,10 @@ def map_chunk(client: zcluster.Client) -> None:
 
 
 def wait_for_failure(sampler: TaskSampler, name: str) -> dict[str, Any]:
-    give_up = time.monotonic() + 60
-    while not (groups := [group for group in sampler.sample(0)["failures"] if group["function"] == name]):
-        assert time.monotonic() < give_up, f"no failure of {name} was reported"
-        time.sleep(0.02)
+    for attempt in eventually():
+        with attempt:
+            groups = [group for group in sampler.sample(0)["failures"] if group["function"] == name]
+            assert groups, f"no failure of {name} was reported"
     return dict(groups[0])
 
 
