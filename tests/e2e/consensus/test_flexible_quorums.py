@@ -15,6 +15,7 @@ import pytest
 import zcluster
 from tests.depth import PACE_S
 from tests.e2e.judging import STEADY_MS, STRONG, assert_linearizable, wait_answers
+from tests.polling import eventually
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.chaos.traffic import Traffic
@@ -153,8 +154,10 @@ def test_a_replica_made_for_another_quorum_does_not_start() -> None:
         path.write_text(json.dumps(described))
         with pytest.raises(zcluster.Degraded):
             lifecycle.up("default", {}, 60)
-        status = cluster.status()
-        assert all(node["failure_code"] == "QuorumChanged" for node in status["nodes"])
+        for attempt in eventually():
+            with attempt:
+                status = cluster.status()
+                assert all(node["failure_code"] == "QuorumChanged" for node in status["nodes"])
         assert "restore_accept_quorum" in [fix["first"] for fix in status["fix_details"]]
         cluster.down()
         path.write_bytes(before)

@@ -10,6 +10,7 @@ import pytest
 
 import zcluster
 from tests.memory import peak_bytes
+from tests.polling import eventually
 from zcluster.base.types import PAXOS, RAFT
 
 pytestmark = pytest.mark.slow
@@ -82,7 +83,9 @@ def test_received_checkpoints_reuse_the_memory_of_earlier_states() -> None:
             check_peaks(cluster, keys)
             write(cluster, keys, keys)
         check_peaks(cluster, keys)
-        assert [event["event"] for event in cluster.events()].count("checkpoint_received") >= 2
+        for attempt in eventually():
+            with attempt:
+                assert [event["event"] for event in cluster.events()].count("checkpoint_received") >= 2
 
 
 @pytest.mark.deep

@@ -16,7 +16,7 @@ import zcluster
 from tests.depth import PACE_S
 from tests.e2e.judging import both_engines, election_number, state, wait_applied, wait_for, wait_hand_over
 from tests.e2e.node_programs import FAULTY
-from tests.polling import Polling, until
+from tests.polling import Polling, eventually, until
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import control
@@ -96,7 +96,9 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_writes_go_on(cluster: zclus
                     moved_after = time.monotonic() - began
                 polling.pause("it keeps its leadership although its disk is stuck")
             assert state(cluster, leader)["responsive"]
-            assert state(cluster, leader)["role"] == "follower"
+            for attempt in eventually():
+                with attempt:
+                    assert state(cluster, leader)["role"] == "follower"
         assert moved_after < 5 * TIMEOUT_S
         assert longest < 2 * TIMEOUT_S
         assert client.kv.get("k") == b"%d" % number
@@ -172,11 +174,11 @@ def test_a_damaged_log_is_repaired_from_the_peers(cluster: zcluster.LocalCluster
         cluster.nodes[name].start()
         cluster.wait("healthy", timeout=30)
         client.kv.put("later", b"w")
-        polling = Polling(30)
-        while (found := state(cluster, name))["repair"] or found["last_applied"] != state(cluster, leader)[
-            "last_applied"
-        ]:
-            polling.pause(found)
+        for attempt in eventually(30):
+            with attempt:
+                found = state(cluster, name)
+                assert not found["repair"]
+                assert found["last_applied"] == state(cluster, leader)["last_applied"]
         assert found["damage"]
         for other in cluster.nodes:
             if other not in (name, leader):

@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.cli.commands import z
 from tests.e2e.judging import both_engines, state, wait_applied
-from tests.polling import until
+from tests.polling import eventually, until
 from zcluster.admin import lifecycle, recover
 from zcluster.admin.cluster import Cluster
 
@@ -59,7 +59,9 @@ def test_older_node_is_repaired_before_it_votes(tmp_path: Path, halt: str, go_on
     z("start", "n3")
     z("status", "--strict", "--wait", "60s")
     assert z("get", "k").stdout.strip() == "new"
-    assert older_copies(cluster) == {"n2": False}
+    for attempt in eventually():
+        with attempt:
+            assert older_copies(cluster) == {"n2": False}
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
@@ -76,7 +78,9 @@ def test_cluster_of_older_nodes_starts_with_a_warning(tmp_path: Path, nodes: int
     assert z("get", "k").stdout.strip() == "old"
     assert "started from older copies" in z("status").stdout
     assert cluster.status()["problems"] == []
-    assert older_copies(cluster) == {node.name: True for node in cluster.spec.nodes}
+    for attempt in eventually():
+        with attempt:
+            assert older_copies(cluster) == {node.name: True for node in cluster.spec.nodes}
     assert not [event for event in cluster.events() if event.get("damage") or event["event"] == "repaired"]
     assert "older copy" in z("logs", "n1").stdout
 

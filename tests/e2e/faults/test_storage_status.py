@@ -11,7 +11,7 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z
 from tests.e2e.judging import STEADY_MS, both_engines, state, wait_applied, wait_synced
-from tests.polling import until
+from tests.polling import eventually, until
 from zcluster.admin import lifecycle
 from zcluster.metrics.collect import collect
 
@@ -32,8 +32,10 @@ def test_follower_that_cannot_store_a_checkpoint_is_named() -> None:
         cluster.checkpoint()
         z(*where, "heal")
         until(lambda: "node_stuck" in [problem["code"] for problem in cluster.status()["open_problem_details"]])
-        shown = z(*where, "status").stdout
-        assert f"{away} cannot catch up" in shown and "could not create" in shown
+        for attempt in eventually():
+            shown = z(*where, "status").stdout
+            with attempt:
+                assert f"{away} cannot catch up" in shown and "could not create" in shown
         checkpoints.with_name("hidden").rename(checkpoints)
         wait_applied(cluster, away)
         until(lambda: not cluster.status()["open_problems"])

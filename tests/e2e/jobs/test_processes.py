@@ -20,7 +20,7 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import started_below
-from tests.polling import until
+from tests.polling import eventually, until
 from zcluster import platform
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
@@ -136,8 +136,11 @@ def test_a_hook_cannot_suppress_a_failure_and_the_router_counts_it(client: Clien
     info = client.jobs.enqueue("app:refuse").wait(WAIT_S)
     assert (info.state, info.error) == ("failed", "ValueError: refused") and info.id in notes("suppressed")
     assert client.jobs.enqueue("app:describe").result(WAIT_S)["directory"] == os.getcwd()
-    shown = json.dumps(z_json("tasks"))
-    assert "app:refuse" in shown and "run_job" not in shown
+    for attempt in eventually():
+        shown = json.dumps(z_json("tasks"))
+        with attempt:
+            assert "app:refuse" in shown
+    assert "run_job" not in shown
 
 
 def test_a_deploy_whose_jobs_cannot_start_changes_nothing(client: Client) -> None:

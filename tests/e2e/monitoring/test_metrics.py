@@ -8,6 +8,7 @@ import pytest
 
 import zcluster
 from tests.e2e.judging import STEADY_MS
+from tests.polling import eventually
 from zcluster.metrics import serve
 from zcluster.metrics.collect import StatusSource
 
@@ -36,7 +37,10 @@ def test_counts_are_those_of_what_clients_did() -> None:
         assert before["operations_total put"] == 7
         assert before["operations_total increment"] == 1
         assert before["request_seconds_count write"] >= 8
-        assert before["tasks_total returned"] == before["function_runs_total builtins:pow"] == 40
+        for attempt in eventually():
+            with attempt:
+                tasks = totals(cluster)
+                assert tasks["tasks_total returned"] == tasks["function_runs_total builtins:pow"] == 40
         assert before["leader_changes_total"] == 1
 
         cluster.wait_leader().kill()

@@ -15,7 +15,7 @@ import zcluster
 from tests.e2e.cli.commands import in_process
 from tests.e2e.judging import STEADY_MS, both_engines
 from tests.e2e.node_programs import LOADING
-from tests.polling import Polling, until
+from tests.polling import Polling, eventually
 from zcluster.admin import lifecycle, loading
 from zcluster.admin.cluster import Cluster
 from zcluster.machines.kv.listings import INDEX_LAG_MAX
@@ -115,8 +115,9 @@ def test_sender_waits_while_its_checkpoint_is_loaded() -> None:
                 client.kv.put("k", bytes(200_000))
         cluster.checkpoint()
         cluster.scale(2)
-        until(lambda: transfers(cluster))
-        assert transfers(cluster) == [True]
+        for attempt in eventually():
+            with attempt:
+                assert transfers(cluster) == [True]
 
 
 @both_engines
@@ -134,5 +135,7 @@ def test_node_joins_a_gigabyte_under_writes_with_one_transfer() -> None:
                 assert "node_stuck" not in [problem["code"] for problem in cluster.status()["open_problem_details"]]
                 polling.pause()
             joined.result()
-        assert transfers(cluster) == [True]
+        for attempt in eventually():
+            with attempt:
+                assert transfers(cluster) == [True]
         assert cluster.verify(PATIENCE_S)["equal"]

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.polling import until
+from tests.polling import eventually, until
 from tests.skips import linux_only
 from zcluster import LocalCluster, platform
 from zcluster.release.starting import without_snapshot
@@ -69,7 +69,10 @@ def test_forks_are_like_the_processes_that_an_exec_starts() -> None:
         assert [psutil.Process(forked[name]).name() for name in NAMES] == [f"zc-{name}" for name in NAMES]
         assert psutil.Process(cluster.identity("supervisor").pid).name() == "zc-supervisor"
         assert len({system.read_environment(pid)["ZCLUSTER_RUN_ID"] for pid in forked.values()}) == 4
-        events = [event["event"] for event in cluster.events()]
+        for attempt in eventually():
+            with attempt:
+                events = [event["event"] for event in cluster.events()]
+                assert "replica_started" in events
         assert events.index("started") < events.index("replica_started")
         assert [event["process"] for event in cluster.events() if event["event"] == "started"] == START_ORDER
         before = {name: describe(forked[name]) for name in NAMES}

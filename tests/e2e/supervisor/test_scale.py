@@ -21,7 +21,7 @@ from tests.e2e.judging import STEADY_MS
 from tests.e2e.supervisor.conftest import kill_supervisor
 from tests.e2e.supervisor.scaling import assert_settled, names, when
 from tests.e2e.writers import Writer
-from tests.polling import until
+from tests.polling import eventually, until
 from zcluster import config
 from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster, Node
@@ -146,8 +146,9 @@ def test_leader_goes(cluster: zcluster.LocalCluster, writers: list[Writer]) -> N
     before = len(leaders(cluster))
     cluster.scale(1)
     assert_settled(cluster, 1)
-    until(lambda: leaders(cluster)[before:])
-    assert leaders(cluster)[before:] == ["n1"]
+    for attempt in eventually():
+        with attempt:
+            assert leaders(cluster)[before:] == ["n1"]
 
 
 def leaders(cluster: Cluster) -> list[str]:
@@ -267,7 +268,9 @@ def test_wiped_node_gets_new_replica_id(cluster: zcluster.LocalCluster, writers:
     assert status["quorum"] and node.name not in status["voters"]
     node.start()
     assert_settled(cluster, 3)
-    assert old not in cluster.status()["nodes"][0]["voters"]
+    for attempt in eventually():
+        with attempt:
+            assert old not in cluster.status()["nodes"][0]["voters"]
 
 
 @pytest.mark.slow
