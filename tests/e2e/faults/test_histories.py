@@ -205,9 +205,9 @@ def test_a_file_system_that_is_full(
                 for _ in range(2):
                     with no_room(place) if disk == "tmpfs" else fault(cluster, name, "enospc", "100"):
                         with cluster.connect() as client:
-                            while state(cluster, name)["role"] != "failed":
+                            while (found := state(cluster, name))["role"] != "failed":
                                 client.kv.put("bulk", bytes(20_000))
-                        assert "space" in str(state(cluster, name)["failure"])
+                        assert "space" in str(found["failure"])
                         traffic.wait_progress(5)
                     cluster.nodes[name].start()
                     cluster.wait("healthy", timeout=30)
