@@ -1,14 +1,24 @@
-"""A pytest plugin that keeps the tests sorted by cost: unit tests start no process, and a run ends with its times."""
+"""A pytest plugin that watches what tests cost: unit tests start no process, and a run ends with its dearest tests.
+
+A test's cost is the processor time of pytest's process and all its descendants, from set-up to teardown. So a shared
+fixture counts for the first test that uses it.
+"""
 
 from __future__ import annotations
 
 import multiprocessing.process
 import os
+import shlex
 import subprocess
+import sys
+import time
 from collections import Counter
+from contextlib import suppress
 
+import psutil
 import pytest
 
+from tests import reaper
 from zcluster import version
 
 STARTERS = (
@@ -18,30 +28,69 @@ STARTERS = (
     (subprocess.Popen, "__init__"),
     (multiprocessing.process.BaseProcess, "start"),
 )
-REPORT_FROM_SECONDS = 10
-seconds_by_directory: Counter[str] = Counter()
+UNIT = "tests/unit/"
+DEAREST_COUNT = 10
+BEGAN = pytest.StashKey[float]()
+seconds_by_test: Counter[str] = Counter()
+
+# Tests patch clocks and psutil, and some of those patches last until the teardown has ended.
+process_time = time.process_time
+Process = psutil.Process
 
 
 def refuse_process(*arguments, **keywords):
     pytest.fail("a test in tests/unit must not start a process; move it to tests/integration")
 
 
+def tree_seconds() -> float:
+    """Return the processor time that this process and its descendants, living or dead, have used so far."""
+    has_reaper = os.environ.get(reaper.VARIABLE) == str(os.getppid())
+    root = Process(os.getppid() if has_reaper else os.getpid())
+    seconds = 0.0
+    for process in [root, *root.children(recursive=True)]:
+        with suppress(psutil.Error):
+            times = process.cpu_times()
+            seconds += times.user + times.system + times.children_user + times.children_system
+    return seconds
+
+
+def used_seconds(item) -> float:
+    """Listing the processes takes longer than most unit tests do."""
+    return process_time() if item.nodeid.startswith(UNIT) else tree_seconds()
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(specs):
+    for spec in specs:
+        spec.python = shlex.join([sys.executable, reaper.__file__])
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
+    item.stash[BEGAN] = used_seconds(item)
     with pytest.MonkeyPatch.context() as patch:
-        if item.nodeid.startswith("tests/unit/"):
+        if item.nodeid.startswith(UNIT):
             patch.setattr(version, "read", lambda: version.__version__)  # in a clone it would start git
             for owner, name in STARTERS:
                 patch.setattr(owner, name, refuse_process)
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    report = yield
+    if call.when == "teardown":
+        report.processor_seconds = used_seconds(item) - item.stash[BEGAN]
+    return report
+
+
 def pytest_runtest_logreport(report):
-    seconds_by_directory["/".join(report.nodeid.partition("::")[0].split("/")[:2])] += report.duration
+    if hasattr(report, "processor_seconds"):
+        seconds_by_test[report.nodeid] = report.processor_seconds
 
 
 def pytest_terminal_summary(terminalreporter):
-    if seconds_by_directory.total() >= REPORT_FROM_SECONDS:
-        terminalreporter.section("seconds by directory, summed over parallel tests")
-        for directory, seconds in seconds_by_directory.most_common():
-            terminalreporter.line(f"{seconds:7.0f}  {directory}")
+    if seconds_by_test:
+        terminalreporter.section(f"the dearest tests, of {seconds_by_test.total():.0f} s of processor time")
+        for test, seconds in seconds_by_test.most_common(DEAREST_COUNT):
+            terminalreporter.line(f"{seconds:6.1f} s  {test}")
