@@ -18,15 +18,14 @@ from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
     "tests.costs",
-    "tests.depth",
     "tests.hangs",
     "tests.isolation",
     "tests.parallel",
-    "tests.quick",
+    "tests.sizes",
     "tests.skips",
     "tests.threads",
 ]
-collect_ignore = ["libraries"]  # unless it is named, as by `bin/test --libraries`
+collect_ignore = ["libraries", "static"]  # unless they are named, as by `bin/test --libraries` and `bin/check`
 
 # A shell's background jobs ignore SIGINT, and nohup ignores SIGHUP. The processes that tests signal would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -30,7 +30,7 @@ def seconds_max(config) -> float:
         return float(seconds)
     if os.environ.get("ZCLUSTER_TEST_POINTS") == "all":  # one test then repeats its work for each file operation
         return 10 * SECONDS_MAX
-    return QUICK_SECONDS_MAX if config.getoption("quick", False) else SECONDS_MAX
+    return QUICK_SECONDS_MAX if config.getoption("size", None) == "small" else SECONDS_MAX
 
 
 @pytest.hookimpl(wrapper=True)

@@ -70,8 +70,10 @@ def eventually(timeout_s: float = 60.0) -> Iterator[Attempt]:
                 assert caplog.messages == ["the router was replaced"]
 
     Logs, events and the status are written by other threads and processes, so they may lag behind the event that a
-    test has waited for. Read them inside the block, and do nothing else there. Any error but a failed assertion ends
-    the test at once. Where a call promises a state on its return, use a plain assertion.
+    test has waited for. Read them inside the loop, and do nothing else there. Any error but a failed assertion ends
+    the test at once. A helper that asserts a command's exit code therefore belongs before the `with`.
+
+    Where a call promises a state on its return, use a plain assertion.
     """
     polling = Polling(timeout_s)
     while True:

@@ -7,7 +7,7 @@
     frames      the stack, and the frames of tracebacks, generators and coroutines
     private     another library's private modules and names, also as strings
 
-forbidden.py has what no module may do. Some modules may do these things: tests/unit/test_guessing.py lists them.
+forbidden.py has what no module may do. Some modules may do these things: tests/static/test_guessing.py lists them.
 No types are inferred, so a private attribute of an unknown object passes if zcluster defines the same name.
 """
 

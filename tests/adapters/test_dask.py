@@ -15,7 +15,7 @@ from tests.adapters.conftest import forked_dask_workers, missing
 from tests.adapters.job_promises import PATIENCE_S
 from tests.polling import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(missing("dask")), reason=missing("dask") or "")]
+pytestmark = pytest.mark.skipif(bool(missing("dask")), reason=missing("dask") or "")
 
 ONE_WORKER = "import zcluster.adapters.dask\nzcluster.adapters.dask.LOOPBACK_CLUSTER['n_workers'] = 1\n"
 SAMPLE = ("arguments_outlive", "joblib_state", "set_up_own", "set_up_numpy", "output_of", "globals_identity")

@@ -17,7 +17,7 @@ from tests.polling import until
 from zcluster.adapters import job_store
 from zcluster.jobs import hooks
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(missing("dask")), reason=missing("dask") or "")]
+pytestmark = pytest.mark.skipif(bool(missing("dask")), reason=missing("dask") or "")
 
 MODULE = """
 import os, sqlite3, time

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.adapters.mounted_gateway import hold_back_watches, mounted
 from tests.depth import SEED, deep
 from tests.e2e.gateway.calling import needs_gateway, with_data
 from tests.e2e.gateway.histories import check_applied_once
 from zcluster.gateway import tokens
 
-pytestmark = [pytest.mark.slow, needs_gateway]
+pytestmark = needs_gateway
 
 
 def test_etcd_applies_once_and_resumes_inside_a_transaction(connect):

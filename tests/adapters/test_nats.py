@@ -24,7 +24,7 @@ from tests.adapters.stream_promises import PATIENCE_S, fresh_stream, offsets
 from tests.polling import until
 from zcluster.adapters.nats.address import parse
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(missing("nats")), reason=missing("nats") or "")]
+pytestmark = pytest.mark.skipif(bool(missing("nats")), reason=missing("nats") or "")
 
 
 @pytest.fixture(scope="module")
@@ -118,6 +118,7 @@ def test_jobs_get_the_streams_of_their_runner(client: zcluster.Client) -> None:
         assert client.jobs.enqueue(append_in_a_job, stream.name).result(PATIENCE_S) == 1
 
 
+@pytest.mark.medium
 def test_message_deleted_from_the_middle_is_reported(client: zcluster.Client, servers: NatsServers) -> None:
     stream = fresh_stream(client, 4)
     assert servers.request(f"$JS.API.STREAM.MSG.DELETE.zcluster-{stream.name}", {"seq": 2})["success"]
@@ -153,6 +154,7 @@ def test_limits_of_the_server_are_clear_errors(client: zcluster.Client) -> None:
     assert len(stream.fetch(timeout=PATIENCE_S).records) < 60
 
 
+@pytest.mark.medium
 def test_append_whose_answer_is_lost_is_stored_once(cluster: Path, servers: NatsServers) -> None:
     with (
         Relay(servers.ports[0]) as relay,

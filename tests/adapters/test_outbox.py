@@ -34,7 +34,7 @@ from zcluster.jobs.values import shown_arguments
 from zcluster.testing import jobs_under_test
 
 MISSING = missing("postgres")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(MISSING is not None, reason=str(MISSING))]
+pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))
 if MISSING is None:
     import psycopg
 
@@ -201,6 +201,7 @@ def test_an_empty_poll_takes_no_turn(client, connection, schema):
     assert client.jobs.list() == []
 
 
+@pytest.mark.medium
 def test_serializable_transactions_do_not_conflict_through_the_outbox(postgres, schema):
     option = "options=-cdefault_transaction_isolation%3Dserializable"
     postgres.execute(f"create table {schema} as select 1 as stock")
@@ -426,6 +427,7 @@ def test_schema_1_refuses_a_connection_until_its_owner_has_upgraded_it(postgres,
 
 
 # -- backups ----------------------------------------------------------------------------------------------------------
+@pytest.mark.medium
 def test_a_backup_takes_committed_jobs_to_any_backend(postgres, schema, connection, jobs, tmp_path):
     jobs.enqueue(ship, "collected")
     connection.commit()
@@ -520,6 +522,7 @@ def drainer(kv):
 
 
 @pytest.mark.parametrize("seed", range(deep(2)))
+@pytest.mark.medium
 def test_jobs_match_the_rows_of_their_transactions(postgres, client, schema, seed, monkeypatch):
     """The oracle is a table of the application. Plain jobs are deleted on sight, so that a second copy would show."""
     random = Random(f"{SEED} {seed}")

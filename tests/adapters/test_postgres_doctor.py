@@ -19,8 +19,6 @@ from zcluster.cli import doctor
 from zcluster.system import deployments
 from zcluster.system.shared_data import Addresses, write_addresses
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def spec():

@@ -24,8 +24,6 @@ from zcluster.base import wire
 from zcluster.coordination import steps
 from zcluster.jobs.calls import enqueueing
 
-pytestmark = pytest.mark.slow
-
 WRITERS = 4
 WITHOUT_WAITING = "&options=-c%20synchronous_commit%3Dlocal"
 CHANCE_S = 0.3

@@ -8,8 +8,6 @@ import zcluster
 from tests.e2e.manual.pages import ROOT, programs, run
 from zcluster.admin import lifecycle
 
-pytestmark = pytest.mark.slow
-
 PROGRAMS = {
     **programs("docs/store.md"),
     **programs("docs/coordination.md"),

@@ -31,7 +31,7 @@ from zcluster.streams.groups import letters
 from zcluster.streams.records import NewRecords
 
 MISSING = missing("postgres")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(MISSING is not None, reason=str(MISSING))]
+pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,6 @@ from tests.adapters.postgres_sample import LONG_KEY, SCHEMA, host_client, sample
 from tests.adapters.postgres_server import new_schema
 from zcluster.objects import Replicated
 
-pytestmark = pytest.mark.slow
 VERSIONS = [1, 2]
 
 

@@ -152,7 +152,6 @@ def write_at_random(client, name):
     return told
 
 
-@pytest.mark.slow
 def test_each_answer_is_true_while_shared_commits_are_cancelled_and_killed():
     require("postgres")
     with PostgreSQL(fsync=True, commit_delay=15_000, commit_siblings=0) as server, ExitStack() as stack:

@@ -19,8 +19,6 @@ from tests.e2e.conftest import private_home  # noqa: F401
 from tests.e2e.releases import Installation, Release
 from tests.polling import until
 
-pytestmark = pytest.mark.slow
-
 RELEASE = Release("0.7.0", "3f4cc175", "")
 OWNER = "keeper"
 HOLD = """

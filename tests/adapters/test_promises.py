@@ -19,6 +19,8 @@ from tests.adapters import (  # noqa: F401  (they add to PROMISES)
 from tests.adapters.promises import JOBS, POOLS, PROMISES, STORES, STREAMS, Promise, table
 from tests.polling import until
 
+pytestmark = pytest.mark.medium
+
 CASES = sorted(((backend, promise) for promise in PROMISES for backend in promise.backends), key=lambda case: case[0])
 
 
@@ -35,6 +37,7 @@ def case(backend: str, promise: Promise) -> Any:
 
 
 @pytest.mark.parametrize(("backend", "promise"), [case(*each) for each in CASES])
+@pytest.mark.medium(guide="adapters.md")
 def test_backend_keeps_promise(backend: str, promise: Promise, connect: Callable[[str], zcluster.Client]) -> None:
     client = connect(backend)
     if backend in promise.refused:

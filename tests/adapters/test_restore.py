@@ -28,7 +28,7 @@ from zcluster.streams.groups import letters
 from zcluster.streams.records import NewRecords
 
 MISSING = missing("etcd") or missing("nats")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(MISSING is not None, reason=str(MISSING))]
+pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))
 
 
 @pytest.fixture(scope="module")
@@ -144,6 +144,7 @@ USES = {
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
+@pytest.mark.medium
 def test_a_target_that_has_been_used_is_not_rolled_back(old, target, backup, is_finished):
     for number in range(200):
         old.kv.put(f"key/{number:03}", b"older")
@@ -263,6 +264,7 @@ def test_a_stream_is_not_held_in_memory(old, target, backup):
         tracemalloc.stop()
 
 
+@pytest.mark.medium(guide="etcd-and-nats.md")
 def test_jobs_messages_objects_and_coordination_go_on(old, target, backup):
     new = target.client
     with old.kv.pipeline() as pipeline:  # so that revisions fall in the move
@@ -378,6 +380,7 @@ def test_a_user_needs_permissions_only_for_the_keys_of_the_backup(old, backup, t
 
 
 @needs_gateway
+@pytest.mark.medium
 def test_a_token_works_and_a_repeated_request_gets_its_first_answer(old, target, backup):
     operations = [{"op": "put", "key": name, "value": name} for name in "ab"]
     request = ("POST", "/transactions", {"then": [*operations, {"op": "increment", "key": "count"}]})

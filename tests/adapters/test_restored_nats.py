@@ -16,7 +16,7 @@ from tests.adapters.conftest import missing
 from tests.adapters.nats_servers import NatsServers
 from zcluster.objects import Replicated
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(missing("nats")), reason=missing("nats") or "")]
+pytestmark = pytest.mark.skipif(bool(missing("nats")), reason=missing("nats") or "")
 
 
 class Scene:

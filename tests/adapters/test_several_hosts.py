@@ -11,7 +11,7 @@ from tests.adapters.conftest import require
 from tests.adapters.hosts import missing_namespaces, run_isolated
 from tests.skips import linux_only
 
-pytestmark = [pytest.mark.slow, linux_only("network namespaces")]
+pytestmark = linux_only("network namespaces")
 
 
 def walk(module, directory):

@@ -29,7 +29,7 @@ from zcluster.jobs.workflow import outages
 from zcluster.system.shared_data import RESTORE_KEY, Addresses
 
 MISSING = missing("etcd") or missing("nats")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(MISSING), reason=MISSING or "")]
+pytestmark = pytest.mark.skipif(bool(MISSING), reason=MISSING or "")
 
 
 class Servers(NamedTuple):

@@ -38,7 +38,6 @@ def test_sample_of_all_single_faults_is_detected(name: str) -> None:
 
 
 @pytest.mark.shows(mistake="damage is taken for a torn tail")
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["checkpoints", "truncations", "installs", "stops"])
 @pytest.mark.deep(keep=["installs"])
 def test_every_fault_of_log_and_checkpoints_is_detected(name: str) -> None:
@@ -62,7 +61,6 @@ def test_every_fault_of_identity_is_refused() -> None:
     assert verdicts.total() > 700
 
 
-@pytest.mark.slow
 def test_no_fault_of_proof_costs_anything() -> None:
     life, disk = record("stops", "fsync")
     path = WAL / WATERMARK
@@ -80,7 +78,6 @@ def test_checkpoint_in_place_of_another_is_not_taken_for_it() -> None:
     assert verdict(life, swapped) == "reported"
 
 
-@pytest.mark.slow
 def test_crash_at_any_point_of_repair_comes_to_same() -> None:
     """In every state that a crash may leave of the repair itself, for each way in which a log may be broken."""
     _, disk = record("truncations", "fsync")

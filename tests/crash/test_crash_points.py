@@ -8,7 +8,7 @@
     stubborn      a second crash, anywhere during the recovery, changes nothing in all this
     alive         the log goes on: what is acknowledged after the recovery survives the next power cut
 
-The quick gate walks a narrow part of the space; the tests marked slow a wide one; `bin/crash-walk` all of it.
+These tests walk samples of the space, and `bin/crash-walk` all of it.
 """
 
 from __future__ import annotations
@@ -34,25 +34,22 @@ def assert_good(tally: Tally, at_least: int) -> None:
 
 
 @pytest.mark.shows(mistake="a torn tail is taken for damage")
-@pytest.mark.parametrize(
-    "name", ["group commit", pytest.param("truncations", marks=pytest.mark.slow), "votes", "incarnations"]
-)
+@pytest.mark.parametrize("name", ["group commit", "truncations", "votes", "incarnations"])
 def test_sample_of_all_crash_states_recovers(name: str) -> None:
     assert_good(walk(name, "fsync", NARROW, limit=60, inner=20, onward=10), 30)
 
 
+@pytest.mark.small(guide="faults.md")
 def test_sample_of_crash_states_during_background_syncs_recovers() -> None:
     assert_good(walk("group commit", "buffered", NARROW, limit=60, inner=20, onward=10), 30)
 
 
 @pytest.mark.shows(mistake="snapshot and applied index are not atomic")
-@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_every_crash_state_recovers_to_what_was_acknowledged(name: str) -> None:
     assert_good(walk(name, "fsync", WIDE, limit=STATES_MAX, inner=10, onward=10), 100)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("durability", ["buffered", "interval:20", "none"])
 @pytest.mark.parametrize("name", WORKLOADS)
 @pytest.mark.deep(keep=["busy-buffered", "busy-interval:20", "checkpoints-none", "installs-interval:20", "votes-none"])

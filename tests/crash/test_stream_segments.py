@@ -9,7 +9,6 @@ from tests.crash.walk import INNER
 from tests.depth import deep
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("durability", ["fsync", "buffered", "none"])
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 @pytest.mark.parametrize("name", STREAM_WORKLOADS)

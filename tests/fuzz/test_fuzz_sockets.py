@@ -153,7 +153,6 @@ clients_say = st.tuples(st.just("client"), st.one_of(formed_by_clients, messages
 workers_say = st.tuples(st.just("worker"), st.one_of(formed_by_workers, messages(FROM_WORKERS)), parts)
 
 
-@pytest.mark.slow
 @given(st.lists(st.one_of(clients_say, workers_say), max_size=12))
 @effort(200)
 def test_the_router_serves_on_whatever_it_hears(bench: Wire, story: list[tuple[str, bytes, list[bytes]]]) -> None:

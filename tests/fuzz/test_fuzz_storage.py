@@ -82,7 +82,6 @@ def segment_of(payloads: list[bytes], header: SegmentHeader) -> bytes:
     return data
 
 
-@pytest.mark.slow
 @given(st.lists(payloads, min_size=1, max_size=4), st.integers(0, 3), st.integers(0, 9), st.integers(0, 9))
 @effort(300)
 def test_a_well_signed_log_of_nonsense_is_read_or_refused_by_name(
@@ -108,7 +107,6 @@ def test_a_well_signed_log_of_nonsense_is_read_or_refused_by_name(
     assert peak < 4 << 20
 
 
-@pytest.mark.slow
 @given(st.data())
 @effort(150)
 def test_damage_to_a_log_is_never_accepted(data: st.DataObject) -> None:
@@ -125,7 +123,6 @@ def test_damage_to_a_log_is_never_accepted(data: st.DataObject) -> None:
     assert len(found.entries) == 29 or found.repair
 
 
-@pytest.mark.slow
 @given(st.one_of(st.binary(max_size=80), st.data()))
 @effort(200)
 def test_a_proof_that_is_not_ours_says_nothing(source: bytes | st.DataObject) -> None:
@@ -176,7 +173,6 @@ blocks = st.lists(st.tuples(lengths, st.one_of(st.binary(max_size=20), encoded))
 footers = st.one_of(st.none(), st.none(), st.tuples(st.integers(0, 3), st.sampled_from([0, 5, (1 << 64) - 1])))
 
 
-@pytest.mark.slow
 @given(heads, blocks, footers, st.sampled_from([b"", b"", b"x"]))
 @effort(300)
 def test_a_well_signed_checkpoint_of_nonsense_is_read_or_refused_by_name(

@@ -13,7 +13,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tomllib
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -21,7 +20,8 @@ import pytest
 
 import zcluster
 from tests.bin_scripts import ROOT, load_script
-from tests.quick import CHOSEN
+
+pytestmark = pytest.mark.medium
 
 SIZES = ROOT / "bin" / "checks" / "sizes.py"
 FORBIDDEN = ROOT / "bin" / "checks" / "forbidden.py"
@@ -109,20 +109,25 @@ def test_help_of_the_tests_needs_no_set_up_and_lists_every_setting(tmp_path: Pat
 
 
 CI_STAGES = {
-    "newcomer": "newcomer --passed=*",
-    "portable": "test --portable hidden",
-    "downloads": "test --libraries --collect-only*",
+    "newcomer": "newcomer",
     "static": "check --no-tests",
-    "bytecode": "test --collect-only*",
-    "docs": "docs",
-    "libraries": "test --libraries fail",
-    "newest": "check-packages wheel git uv",
-    "computing": "test tests/sim tests/crash tests/unit * --repeat-unit fail",
-    "differential": "differential --quick --conda",
-    "released": "released-programs --quick",
-    "rest": "test --ignore=tests/sim --ignore=tests/crash --ignore=tests/unit * fail",
+    "bytecode": "test --size=medium --collect-only*",
+    "newest": "check-packages wheel",
+    "released": "released-programs --probes",
+    "computing": "test --size=medium tests/sim tests/crash tests/unit * fail",
+    "rest": "test --size=medium --ignore=tests/sim --ignore=tests/crash --ignore=tests/unit * fail",
 }
 """A pattern for each stage's call, as the stand-ins of `run_ci` note it."""
+ALL_STAGES = {name: call.replace("medium", "large") for name, call in CI_STAGES.items()} | {
+    "newest": "check-packages wheel git uv",
+    "released": "released-programs --quick",
+    "downloads": "test --libraries --collect-only*",
+    "docs": "docs",
+    "libraries": "test --libraries fail",
+    "python": "newcomer --size=medium tests/e2e *",
+    "portable": "test --portable --size=medium tests/e2e * hidden",
+    "differential": "differential --quick --conda",
+}
 STAND_IN = """
 call=$(echo "${0##*/}" "$@" $HIDDEN $ZCLUSTER_TEST_SKIPS)
 echo "$call" >>calls
@@ -150,21 +155,31 @@ def run_ci(root: Path, *arguments: str, failing: str = "") -> tuple[int, list[st
     return done.returncode, done.stdout.splitlines(), (root / "calls").read_text().splitlines()
 
 
-@pytest.mark.parametrize("failing", ["none", *CI_STAGES])
-def test_ci_runs_and_times_every_stage_and_fails_with_any(tmp_path: Path, failing: str) -> None:
-    code, lines, calls = run_ci(tmp_path, failing=CI_STAGES.get(failing, ""))
-    order = [name for call in calls for name, pattern in CI_STAGES.items() if fnmatch(call, pattern)]
-    assert sorted(order) == sorted(CI_STAGES) == sorted(re.findall(r"stage_(\w+)\(", (ROOT / ".ci/run").read_text()))
+@pytest.mark.parametrize(
+    ("options", "failing"),
+    [*(("", name) for name in ["none", *CI_STAGES]), *(("--all", name) for name in ["none", *ALL_STAGES])],
+)
+def test_ci_runs_and_times_every_stage_and_fails_with_any(tmp_path: Path, options: str, failing: str) -> None:
+    stages = ALL_STAGES if options else CI_STAGES
+    code, lines, calls = run_ci(tmp_path, *options.split(), failing=stages.get(failing, ""))
+    order = [name for call in calls for name, pattern in stages.items() if fnmatch(call, pattern)]
+    assert sorted(order) == sorted(stages) and len(calls) == len(stages)
+    assert sorted(ALL_STAGES) == sorted(re.findall(r"stage_(\w+)\(", (ROOT / ".ci/run").read_text()))
     assert order.index("newcomer") < order.index("computing") < order.index("rest")
     verdicts = dict(re.findall(r"^(\w+) +(ok|FAILED) +\d+ s", "\n".join(lines), re.MULTILINE))
-    assert verdicts == {name: "FAILED" if name == failing else "ok" for name in CI_STAGES}
+    assert verdicts == {name: "FAILED" if name == failing else "ok" for name in stages}
     endings = {"none": (0, "1 passed in 1s"), "rest": (3, "1 failed in 1s")}
     assert (code, lines[-1]) == endings.get(failing, (1, f".ci/run: failed: {failing}; see the lines above"))
 
 
 @pytest.mark.parametrize(
     ("arguments", "call"),
-    [("docs", "docs"), ("libraries -k x", "test --libraries -k x fail"), ("-k x", "test -k x fail")],
+    [
+        ("docs", "docs"),
+        ("libraries -k x", "test --libraries -k x fail"),
+        ("--all newest", "check-packages wheel git uv"),
+        ("-k x", "test -k x fail"),
+    ],
 )
 def test_ci_runs_one_stage_or_chosen_tests(tmp_path: Path, arguments: str, call: str) -> None:
     assert run_ci(tmp_path, *arguments.split(), failing="*") == (3, ["1 failed in 1s"], [call])
@@ -219,56 +234,52 @@ def test_the_libraries_say_how_to_get_micromamba(tmp_path: Path, monkeypatch: py
         script.install_libraries()
 
 
-def test_a_second_run_has_exactly_the_tests_that_did_not_pass(tmp_path: Path) -> None:
-    (tmp_path / "test_planted.py").write_text(
-        "import pytest\n"
-        "@pytest.fixture\ndef broken_teardown(): yield; assert False\n"
-        "def test_passes(): pass\n"
-        "def test_fails(): assert False\n"
-        "def test_skips(): pytest.skip()\n"
-        "def test_fails_late(broken_teardown): pass\n"
-    )
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "tests.quick", "-p", "no:cacheprovider", "-q", "--passed=passed"]
-    subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, check=False)
-    listed = subprocess.check_output([*command, "--collect-only"], cwd=tmp_path, env=environment, text=True)
-    assert re.findall(r"::(\w+)", listed) == ["test_fails", "test_skips", "test_fails_late"]
-
-
 @pytest.mark.parametrize(
-    ("arguments", "kind", "has_static_checks"),
+    ("arguments", "kind", "size"),
     [
-        ([], "--test", False),
-        (["--passed=file"], "--test", False),
-        (["--portable"], "--dev", False),
-        (["--computing", "--passed=file"], "--dev", False),
-        (["--all", "--passed=file"], "--dev", True),
+        ("", "--test", "small"),
+        ("--delays", "--test", "small"),
+        ("--portable", "--dev", "small"),
+        ("--size=medium", "--dev", "medium"),
+        ("tests/e2e/cli", "--dev", None),
+        ("--computing", "--dev", None),
+        ("--all", "--dev", None),
     ],
 )
 def test_only_the_plain_run_does_without_the_development_tools(
-    tmp_path: Path, arguments: list[str], kind: str, has_static_checks: bool
+    tmp_path: Path, arguments: str, kind: str, size: str | None
 ) -> None:
-    (tmp_path / "bin").mkdir()
-    script = shutil.copy(ROOT / "bin" / "test", tmp_path / "bin")
-    (tmp_path / "bin" / "setup-venv").write_text("import sys; sys.stderr.write(sys.argv[1]); print('/bin/echo')")
-    (tmp_path / "bin" / "check").write_text("print('static checks')")
-    done = subprocess.run([sys.executable, script, *arguments], capture_output=True, text=True, check=True)
-    assert done.stderr == kind
-    assert ("static checks" in done.stdout) == has_static_checks
-    assert ("--quick" in done.stdout) == {"--all", "--computing"}.isdisjoint(arguments)
-    assert ("tests/sim" in done.stdout) == ("--computing" in arguments)
+    done = run_bin_test(tmp_path, 'echo "$@"', *arguments.split())
+    assert (done.returncode, done.stderr) == (0, kind)
+    assert ("static checks" in done.stdout) == (arguments == "--all")
+    assert re.findall(r"--size=(\w+)", done.stdout) == ([size] if size else [])
+    assert ("tests/sim" in done.stdout) == (arguments == "--computing")
+
+
+def run_bin_test(root: Path, python: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run a copy of bin/test, for which the shell's commands in `python` stand in for pytest."""
+    (root / "bin").mkdir(exist_ok=True)
+    script = shutil.copy(ROOT / "bin" / "test", root / "bin")
+    (root / "python").write_text(f"#!/bin/sh\n{python}\n")
+    (root / "python").chmod(0o755)
+    (root / "bin" / "setup-venv").write_text(f"import sys; sys.stderr.write(sys.argv[1]); print('{root}/python')")
+    (root / "bin" / "check").write_text("print('static checks')")
+    return subprocess.run([sys.executable, script, *arguments], capture_output=True, text=True, check=False)
+
+
+def test_the_output_of_the_last_failure_is_kept_and_nothing_is_repeated(tmp_path: Path) -> None:
+    kept = tmp_path / "build" / "last-failure.log"
+    for name in ("first", "second"):
+        done = run_bin_test(tmp_path, f"echo {name} failure; echo stacks >&2; exit 1")
+        assert done.returncode == 1
+        assert done.stdout == f"{name} failure\nstacks\nbin/test: failed; the output is kept in {kept}\n"
+    assert run_bin_test(tmp_path, "echo passed").stdout == "passed\n"
+    assert kept.read_text() == "second failure\nstacks\n"
 
 
 def test_pytest_leaves_the_assertions_of_zcluster_as_they_are() -> None:
     assert "@pytest_ar" in globals()
     assert "@pytest_ar" not in vars(importlib.import_module("zcluster.sim.world"))
-
-
-def test_the_quick_run_has_an_end_to_end_test_for_every_guide() -> None:
-    guides = (ROOT / "docs" / "README.md").read_text().partition("## Guides")[2].partition("\n## ")[0]
-    pages = set(re.findall(r"^\| \[.*?\]\((?:\w+/)?([\w-]+\.md)\)", guides, re.MULTILINE))
-    assert pages <= set(CHOSEN) <= {page.name for page in ROOT.glob("docs/**/*.md")}
-    assert len(pages) > 20
 
 
 @pytest.mark.parametrize(
@@ -293,17 +304,21 @@ def test_skips_fail_a_run_that_forbids_them(tmp_path: Path, source: str, code: i
     assert done.returncode == code, done.stdout
 
 
-def test_leftover_processes_of_a_test_run_are_found_and_killed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_leftover_processes_of_a_test_run_are_found_and_killed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     script = load_script("test")
     script.LEFTOVER_GRACE_SECONDS = 0.0
+    log = tmp_path / "log"
     environment = os.environ | {script.MARK: "planted"}
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE, env=environment)
     try:
-        assert script.kill_leftovers("another") == 0
-        assert script.kill_leftovers("planted") == 1
+        assert script.kill_leftovers("another", log) == 0
+        assert script.kill_leftovers("planted", log) == 1
         assert child.wait(timeout=10) == -9
         assert f"left running: {child.pid}" in capsys.readouterr().out
-        assert script.kill_leftovers("planted") == 0
+        assert f"left running: {child.pid}" in log.read_text()
+        assert script.kill_leftovers("planted", log) == 0
     finally:
         child.kill()
         child.wait()
@@ -324,16 +339,3 @@ def test_examples_in_docstrings_are_true() -> None:
         if ">>>" in inspect.getsource(module) and doctest.testmod(module).failed:  # searching a module takes long
             failed.append(found.name)
     assert not failed
-
-
-def test_every_module_that_calls_itself_pure_is_held_to_it() -> None:
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    (held,) = [c["source_modules"] for c in contracts if c["name"].startswith("pure modules")]
-    loose = []
-    for path in sorted((ROOT / "zcluster").rglob("*.py")):
-        name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        opening = re.match(r'"""(.*?)"""', path.read_text(), re.DOTALL)
-        said = opening and re.search(r"(?:^|[.;] )(?:[Pp]ure|PURE)[.:;]", opening[1])
-        if said and path.name != "__init__.py" and not any(f"{name}.".startswith(f"{one}.") for one in held):
-            loose.append(name)
-    assert loose == ["zcluster.chaos.schedule"], "which makes its own seeded generator, and nothing else"

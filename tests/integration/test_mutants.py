@@ -13,6 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.depth import DEPTH, SEED, deep
+from tests.sizes import size_of_folder
+
+pytestmark = pytest.mark.medium
 
 ROOT = Path(__file__).parent.parent.parent
 MUTANTS = [
@@ -35,7 +38,20 @@ def test_each_changes_one_place_of_the_code_as_it_is() -> None:
     assert len(done.stdout.splitlines()) == len(MUTANTS)
 
 
-@pytest.mark.slow
+def collected(*arguments: str) -> set[str]:
+    command = [sys.executable, "-m", "pytest", "--collect-only", *arguments]
+    listing = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"ZCLUSTER_TEST_DEPTH": "1"}, text=True)
+    return {line for line in listing.splitlines() if "::" in line}
+
+
+def test_ci_runs_the_tests_that_mutants_name() -> None:
+    """CI runs the folders that have a size of their own whole."""
+    named = {test for mutant in MUTANTS for test in mutant["tests"] if size_of_folder(test) == "large"}
+    tests = collected(*named)
+    assert len(tests) >= len(named)
+    assert tests - collected("--size=medium", *named) == set(), "mark these tests `medium`"
+
+
 def test_a_sample_is_caught() -> None:
     """The default run draws among the mutants that a single unit test catches, and a deep run among all."""
     cheap = [mutant for mutant in MUTANTS if all(re.match(r"tests/unit/.*::", test) for test in mutant["tests"])]

@@ -1,4 +1,4 @@
-"""Record the shapes of all that travels between processes, which tests/unit/test_protocols.py compares with the source.
+"""Record the shapes of all that travels between processes. tests/static/test_protocols.py compares them.
 
 A protocol whose shapes have changed is recorded only if its number has changed too, or if --keep-number names it.
 """

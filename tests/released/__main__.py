@@ -1,7 +1,8 @@
 """Run the programs of a release on the current code, and fail if a result differs.
 
     bin/released-programs                          the previous release
-    bin/released-programs --quick                  as in CI: without the programs that the working tree's tests also run
+    bin/released-programs --probes                 only the probes, as in .ci/run
+    bin/released-programs --quick                  without the programs that the working tree's tests also run
     bin/released-programs 0.5.0                    another release of docs/upgrading.md, or any commit
     bin/released-programs 0.5.0 --code 32a88979    on the code of this release or commit, with its list of corrections
     bin/released-programs --only tasks --keep      one part; keep its directory, in which the printed command repeats it
@@ -36,6 +37,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("release", nargs="?", default=listed_releases()[1].number)
     parser.add_argument("--code", metavar="COMMIT", help="instead of the working tree")
     parser.add_argument("--only", nargs="+", default=[], metavar="PART")
+    parser.add_argument("--probes", action="store_true", help="leave out the release's own programs")
     parser.add_argument("--quick", action="store_true", help="leave out the parts whose `sources` are unchanged")
     parser.add_argument("--keep", action="store_true", help="do not remove the directory in build/released")
     return parser.parse_args()
@@ -97,6 +99,8 @@ def main() -> int:
         release = export_tree(options.release, directory / "release")
         code = export_tree(options.code, directory / "code") if options.code else ROOT
         parts = choose(parts_of(release), options.only)
+        if options.probes:
+            parts = [part for part in parts if not isinstance(part, Suite)]
         if options.quick:
             parts = without_unchanged(parts, release, code)
         corrected = corrections.read(code, options.release)

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.released import workspace
 from tests.released.parts import SUITES, parts_of
-
-pytestmark = pytest.mark.slow
 
 SUITE = """
 [sums]

@@ -85,6 +85,7 @@ def build(release: Path, code: Path, mixed: Path) -> Workspace:
                 shutil.copy(source, target)
     (mixed / "bin" / "setup-venv").write_text("")  # bin/zcluster calls it, and it would replace the environment
     _remove_warm_ups(mixed)
+    _declare_slow_marker(mixed)
     _clone_environment(mixed)
     return Workspace(release, mixed)
 
@@ -93,6 +94,12 @@ def _remove_warm_ups(tree: Path) -> None:
     """Up to 0.8.0, the manual's tests shorten its benchmarks so that one slow request of a warm-up makes them fail."""
     for path in tree.glob("tests/e2e/**/test_readme.py"):
         path.write_bytes(path.read_bytes().replace(b"--duration 300ms --warmup 100ms", b"--duration 300ms --warmup 0"))
+
+
+def _declare_slow_marker(tree: Path) -> None:
+    """Up to 0.9.0, tests have the marker `slow`, and pytest refuses one that is not declared."""
+    for path in tree.glob("pyproject.toml"):
+        path.write_text(path.read_text().replace("\nmarkers = [", '\nmarkers = ["slow",'))
 
 
 def _clone_environment(tree: Path) -> None:

@@ -77,7 +77,6 @@ def read(promises: CustomPromises, level: int = wire.LINEARIZABLE) -> Any:
 # -- the documented example -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_documented_example() -> None:
     section = DOCUMENT.read_text().split("## A machine of your own")[1].split("\n## ")[0]
     right, wrong = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
@@ -129,7 +128,6 @@ class Once(Tickets):
         return 0 if wrong else super().apply(op)
 
 
-@pytest.mark.slow
 def test_unrepeatable_failure_is_nondeterminism() -> None:
     chance = Workload(machine=lambda: PlainMachine(Once), model=Tickets, write=take)
     proof = prove(chance, seeds=3, nodes=3, faults=())

@@ -97,7 +97,6 @@ def test_replaced_disk_keeps_its_id_out(checkers: Checkers) -> None:
 # -- whole runs -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_members_change_under_faults() -> None:
     changes = answered = 0
     for seed in range(1, 7):
@@ -110,7 +109,6 @@ def test_members_change_under_faults() -> None:
     assert answered > 20
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", [Raft, Paxos])
 @pytest.mark.parametrize("first", range(3000, 3000 + deep(8), 4))
 @pytest.mark.deep(keep=["3004-Raft", "3004-Paxos"])
@@ -157,7 +155,6 @@ def test_removed_replica_disturbs_nobody(engine: type[Raft] | type[Paxos], accep
     assert outcome.elections == 1
 
 
-@pytest.mark.slow
 def test_wiped_node_returns_under_new_id() -> None:
     run = Run(Case(seed=5, nodes=3, groups=(), span=3_000 * MS))
     run.world.at(START + 1_000 * MS, run.operator.replace, Random(2))

@@ -172,17 +172,7 @@ TABLE: dict[str, dict[str, Any]] = {
 }
 
 
-FAST = ("one client", "many clients", "restarts, many clients", *list(TABLE)[-2:])
-
-
-@pytest.mark.parametrize(
-    ("name", "seed"),
-    [
-        pytest.param(name, seed, marks=[] if name in FAST and seed == 1 else [pytest.mark.slow])
-        for name in TABLE
-        for seed in range(1, 1 + deep(1))
-    ],
-)
+@pytest.mark.parametrize(("name", "seed"), [(name, seed) for name in TABLE for seed in range(1, 1 + deep(1))])
 def test_generic(name: str, seed: int) -> None:
     play(seed=seed, **TABLE[name])
 

@@ -440,7 +440,7 @@ class SnapshotLab(Lab):
             self.compact_all()
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3))])
+@pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.mark.parametrize(
     ("harm", "unreliable"),
     [(None, False), ("disconnect", False), ("disconnect", True), ("crash", False), ("crash", True)],

@@ -36,7 +36,6 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
         assert outcome.operations > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 1000 + deep(16), 8))
 @pytest.mark.deep
 def test_many_seeds_break_no_promise(first: int) -> None:

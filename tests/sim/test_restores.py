@@ -52,7 +52,6 @@ def holds(run: Run) -> Outcome:
 # -- whole runs -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", CORES)
 @pytest.mark.parametrize("first", (1, 40))
 @pytest.mark.deep(keep=["1-raft", "40-paxos"])
@@ -64,7 +63,6 @@ def test_clusters_are_restored_under_faults(engine: Engine, first: int) -> None:
     assert restores >= 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", CORES)
 @pytest.mark.parametrize("first", range(5000, 5000 + deep(20), 10))
 @pytest.mark.deep
@@ -105,7 +103,6 @@ def test_recovery_from_one_node(engine: Engine) -> None:
     assert run.checkers.applied_log.begin >= before.highest - 5, "in a calm world a follower is not far behind"
 
 
-@pytest.mark.slow
 def test_restore_with_other_engine_and_size() -> None:
     seen: set[tuple[str, int]] = set()
     for dice in (1, 2, 3):
@@ -196,7 +193,6 @@ def test_a_backup_is_not_begun_twice_at_a_time() -> None:
     assert run.archive._attempt is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keep", ["nothing", "random", "all"])
 def test_power_cut_leaves_whole_backup_or_none(keep: str) -> None:
     run = calm(1, Raft, (1_000, BACKUP))

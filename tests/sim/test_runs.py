@@ -40,7 +40,6 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
         assert outcome.operations > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 1000 + deep(16), 8))
 @pytest.mark.deep
 def test_many_seeds_break_no_promise(first: int) -> None:
@@ -55,7 +54,6 @@ def test_each_kind_of_fault_by_itself(group: str) -> None:
         assert not outcome.property, f"seed {seed}: {outcome.property}: {outcome.detail}"
 
 
-@pytest.mark.slow
 def test_same_seed_same_trace_in_any_process() -> None:
     case = Case(seed=11)
     here = run_case(case)
@@ -79,7 +77,7 @@ def test_different_seeds_are_different_runs() -> None:
     assert len({run_case(Case(seed=seed, nodes=3, span=500_000_000)).trace_hash for seed in range(4)}) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.medium(guide="simulator.md")
 def test_report_is_independent_of_process_count() -> None:
     """In processes of their own: a pool leaves helpers and signal masks behind in the one that had it."""
     reports = []
@@ -191,7 +189,6 @@ def test_no_election_violates_liveness() -> None:
     assert "n2: follower" in outcome.detail
 
 
-@pytest.mark.slow
 def test_failing_run_is_shrunk() -> None:
     outcome = first_failure(NoElectionRestriction)
     failing = Case(seed=outcome.seed, core_class=NoElectionRestriction, later=False)

@@ -24,7 +24,6 @@ def check_first_seeds(engine, *, storms):
             assert outcome.operations > 0
 
 
-@pytest.mark.slow
 @both_engines
 def test_storms_hold_and_reach_every_rare_state(engine, monkeypatch):
     reached = rare_states.watch(engine, monkeypatch)
@@ -32,7 +31,6 @@ def test_storms_hold_and_reach_every_rare_state(engine, monkeypatch):
     assert [state for state, count in reached.items() if not count] == []
 
 
-@pytest.mark.slow
 @both_engines
 def test_other_worlds_hold(engine):
     check_first_seeds(engine, storms=False)

@@ -22,8 +22,6 @@ from zcluster.streams import fetches
 from zcluster.streams.service import Streams
 from zcluster.streams.state import StreamState
 
-pytestmark = pytest.mark.slow
-
 FIRST = 1
 SEEDS_MAX = 300
 

@@ -32,7 +32,7 @@ Patch = pytest.MonkeyPatch
 
 @pytest.mark.shows(mistake="a watch misses changes, or tells them twice, when the leader changes")
 @pytest.mark.parametrize("engine", [pytest.param(Raft, id="raft"), pytest.param(Paxos, id="paxos")])
-@pytest.mark.parametrize("first", [1, pytest.param(9, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("first", [1, 9])
 @pytest.mark.deep(keep=["1-raft", "1-paxos"])
 def test_transactions_leases_and_watches_hold_under_faults(engine: type[Raft] | type[Paxos], first: int) -> None:
     for seed in range(first, first + 8):

@@ -256,6 +256,7 @@ def test_only_a_build_that_is_known_to_be_optimized_is_called_so(variables, sche
     assert python_build.describe().endswith(", optimized)") == is_optimized
 
 
+@pytest.mark.medium
 def test_skewed_calls_are_repeatable_and_have_the_stated_shape() -> None:
     calls = cached_reads.plan(seed=1, count=40_000)
     assert calls == cached_reads.plan(seed=1, count=40_000)

@@ -24,8 +24,6 @@ from zcluster.actors import control
 from zcluster.actors.hosting.records import ActorRecord
 from zcluster.transport.liveness import start_ticks
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 60
 ROOT = Path(__file__).parents[3]
 
@@ -206,6 +204,7 @@ def test_an_actor_that_does_not_exit_is_killed(client, tmp_path: Path) -> None:
     assert isinstance(call.exception(WAIT_S), zcluster.ActorDied)
 
 
+@pytest.mark.medium
 def test_a_task_can_return_the_handle_of_its_actor(cluster, client) -> None:
     box = client.submit(make_box, 7).result(WAIT_S)
     assert record_of(cluster, box).creator.pid == os.getpid()
@@ -336,6 +335,7 @@ def test_an_import_error_does_not_delete_the_arguments_of_a_named_actor(cluster,
     assert not list((cluster.directory / "actors").iterdir())
 
 
+@pytest.mark.medium(guide="actors.md")
 def test_under_random_kills_every_call_ends_and_none_runs_twice(cluster, client, tmp_path: Path) -> None:
     choose = random.Random(SEED)
     paths = [tmp_path / "first", tmp_path / "second"]

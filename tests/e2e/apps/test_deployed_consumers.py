@@ -24,8 +24,6 @@ from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
 from zcluster.errors import Error
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 LEDGER = """
 import os, time
@@ -124,6 +122,7 @@ def version_that_bills(client: Client) -> bytes | None:
     return client.kv.get(key)
 
 
+@pytest.mark.medium(guide="deploying.md")
 def test_consumers_are_deployed_replaced_and_undeployed(client: Client, tmp_path: Path) -> None:
     assert "Nothing is deployed" in z("apps").stdout
     assert [one["function"] for one in deploy("v1")["consumers"]] == ["ledger:count", "ledger:bill"]

@@ -4,7 +4,7 @@ import pytest
 
 import zcluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.zcluster(nodes=1, workers=1)]
+pytestmark = pytest.mark.zcluster(nodes=1, workers=1)
 
 
 @zcluster.service

@@ -10,8 +10,6 @@ from tests.e2e.cli.commands import z
 from tests.polling import until
 from zcluster.jobs import around
 
-pytestmark = pytest.mark.slow
-
 SHOP = """
 import contextvars
 import zcluster

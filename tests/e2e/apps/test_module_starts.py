@@ -20,8 +20,6 @@ from zcluster.jobs.calls import overview
 from zcluster.status import trends
 from zcluster.system import module_starts
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 STARTING = "its module mail is starting"
 FAILED = "its module mail failed to start"

@@ -11,8 +11,6 @@ from tests.polling import until
 from zcluster import events
 from zcluster.admin.deploy import deploy, undeploy
 
-pytestmark = pytest.mark.slow
-
 PARTS = """
 import atexit, os, pathlib, threading, time, zcluster
 

@@ -17,8 +17,6 @@ import pytest
 
 from tests.e2e.cli.commands import z, z_json
 
-pytestmark = pytest.mark.slow
-
 EXAMPLE = Path(__file__).parents[3] / "examples" / "search"
 CAT, RATES, KITTEN = "The cat sleeps on the sofa", "The bank has raised its interest rates", "A kitten naps in a chair"
 

@@ -14,7 +14,7 @@ from tests.polling import until
 from tests.skips import linux_only
 from zcluster.admin.deploy import deploy
 
-pytestmark = [pytest.mark.slow, linux_only("spares")]
+pytestmark = linux_only("spares")
 
 WAIT_S = 120
 MODULE = """

@@ -10,8 +10,6 @@ import pytest
 from tests.depth import SEED, deep
 from tests.e2e.archive.disaster import running, survive_disaster, unmounted
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(1)))
 def test_every_restored_moment_equals_the_model(tmp_path: Path, seed: int) -> None:

@@ -28,8 +28,6 @@ from zcluster.supervisor.children import Fleet
 from zcluster.system import archive_progress
 from zcluster.system.control import DEFAULT_COMMANDS
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def archive(tmp_path: Path) -> Path:

@@ -13,8 +13,6 @@ import zcluster
 from tests.e2e.manual.pages import ROOT, blocks, paste
 from zcluster.archive.format import ARCHIVE_FORMAT
 
-pytestmark = pytest.mark.slow
-
 ZCLUSTER = [sys.executable, "-m", "zcluster"]
 RECORDS = [b"%03d" % number * 300 for number in range(100)]
 BEFORE_THE_DELETION = {1: "2026-12-28T13:34:02+01:00"}
@@ -41,6 +39,7 @@ def test_a_stored_archive_opens_whole(number: int, tmp_path: Path) -> None:
     assert {path: path.stat().st_mtime_ns for path in archive.rglob("*")} == before
 
 
+@pytest.mark.medium(guide="archive.md")
 def test_the_drills_bring_deleted_keys_and_a_lost_cluster_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     (tmp_path / "zcluster.toml").write_text("nodes = 1\nworkers = 0\n")

@@ -16,8 +16,6 @@ from zcluster.base import wire
 from zcluster.storage.backup_file import Manifest
 from zcluster.system.ask import ask
 
-pytestmark = pytest.mark.slow
-
 
 def key(number: int) -> str:
     return f"k{number:06d}"

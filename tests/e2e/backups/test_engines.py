@@ -10,12 +10,12 @@ import pytest
 import zcluster
 from zcluster.admin import lifecycle, recover, restore
 
-pytestmark = pytest.mark.slow
 OTHER = {"raft": "paxos", "paxos": "raft"}
 
 
 @pytest.mark.parametrize(("engine", "nodes", "then"), [("raft", 3, 5), ("paxos", 5, 3)])
 @pytest.mark.deep(keep=["paxos-5-3"])
+@pytest.mark.medium(guide="operations.md")
 def test_a_backup_is_restored_into_the_other_engine(tmp_path: Path, engine: str, nodes: int, then: int) -> None:
     """The order of the keys' revisions goes on; so does the service, whoever is killed."""
     file, data = tmp_path / "b", tmp_path / "data"

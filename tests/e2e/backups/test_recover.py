@@ -17,8 +17,6 @@ from zcluster.base import wire
 from zcluster.cli.main import root
 from zcluster.system.ask import ask
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def stopped(private_home: Path) -> Iterator[Cluster]:

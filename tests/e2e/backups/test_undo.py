@@ -18,8 +18,6 @@ from zcluster.base import wire
 from zcluster.cli.shared.app import App
 from zcluster.gateway import tokens
 
-pytestmark = pytest.mark.slow
-
 
 def run(*words: str, code: int = 0) -> dict[str, Any]:
     done = in_process("--json", *words)

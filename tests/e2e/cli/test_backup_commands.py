@@ -14,8 +14,6 @@ import pytest
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.judging import STEADY_MS
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def cluster(private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:

@@ -12,8 +12,6 @@ import pytest
 from tests.e2e.cli.commands import z, z_json
 from tests.reference_page import assert_documented
 
-pytestmark = pytest.mark.slow
-
 PAGE = (Path(__file__).parents[3] / "docs" / "benchmarking.md").read_text()
 COMMANDS = [shlex.split(line, comments=True) for line in re.findall(r"^zcluster (bench .*)", PAGE, re.MULTILINE)]
 BEFORE, AFTER, COMPARE = COMMANDS

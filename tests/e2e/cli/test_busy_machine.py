@@ -16,8 +16,6 @@ from zcluster.admin import operations
 from zcluster.admin.access import Access, Replies
 from zcluster.client.kv.blocking import KV
 
-pytestmark = pytest.mark.slow
-
 LATE_S = 60
 
 

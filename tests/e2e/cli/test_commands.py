@@ -22,7 +22,6 @@ from tests.depth import deep
 from tests.e2e.cli.commands import COMMAND, WATCHDOG_S, z, z_json
 from tests.reference_page import assert_documented
 
-pytestmark = pytest.mark.slow
 BRIEFLY = ["--duration", "300ms", "--warmup", "0"]
 """Without a warm-up the first request counts, however long it takes: one that began before the time that is measured,
 and ended after it, could leave that empty."""
@@ -147,6 +146,7 @@ def test_cluster_at_a_path(private_home: Path, tmp_path: Path) -> None:
 
 
 @one_node
+@pytest.mark.medium(guide="benchmarking.md")
 def test_bench_kv_tasks_sweep_and_compare(cluster: dict[str, Any], tmp_path: Path) -> None:
     kv = z_json("bench", "kv", *BRIEFLY, "--callers", "8", "-o", "out.json")
     assert kv["operations"] > 0
@@ -188,6 +188,7 @@ def test_interrupted_bench_shows_complete_rounds(private_home: Path) -> None:
 
 @pytest.mark.deep(keep=["raft"])
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
+@pytest.mark.medium(guide="command-line.md")
 def test_demo(engine: str) -> None:
     story = z_json("demo", "--engine", engine)
     assert story["engine"] == engine

@@ -17,8 +17,6 @@ from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import down, up
 from zcluster.config import Settings, load_spec
 
-pytestmark = pytest.mark.slow
-
 OF_GATEWAY = {"upload_bytes_max": 1 << 20, "receipts_bytes_max": 8 << 20, "receipt_seconds": 3600}
 AT_ONCE = {
     "key_bytes_max": 8192,
@@ -134,6 +132,7 @@ def test_every_setting_changes_on_a_cluster_with_data_or_is_refused_in_words(sta
     assert cluster.verify()["equal"]
 
 
+@pytest.mark.medium(guide="operations.md")
 def test_replicas_agree_about_limits_through_kills_replays_and_interruptions(start, monkeypatch) -> None:
     cluster: Cluster = start(nodes=3, leases_max=1, checkpoint_seconds=0)
     leases = []

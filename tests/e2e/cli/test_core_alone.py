@@ -7,14 +7,10 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 import zcluster
 from tests.bin_scripts import load_script
 from tests.e2e.cli.commands import z
 from tests.e2e.conftest import living
-
-pytestmark = pytest.mark.slow
 
 PACKAGE = Path(zcluster.__file__).parent
 RECORD_IMPORTS = """

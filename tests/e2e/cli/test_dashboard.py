@@ -14,9 +14,8 @@ import pytest
 
 import zcluster
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.medium(guide="command-line.md")
 def test_kill_from_the_page() -> None:
     with zcluster.LocalCluster(nodes=1, workers=0) as cluster:
         command = [sys.executable, "-P", "-m", "zcluster", "dashboard", "--json", "-c", str(cluster.directory)]

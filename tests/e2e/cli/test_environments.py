@@ -7,13 +7,10 @@ import sys
 import zipfile
 from pathlib import Path
 
-import pytest
 from uv import find_uv_bin
 
 import zcluster
 from tests.e2e.cli.commands import WATCHDOG_S, z
-
-pytestmark = pytest.mark.slow
 
 
 def test_commands_tell_of_an_environment_that_uv_deletes(private_home: Path, tmp_path: Path) -> None:

@@ -26,8 +26,6 @@ from zcluster.api import Client
 from zcluster.errors import Timeout
 from zcluster.metrics.serve import samples
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 SHOP = """
 import os, pathlib, time
@@ -154,6 +152,7 @@ def test_a_deploy_interrupts_nothing_and_a_broken_one_changes_nothing(client: Cl
     until(lambda: not psutil.pid_exists(old["pid"]))
 
 
+@pytest.mark.small(guide="jobs.md")
 def test_a_job_outlives_its_job_runner_the_supervisor_and_down(client: Client, shared: Cluster, tmp_path: Path) -> None:
     name = tmp_path / "long"
     deployed = z_json("jobs", "deploy", "shop")

@@ -20,8 +20,6 @@ from tests.depth import SEED, deep
 from tests.polling import Polling
 from zcluster.admin.directory import ephemeral_directory
 
-pytestmark = pytest.mark.slow
-
 GONE_S = 60.0
 """Everything has ended by then; a second where nobody else needs the processors."""
 SCRIPT = """
@@ -122,6 +120,7 @@ def start(program: str) -> subprocess.Popen[bytes]:
     ("program", "number"), [*(("script", number) for number in SIGNALS), ("executor", signal.SIGINT)]
 )
 @pytest.mark.deep(keep=["script-9", "script-2", "executor-2"])
+@pytest.mark.small(only=["script-9"], guide="command-line.md")
 def test_a_signal_to_a_running_owner_leaves_nothing(program: str, number: signal.Signals, place: Path) -> None:
     with start(program) as process:
         assert process.stdout is not None

@@ -16,8 +16,6 @@ from tests.polling import eventually
 from zcluster.cli.main import root
 from zcluster.cli.top import Meter
 
-pytestmark = pytest.mark.slow
-
 
 def wait_for_file(path: str) -> None:
     while not Path(path).exists():

@@ -14,8 +14,6 @@ from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.polling import until
 from zcluster.admin.settings import change_setting
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 SHOP = """
 import os, pathlib, sys, time

@@ -17,8 +17,6 @@ from zcluster.api import Client
 from zcluster.cli.main import root
 from zcluster.metrics.serve import samples
 
-pytestmark = pytest.mark.slow
-
 RECORD_BYTES_MAX = 1024
 
 

@@ -20,7 +20,6 @@ from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.chaos.traffic import Traffic
 
-pytestmark = pytest.mark.slow
 UNANSWERED = (zcluster.NoQuorum, zcluster.Unknown)
 """The errors of an unanswered write. It is `Unknown` if the receiving node had just died or could no longer reply."""
 

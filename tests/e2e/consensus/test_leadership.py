@@ -14,8 +14,6 @@ from tests.e2e.node_programs import FAULTY
 from tests.polling import Polling
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 
 @both_engines
 @pytest.mark.deep(keep=["paxos"])

@@ -13,8 +13,6 @@ from tests.memory import peak_bytes
 from tests.polling import eventually
 from zcluster.base.types import PAXOS, RAFT
 
-pytestmark = pytest.mark.slow
-
 VALUE_BYTES = 64 << 10
 BATCH = 32
 PATIENCE_S = 300

@@ -24,8 +24,6 @@ from zcluster.admin.messages.recording import Messages
 from zcluster.base import wire
 from zcluster.system import guests
 
-pytestmark = pytest.mark.slow
-
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "paxos.md"
 CALM = {"workers": 0, "election_timeout_ms": 10_000}
 """A busy machine causes no election, and ends no recording before its time."""
@@ -134,6 +132,7 @@ def test_a_recording_awaits_the_election_after_a_timeout(monkeypatch: pytest.Mon
     assert "lost" not in {one.fate for one in mixed.messages if one.receiver == "n1"}
 
 
+@pytest.mark.small(guide="messages.md")
 def test_a_buffered_write_is_answered_before_any_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text(GATED_SYNCS)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

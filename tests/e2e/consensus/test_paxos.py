@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 import zcluster
 from tests.depth import PACE_S, SEED, deep
 from tests.e2e.judging import STRONG, assert_linearizable
@@ -16,7 +14,6 @@ def square(number: int) -> int:
     return number * number
 
 
-@pytest.mark.slow
 def test_history_is_linearizable_whichever_node_dies(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     with zcluster.LocalCluster(engine="paxos", workers=1, data_dir=directory, checkpoint_bytes=50_000) as cluster:

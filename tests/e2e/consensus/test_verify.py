@@ -16,8 +16,6 @@ from zcluster.admin import inspect
 from zcluster.cli.main import root
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[zcluster.LocalCluster]:

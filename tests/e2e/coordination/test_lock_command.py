@@ -19,8 +19,6 @@ import zcluster
 from tests.skips import needs_proc
 from zcluster.coordination import Lock
 
-pytestmark = pytest.mark.slow
-
 WATCHDOG_S = 60.0
 TREE = "setsid sh -c 'echo $$; exec sleep 100' & wait"
 """Prints the pid of a descendant that has left the process group."""

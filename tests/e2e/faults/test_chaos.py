@@ -28,8 +28,6 @@ from zcluster.chaos.traffic import Traffic
 from zcluster.cli.main import root
 from zcluster.errors import Conflict, Degraded, Timeout
 
-pytestmark = pytest.mark.slow
-
 RATE = f"--rate={3 / PACE_S}"
 
 

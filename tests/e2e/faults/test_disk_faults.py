@@ -21,7 +21,7 @@ from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import control
 
-pytestmark = [pytest.mark.slow, both_engines]
+pytestmark = both_engines
 
 TIMEOUT_S = 3.0
 """The election timeout. A leader hands over if its disk stalls for half of it; a busy machine's stalls are shorter."""

@@ -21,7 +21,6 @@ from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.config import load_spec
 
-pytestmark = pytest.mark.slow
 KEYS = 20
 
 

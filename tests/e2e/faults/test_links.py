@@ -18,8 +18,6 @@ from tests.polling import Polling
 from zcluster.chaos.traffic import Traffic
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 TIMEOUT_MS = 300
 HEALED_S = 30.0
 """Within so long after healing every client has answers again: some election timeouts, on a busy machine."""

@@ -21,8 +21,6 @@ from zcluster.chaos.traffic import Traffic
 from zcluster.client.kv.blocking import KV
 from zcluster.system.ask import ask, ask_status
 
-pytestmark = pytest.mark.slow
-
 WATCHDOG_S = 60.0
 ELECTION_TIMEOUT_S = 2.0
 SETTINGS: dict[str, Any] = {"workers": 0, "election_timeout_ms": int(ELECTION_TIMEOUT_S * 1000)}
@@ -99,6 +97,7 @@ def test_a_leader_cut_off_is_replaced_and_says_nothing_stale() -> None:
         assert term(cluster) <= before + 2
 
 
+@pytest.mark.medium(guide="faults.md")
 def test_the_smaller_side_waits_and_the_larger_one_serves() -> None:
     with zcluster.LocalCluster(nodes=5, workers=0) as cluster, cluster.connect() as client, load(cluster) as traffic:
         leader = cluster.wait_leader().name

@@ -16,8 +16,6 @@ from tests.e2e.running import node_of
 from tests.polling import Polling
 from zcluster.admin.report import directory_bytes
 
-pytestmark = pytest.mark.slow
-
 
 def test_a_stop_lets_the_running_task_end_and_moves_what_was_not_started(tmp_path: Path) -> None:
     """With `rerun=False` a second run would be an error; the ones behind it have never begun."""

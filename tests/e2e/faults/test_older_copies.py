@@ -15,7 +15,7 @@ from tests.polling import eventually, until
 from zcluster.admin import lifecycle, recover
 from zcluster.admin.cluster import Cluster
 
-pytestmark = [pytest.mark.slow, both_engines]
+pytestmark = both_engines
 
 
 @pytest.fixture(autouse=True)

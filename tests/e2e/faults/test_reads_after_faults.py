@@ -10,8 +10,6 @@ import pytest
 
 import zcluster
 
-pytestmark = pytest.mark.slow
-
 WATCHDOG_S = 60.0
 
 

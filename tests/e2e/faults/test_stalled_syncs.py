@@ -11,8 +11,6 @@ import zcluster
 from tests.e2e.judging import STEADY_MS, wait_synced
 from tests.polling import Polling, until
 
-pytestmark = pytest.mark.slow
-
 GATED_SYNCS = """
 import functools, os, pathlib, threading, time
 
@@ -31,6 +29,7 @@ for name in {"fsync", "fdatasync"}.intersection(dir(os)):
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.deep(keep=["1"])
+@pytest.mark.small(only=["1"], guide="cluster.md")
 def test_buffered_puts_go_on_then_wait_and_survive_kills(
     nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,6 +60,7 @@ def test_buffered_puts_go_on_then_wait_and_survive_kills(
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.small(only=["3"], guide="cluster.md")
 def test_no_put_is_acknowledged_once_every_disk_stalls(
     nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

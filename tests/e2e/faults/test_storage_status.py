@@ -15,8 +15,6 @@ from tests.polling import eventually, until
 from zcluster.admin import lifecycle
 from zcluster.metrics.collect import collect
 
-pytestmark = pytest.mark.slow
-
 
 @both_engines
 @pytest.mark.deep(keep=["raft"])

@@ -13,8 +13,6 @@ from tests.e2e.judging import STRONG, assert_linearizable, both_engines
 from tests.polling import eventually
 from zcluster.chaos.traffic import Traffic
 
-pytestmark = pytest.mark.slow
-
 CYCLES = deep(8)
 WATCHDOG_S = 60
 QUICK = {"election_timeout_ms": 300, "heartbeat_ms": 75}
@@ -28,6 +26,7 @@ def wait_caught_up(cluster: zcluster.LocalCluster) -> None:
             assert len({node["last_applied"] for node in nodes}) == 1, nodes
 
 
+@pytest.mark.medium(guide="store.md")
 def test_kill_cycles_lose_nothing(tmp_path: Path) -> None:
     """SIGKILL of leaders, followers and everybody, while clients write and read: there is an order of all operations
     that explains every answer, those of lease reads and the last values included."""

@@ -21,7 +21,7 @@ from tests.polling import until
 from zcluster.admin.deploy import deploy
 from zcluster.gateway import tokens
 
-pytestmark = [pytest.mark.slow, needs_gateway]
+pytestmark = needs_gateway
 SITE = """
 import sys, fastapi, uvicorn, zcluster
 

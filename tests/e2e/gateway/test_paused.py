@@ -10,7 +10,7 @@ from tests.polling import until
 from zcluster.actors import control
 from zcluster.admin.deploy import deploy
 
-pytestmark = [needs_gateway, pytest.mark.slow]
+pytestmark = needs_gateway
 MODULE = """
 import asyncio, pathlib, zcluster
 

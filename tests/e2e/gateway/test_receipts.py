@@ -21,7 +21,7 @@ from tests.polling import until
 from zcluster.admin.settings import change_setting
 from zcluster.gateway.receipt_format import PREFIX
 
-pytestmark = [pytest.mark.slow, needs_gateway]
+pytestmark = needs_gateway
 QUOTA_BYTES = 1 << 20
 
 

@@ -22,7 +22,7 @@ from tests.e2e.gateway.calling import EVERYTHING, Caller, exchange_bytes, needs_
 from tests.polling import until
 from zcluster.gateway import tokens
 
-pytestmark = [pytest.mark.slow, needs_gateway]
+pytestmark = needs_gateway
 ROOT = Path(__file__).parents[3]
 RECORDS = "application/vnd.zcluster.records+json"
 SCHEMATHESIS_SETTINGS = """
@@ -218,6 +218,7 @@ def repeated(call, key, *request, **headers):
     return answers[0]
 
 
+@pytest.mark.medium(guide="gateway.md")
 def test_repeated_writes_get_the_first_answer(call, client, port):
     written = repeated(call, "put", "PUT", "/kv/once", b"1", if_none_match="*")
     assert client.kv.get("once", meta=True).revision == written.json["revision"]

@@ -20,7 +20,7 @@ from tests.polling import Polling, until
 from zcluster.checker.history import parse_history
 from zcluster.checker.verdict import check_history
 
-pytestmark = [pytest.mark.slow, needs_gateway]
+pytestmark = needs_gateway
 CALLERS = 4
 
 

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[3]
 NEED_LINUX = {"ZMQbg", "userfaultfd"}
 
@@ -56,6 +54,7 @@ def test_the_interpreter_differs_only_as_the_manual_says(run_program):
         assert afterwards <= kept
 
 
+@pytest.mark.medium(guide="your-process.md")
 def test_naming_an_error_changes_nothing_and_reads_no_other_sources(run_program):
     run_program("""
         import concurrent.futures.process, sys, typing, interpreter

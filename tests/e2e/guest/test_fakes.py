@@ -4,8 +4,6 @@ import pytest
 
 from tests.e2e.guest.fakes import FAKES
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("library", FAKES)
 def test_a_client_that_is_in_use_goes_on(run_program, library):

@@ -4,8 +4,6 @@ import pytest
 
 from tests.e2e.guest.fakes import FAKES
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("library", FAKES)
 @pytest.mark.parametrize(
@@ -15,6 +13,7 @@ pytestmark = pytest.mark.slow
         pytest.param("import zcluster; zcluster.connect().close()", id="features", marks=pytest.mark.deep),
     ],
 )
+@pytest.mark.medium(only=["package-patch.dict"], guide="your-process.md")
 def test_the_first_import_may_happen_under_a_fake(run_program, library, before):
     run_program(f"""
         {FAKES[library]}

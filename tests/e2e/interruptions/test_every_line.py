@@ -16,8 +16,6 @@ import zcluster
 from tests.depth import DEPTH
 from tests.e2e.interruptions import calls
 
-pytestmark = pytest.mark.slow
-
 OWN_FOLDER = str(Path(__file__).parent)
 LINES_MIN = 15
 every_kind = pytest.mark.parametrize("trial", calls.KINDS, ids=lambda kind: kind.__name__, indirect=True)

@@ -5,8 +5,6 @@ import pytest
 from tests.e2e.interruptions.calls import WAIT_S
 from tests.e2e.interruptions.signalling import SignalsWhenPickled, interrupted_at_once
 
-pytestmark = pytest.mark.slow
-
 
 def test_submit(client):
     with interrupted_at_once(client):

@@ -22,7 +22,6 @@ from zcluster.base import wire
 from zcluster.client.connection import ThreadConnection
 from zcluster.coordination import Lock
 
-pytestmark = pytest.mark.slow
 socket_may_be_dropped = pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
 """An exception that arrives before a new socket is stored leaves it to its finalizer, which closes it and warns."""
 
@@ -73,6 +72,7 @@ def mixed_calls(client, name, token):
         assert client.kv.get(f"{name}/{token}", timeout=WAIT_S) == b"1"
 
 
+@pytest.mark.medium(guide="store.md")
 def test_timers_disturb_no_other_call_thread_lease_or_watch(client, witness):
     chance = random.Random(SEED)
     heartbeats = []
@@ -162,6 +162,7 @@ def raise_at(step, call):
 
 
 @socket_may_be_dropped
+@pytest.mark.medium(guide="store.md")
 def test_an_exception_that_cannot_be_deferred_applies_no_write_twice_and_swaps_no_answer(client, witness):
     lease = client.lease(ttl=WAIT_S)
     with second_thread(client, "sent-beside", tolerated=[zcluster.Unknown]):
@@ -176,6 +177,7 @@ def test_an_exception_that_cannot_be_deferred_applies_no_write_twice_and_swaps_n
 
 
 @socket_may_be_dropped
+@pytest.mark.medium(guide="store.md")
 def test_such_an_exception_leaves_no_lock_held_while_a_lane_is_opened(directory):
     for step in itertools.count(1):
         with zcluster.connect(directory) as client:

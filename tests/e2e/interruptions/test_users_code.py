@@ -3,13 +3,9 @@
 import threading
 from concurrent.futures import Future
 
-import pytest
-
 import zcluster
 from tests.e2e.interruptions.calls import WAIT_S
 from tests.e2e.interruptions.signalling import SignalsWhenPickled, Source, interrupted_at_once, send_signal
-
-pytestmark = pytest.mark.slow
 
 
 def test_unpickling_a_result(client):

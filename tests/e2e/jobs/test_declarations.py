@@ -12,8 +12,6 @@ import zcluster
 from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 60
 MODULE = """
 import time

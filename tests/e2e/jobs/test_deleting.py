@@ -23,8 +23,6 @@ KEYS = QueueKeys("default")
 DATA = "zcluster/job-data/"
 MANY = PREFIX_KEYS_MAX + 1
 
-pytestmark = pytest.mark.slow
-
 
 @zcluster.job(keep=0)
 def nothing() -> None:

@@ -55,8 +55,6 @@ with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as 
             batch.commit()
 """
 
-pytestmark = pytest.mark.slow
-
 
 def python_with_django() -> Path:
     environments = load_script("differential")

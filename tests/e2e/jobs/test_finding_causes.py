@@ -19,8 +19,6 @@ from tests.polling import until
 from zcluster import Client
 from zcluster.errors import InvalidInput
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 MARKUP = "<img src=x>\x1b[2J"
 SHOWN_MARKUP = r"<img src=x>\x1b[2J"

@@ -17,7 +17,7 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z
 
-pytestmark = [pytest.mark.slow, pytest.mark.zcluster(nodes=1, workers=1)]
+pytestmark = pytest.mark.zcluster(nodes=1, workers=1)
 
 PAGE = (Path(__file__).parents[3] / "docs" / "from-celery.md").read_text()
 TWO_SMALL_CLUSTERS = """

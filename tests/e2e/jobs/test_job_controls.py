@@ -24,8 +24,6 @@ from zcluster.jobs.model import definition, records
 
 WAIT_S = 60
 
-pytestmark = pytest.mark.slow
-
 
 @zcluster.job
 def echo(value=None):

@@ -35,8 +35,6 @@ import sys, zcluster
 zcluster.connect(sys.argv[1]).jobs.run(sys.argv[3], lease=float(sys.argv[2])).wait()
 """
 
-pytestmark = pytest.mark.slow
-
 
 class Runners:
     """The job runner processes of one test. Their lease is long by default, so only proof can replace them."""
@@ -88,6 +86,7 @@ def wait_for_note(place: Path, text: str) -> None:
     until(lambda: text in notes(place), WAIT_S)
 
 
+@pytest.mark.medium
 def test_a_job_runs_again_after_its_process_its_worker_and_its_job_runner(cluster, client, runners, tmp_path) -> None:
     """The job holds a key throughout, and newer jobs replace each other behind it."""
     first = runners.start()
@@ -113,6 +112,7 @@ def test_a_job_runs_again_after_its_process_its_worker_and_its_job_runner(cluste
     assert [note for note in notes(tmp_path) if not note.startswith("first")] == ["b 1"]
 
 
+@pytest.mark.medium
 def test_a_job_without_rerun_starts_at_most_once(client: zcluster.Client, tmp_path: Path) -> None:
     with client.jobs.run(shop):
         killed = client.jobs.enqueue(shop.once, tmp_path)
@@ -154,6 +154,7 @@ def test_a_job_that_holds_the_interpreter_for_many_leases_runs_once(client, tmp_
     assert notes(tmp_path) == ["hog"]
 
 
+@pytest.mark.medium
 def test_the_steps_of_a_paused_job_runners_run_are_refused(client, runners: Runners, tmp_path: Path) -> None:
     paused = runners.start(lease_s=1)
     job = client.jobs.enqueue(shop.fenced, tmp_path)
@@ -224,6 +225,7 @@ def test_limits_hold_across_a_restart_and_hold_up_no_other_function(tmp_path: Pa
     assert min(later - earlier for earlier, later in zip(starts, starts[10:], strict=False)) > 0.9
 
 
+@pytest.mark.medium(guide="job-controls.md")
 def test_hooks_hear_of_every_kind_of_final_failure(cluster: zcluster.LocalCluster, client: zcluster.Client) -> None:
     for how in ("abort", "listed", "unlisted", "die"):
         client.jobs.options(id=how).enqueue(f"{WATCHED}:fail", how, bytes(5000))

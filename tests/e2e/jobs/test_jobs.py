@@ -25,8 +25,6 @@ from zcluster.jobs.runner.job_runner import JobRunner
 
 WAIT_S = 60
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[zcluster.Client]:
@@ -331,6 +329,7 @@ def test_a_forked_child_does_not_give_the_job_its_outcome(client: zcluster.Clien
     assert client.jobs.enqueue(shop.forking, ending).result(WAIT_S) == code
 
 
+@pytest.mark.medium
 def test_a_daemon_of_a_dead_run_does_not_hold_up_the_next(client: zcluster.Client, tmp_path: Path) -> None:
     try:
         assert client.jobs.enqueue(shop.daemonizing, tmp_path).result(WAIT_S) == 2
@@ -359,6 +358,7 @@ def test_a_limited_list_has_the_oldest_jobs_whatever_their_ids(client, monkeypat
     client.kv.delete_prefix("zcluster/jobs/listed/")
 
 
+@pytest.mark.medium
 def test_a_function_is_run_by_the_job_runner_of_its_own_module(client, tmp_path: Path, monkeypatch) -> None:
     source = "import zcluster\n@zcluster.job(queue='modules', priority=3)\ndef work(): ...\n"
     (tmp_path / "defining.py").write_text(source)
@@ -403,6 +403,7 @@ def test_a_workflow_does_each_step_once(client, runner: JobRunner, tmp_path: Pat
     assert len([child for child in client.jobs.describe(queue="mail") if child.parent == job.id]) == 1
 
 
+@pytest.mark.medium
 def test_a_caught_failure_of_a_step_is_replayed(client: zcluster.Client, tmp_path: Path) -> None:
     assert client.jobs.enqueue(shop.fall_back, tmp_path).result(WAIT_S) == ["second", 51, "card first: 51", 0]
     assert notes(tmp_path) == ["first", "second", "caught"]

@@ -15,8 +15,6 @@ from tests.polling import until
 from zcluster.dashboard.records import Search, list_jobs
 from zcluster.metrics.serve import samples
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 FAILURES = 8
 SHOP = """
@@ -89,6 +87,7 @@ def test_log_lines_carry_the_id_of_their_job(cluster: zcluster.LocalCluster) -> 
     until(lambda: "ERROR zcluster.jobs: job 'slow' (shop:slow)" in output(cluster, "logs", "jobs", "-n", "10000"))
 
 
+@pytest.mark.medium(guide="job-monitoring.md")
 def test_metrics_commands_and_dashboard_agree(cluster: zcluster.LocalCluster) -> None:
     def metric(name: str, **labels: str) -> Any:
         wanted = (labels | {"function": "shop:charge"}).items()

@@ -32,8 +32,6 @@ from zcluster.jobs.model.info import JobInfo
 from zcluster.jobs.model.presence import Presence, runner_mark
 from zcluster.jobs.values import NO_ARGUMENTS
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 SOURCE = Path(__file__).with_name("site_jobs.py")
 MEMORY_BYTES = 200 << 20
@@ -118,6 +116,7 @@ def runner_pid() -> int:
     return next(row["pid"] for row in z_json("jobs")["job_runners"] if row["module"] == "app" and row["deployed"])
 
 
+@pytest.mark.medium(guide="job-runners.md")
 def test_a_job_has_the_import_and_the_hooks_of_the_deployed_program(client: Client) -> None:
     Path("app.py").write_text("raise SystemExit")
     try:

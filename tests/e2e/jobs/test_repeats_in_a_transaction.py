@@ -9,8 +9,6 @@ import pytest
 
 import zcluster
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[zcluster.Client]:

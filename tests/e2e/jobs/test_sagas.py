@@ -13,8 +13,6 @@ from zcluster.transport import liveness
 
 WAIT_S = 60
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def client():

@@ -8,8 +8,6 @@ import pytest
 
 import zcluster
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 60
 
 

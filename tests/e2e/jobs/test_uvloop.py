@@ -9,8 +9,6 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z
 
-pytestmark = pytest.mark.slow
-
 MODULE = """
 import asyncio
 import uvloop

@@ -20,8 +20,6 @@ WAIT_S = 60
 DESCRIBE = "tests.e2e.jobs.flows:describe"
 GATED = "tests.e2e.jobs.flows:gated"
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[zcluster.LocalCluster]:

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.medium
+
 EXAMPLES = Path(__file__).parents[3] / "examples"
 HESITATE = 'while customer < 3 and thing == "teapot" and int(client.kv.get("stock/teapot")) > 0: pass'
 """Makes a customer buy a teapot after the last one is sold. By chance alone, that happens in only two runs of three."""
-
-pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

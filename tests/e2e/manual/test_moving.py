@@ -18,7 +18,7 @@ import pytest
 from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 PAGE = (Path(__file__).parents[3] / "docs" / "moving.md").read_text()
 LEAVE, ARRIVE, NEW_PYTHON, ROLL_BACK, ROLL_FORWARD = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
@@ -143,6 +143,7 @@ def test_apps_names_the_python_in_use_and_a_pending_restart(site_directory: Path
     assert (apps()["ledger"]["python"], apps()["ledger"]["restart_pending"]) == (str(new_python), None)
 
 
+@pytest.mark.medium(guide="moving.md")
 def test_a_rollback_loses_none_of_the_newer_jobs(site_directory: Path) -> None:
     z("deploy", "shop", "--directory", "releases/2")
     z("jobs", "schedule", "reminder", "shop:send_sms", "--cron", "@yearly")

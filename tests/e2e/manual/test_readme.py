@@ -17,11 +17,11 @@ import pytest
 
 from tests.e2e.manual.pages import ROOT, blocks, paste, programs, run
 
+pytestmark = pytest.mark.medium
+
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 UNIT = ROOT / "examples" / "systemd" / "zcluster.service"
 ZCLUSTER = [sys.executable, "-m", "zcluster"]
-
-pytestmark = pytest.mark.slow
 
 
 TYPED = {
@@ -66,6 +66,7 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if name != "cluster_1"])
+@pytest.mark.medium(guide="pipelines.md")
 def test_program_runs(name: str, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(PROGRAMS[name])

@@ -18,7 +18,7 @@ from tests.reference_page import SLOW_FIELDS, Fields
 from tests.unit.archive.recorder import Recorder
 from zcluster.archive.format import Loss
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 FIELDS = Fields()
 COMMANDS = """\

@@ -18,8 +18,6 @@ from zcluster.dashboard.server import Dashboard
 from zcluster.dashboard.view import Language
 from zcluster.metrics.serve import samples
 
-pytestmark = pytest.mark.slow
-
 MARKUP = "<img src=x onerror=document.title=1>"
 MODULE = f"""
 import zcluster

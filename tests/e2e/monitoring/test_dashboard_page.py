@@ -14,7 +14,7 @@ from tests.e2e.browser import Page, needs_browser, open_browser, serve_dashboard
 from tests.e2e.tasks.other_programs import HOLD_WORKERS, other_program
 from zcluster.dashboard.server import Dashboard
 
-pytestmark = [pytest.mark.slow, needs_browser]
+pytestmark = needs_browser
 
 MARKUP = "<img src=x onerror=document.title='broken'>"
 CONTROLS = {"button", "checkbox", "slider", "listbox", "textbox", "searchbox", "combobox", "tab", "application", "link"}

@@ -12,8 +12,6 @@ from tests.polling import eventually
 from zcluster.metrics import serve
 from zcluster.metrics.collect import StatusSource
 
-pytestmark = pytest.mark.slow
-
 
 def totals(cluster: StatusSource) -> Counter[str]:
     """Values by name and the last word on the kind, over all nodes."""
@@ -26,6 +24,7 @@ def totals(cluster: StatusSource) -> Counter[str]:
     return found
 
 
+@pytest.mark.medium(guide="metrics.md")
 def test_counts_are_those_of_what_clients_did() -> None:
     with zcluster.LocalCluster(election_timeout_ms=STEADY_MS, workers=1) as cluster, cluster.connect() as client:
         for number in range(7):

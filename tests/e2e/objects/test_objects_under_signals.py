@@ -24,8 +24,6 @@ from tests.e2e import object_caller
 from tests.polling import until
 from zcluster.objects import Replicated
 
-pytestmark = pytest.mark.slow
-
 PROGRAMS = 3
 KILLS = 2
 SIGNALS_PER_KILL = 15

@@ -18,8 +18,6 @@ from zcluster.status.records import MethodStatus
 from zcluster.system.process import log_path
 from zcluster.tasks.running import FINISH
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 CALLS_MAX = 20
 RUN_S = 0.02

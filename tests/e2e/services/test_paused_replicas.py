@@ -4,15 +4,12 @@ import os
 import signal
 import time
 
-import pytest
-
 import zcluster
 from zcluster.actors import control, link
 from zcluster.actors.connection import Hello
 from zcluster.admin.deploy import deploy
 from zcluster.services.routing import Route
 
-pytestmark = pytest.mark.slow
 TIMEOUT_S = 2
 MODULE = f"""
 import os, zcluster

@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import zcluster
@@ -33,8 +34,6 @@ from zcluster.base.types import SECOND
 from zcluster.services import records
 from zcluster.services.overview import ServiceInfo, describe_services
 from zcluster.tasks import interrupt
-
-pytestmark = pytest.mark.slow
 
 WAIT_S = 120
 
@@ -145,8 +144,6 @@ def test_the_call_command_respects_annotations_and_prints_results_and_items(clie
 
 
 def test_a_large_array_that_is_tried_again_is_as_its_caller_sent_it(client: Client) -> None:
-    import numpy as np  # the quick run imports this module without NumPy
-
     parser = client.service("Parser")
     good, bad = parser.halve(np.full(100_000, 8.0)), parser.halve("no array")
     assert good.result(WAIT_S) == 4
@@ -205,8 +202,6 @@ def test_max_ongoing_limits_async_calls_and_generators(client: Client) -> None:
 
 
 def test_threads_limits_the_libraries_of_a_replica(client: Client) -> None:
-    import numpy as np  # the quick run imports this module without NumPy
-
     def blas_threads() -> set[int]:
         import threadpoolctl
 
@@ -292,6 +287,7 @@ def test_replicas_follow_the_load_from_zero_up_to_the_limit_and_back(client: Cli
     until(lambda: info(client, "elastic").replicas == 0)
 
 
+@pytest.mark.medium(guide="services.md")
 def test_a_deploy_lets_calls_finish_and_a_broken_one_changes_nothing(client: Client) -> None:
     model, old = model_with_two_replicas(client), Path("version").read_text()
     errors = deploy("broken", code=2)

@@ -12,8 +12,6 @@ from zcluster.client.kv.cluster import ClusterBackend
 from zcluster.client.kv.cluster_aio import AsyncClusterBackend
 from zcluster.testing import ClusterUnderTest
 
-pytestmark = pytest.mark.slow
-
 KEY = "zcluster/service/web/first"
 
 
@@ -70,6 +68,7 @@ def test_the_plugin_records_the_answers_of_copies_and_finds_a_stale_one(cluster,
 
 
 @pytest.mark.parametrize("read", [get, get_in_a_loop])
+@pytest.mark.medium
 def test_a_write_just_after_the_clusters_answer_ends_the_copy(cluster, read, monkeypatch):
     blocking_read = ClusterBackend.read
     async_read = AsyncClusterBackend.read

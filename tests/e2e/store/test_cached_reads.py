@@ -19,8 +19,6 @@ from zcluster.client.lanes import Lanes
 from zcluster.client.session import ClientSession
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
@@ -74,6 +72,7 @@ def table_of(cluster):
     return cluster.directory / table_file.relative_path(cluster.spec.cluster_id)
 
 
+@pytest.mark.medium(guide="store.md")
 def test_every_kind_of_change_is_seen_at_once(cluster, client, sent):
     key = "kinds/größe"
     with cluster.connect() as writer:

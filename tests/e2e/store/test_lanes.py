@@ -19,7 +19,7 @@ from zcluster.client.lanes import CLIENT_LANES_MAX, Lanes
 from zcluster.client.session import ClientSession
 from zcluster.coordination import Lock
 
-pytestmark = [pytest.mark.slow, linux_only("lanes")]
+pytestmark = linux_only("lanes")
 
 
 @pytest.fixture

@@ -21,8 +21,6 @@ from zcluster.admin.cluster import Cluster
 from zcluster.machines.kv.listings import INDEX_LAG_MAX
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 PATIENCE_S = 300
 
 

@@ -9,8 +9,6 @@ import pytest
 import zcluster
 from zcluster.admin.lifecycle import down, up
 
-pytestmark = pytest.mark.slow
-
 QUOTA_BYTES = 100_000
 TTL_S = 3600
 

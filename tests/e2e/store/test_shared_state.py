@@ -18,8 +18,6 @@ from zcluster.client.kv.blocking import KV
 from zcluster.errors import NotSupported
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 HOLDER = """
 import threading, time, zcluster
 client = zcluster.connect()
@@ -40,6 +38,7 @@ time.sleep(60)
 
 @both_engines
 @pytest.mark.deep(keep=["raft"])
+@pytest.mark.medium(guide="store.md")
 def test_watches_tell_every_change_once_while_leaders_die() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
         watches = [client.kv.watch("k" if i % 2 else "") for i in range(20)]

@@ -15,8 +15,6 @@ from zcluster.cli.main import root
 from zcluster.testing import ClusterUnderTest
 from zcluster.testing.fixtures import belonging_to, restored
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:

@@ -14,8 +14,6 @@ from tests.polling import Polling
 from tests.skips import linux_only
 from zcluster.metrics.collect import collect
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[zcluster.LocalCluster]:

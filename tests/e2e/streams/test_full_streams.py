@@ -8,8 +8,6 @@ import pytest
 
 import zcluster
 
-pytestmark = pytest.mark.slow
-
 
 def codes(cluster: zcluster.LocalCluster) -> tuple[str, list[str]]:
     status = cluster.status()

@@ -27,7 +27,7 @@ from zcluster.admin.cluster import Cluster
 from zcluster.metrics.collect import collect
 from zcluster.system import control
 
-pytestmark = [pytest.mark.slow, both_engines]
+pytestmark = both_engines
 
 SMALL = {"stream_segment_bytes": 16 << 10, "checkpoint_bytes": 64 << 10}
 LONG_S = 120

@@ -20,8 +20,6 @@ from tests.depth import PACE_S, deep
 from tests.polling import until
 from zcluster.errors import Closed, Compacted, NoQuorum, Timeout, Unknown
 
-pytestmark = pytest.mark.slow
-
 WRITERS = 3
 
 
@@ -37,6 +35,7 @@ def client(cluster: zcluster.LocalCluster) -> Iterator[zcluster.Client]:
         yield client
 
 
+@pytest.mark.medium(guide="streams.md")
 def test_records_come_back_from_files_and_from_the_tail(client: zcluster.Client) -> None:
     stream = client.stream("sizes/é")
     values = [os.urandom(size) for size in (0, 1, 5000, 1 << 20, 70_000, 1 << 20, 3)]

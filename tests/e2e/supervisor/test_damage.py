@@ -22,8 +22,6 @@ from zcluster.errors import Conflict, FormatTooNew, InvalidInput, StorageError
 from zcluster.system import process as system
 from zcluster.system import run_files
 
-pytestmark = pytest.mark.slow
-
 
 def damage(cluster: Cluster, text: str = "garbage") -> None:
     (cluster.directory / "cluster.json").write_text(text)

@@ -19,8 +19,6 @@ from zcluster.admin.faults import OneOrBoth
 from zcluster.admin.local import LocalCluster
 from zcluster.cli.main import root
 
-pytestmark = pytest.mark.slow
-
 Event = dict[str, Any]
 
 

@@ -13,8 +13,6 @@ from tests.e2e.supervisor.owners import assert_nothing_left
 from zcluster import Executor
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def real_commands(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from zcluster import LocalCluster, platform
 from zcluster.release.starting import without_snapshot
 from zcluster.system import process as system
 
-pytestmark = [pytest.mark.slow, linux_only("forks of the supervisor")]
+pytestmark = linux_only("forks of the supervisor")
 
 NAMES = ["n1", "router", "n1.w1", "n1.w2"]
 START_ORDER = ["n1", "n1.w1", "router", "n1.w2"]

@@ -20,8 +20,6 @@ from tests.polling import until
 from zcluster.admin.local import LocalCluster
 from zcluster.errors import Conflict, InvalidInput
 
-pytestmark = pytest.mark.slow
-
 
 def test_context_manager(home: Path) -> None:
     threads = set(threading.enumerate())  # a fixture of other tests may have a cluster of its own

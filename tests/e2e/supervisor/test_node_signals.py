@@ -5,13 +5,9 @@ import re
 import signal
 from pathlib import Path
 
-import pytest
-
 import zcluster
 from tests.polling import until
 from tests.skips import linux_only
-
-pytestmark = pytest.mark.slow
 
 
 def accepts(thread: Path, number: int) -> bool:

@@ -26,8 +26,6 @@ from zcluster.errors import Conflict, Error, NotRunning
 from zcluster.system import control, run_files
 from zcluster.system import process as system
 
-pytestmark = pytest.mark.slow
-
 
 def test_copy_of_running_cluster(home: Path) -> None:
     original = up_and_settled("one", {"nodes": 2, "workers": 1})

@@ -140,7 +140,6 @@ class Change:
             cluster.kill(",".join(self.draw.sample(names, min(2, len(names)))))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 @pytest.mark.deep  # test_scale.py kills each kind of victim at a fixed step
 def test_random_changes_with_kills(engine: str, tmp_path: Path) -> None:

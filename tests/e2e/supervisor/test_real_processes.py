@@ -19,8 +19,6 @@ from zcluster.config import load_spec
 from zcluster.errors import Degraded
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def real_commands(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,7 +60,6 @@ def writers(cluster: zcluster.LocalCluster) -> Iterator[list[Writer]]:
             writer.check()
 
 
-@pytest.mark.slow
 def test_nodes_come_and_go_under_writers(cluster: zcluster.LocalCluster, writers: list[Writer]) -> None:
     for count in (5, 3, 1, 4):
         assert cluster.scale(count)["nodes"] == [f"n{i + 1}" for i in range(count)]
@@ -71,7 +70,6 @@ def test_nodes_come_and_go_under_writers(cluster: zcluster.LocalCluster, writers
     assert ids == [1, 6, 7, 8], "ids 2 to 5 are spent"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("code", "node"), [("adding", "n5"), ("catching_up", "")])
 @pytest.mark.deep(keep=["adding-n5"])
 def test_supervisor_killed_while_nodes_join(
@@ -81,7 +79,6 @@ def test_supervisor_killed_while_nodes_join(
     assert_settled(cluster, 5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("code", "node"), [("removing", "n5"), ("removing", "n4"), ("ending", "")])
 @pytest.mark.deep(keep=["removing-n4"])
 def test_supervisor_killed_while_nodes_leave(
@@ -92,7 +89,6 @@ def test_supervisor_killed_while_nodes_leave(
     assert_settled(cluster, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("code", ["adding", "catching_up"])
 @pytest.mark.parametrize("node", ["n4", "n5"])
 @pytest.mark.deep(keep=["n4-catching_up"])
@@ -112,7 +108,6 @@ def test_leader_killed_while_nodes_join(
     assert_settled(cluster, 5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["frozen", "killed"])
 @pytest.mark.deep(keep=["frozen"])
 def test_lost_leader_delays_no_change(cluster: zcluster.LocalCluster, lost: str) -> None:
@@ -136,7 +131,6 @@ def test_lost_leader_delays_no_change(cluster: zcluster.LocalCluster, lost: str)
         assert_settled(cluster, 5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cluster", [{"election_timeout_ms": STEADY_MS}], indirect=True)
 def test_leader_goes(cluster: zcluster.LocalCluster, writers: list[Writer]) -> None:
     """It goes last, and hands over first: once, to a node that stays."""
@@ -155,7 +149,6 @@ def leaders(cluster: Cluster) -> list[str]:
     return [e["node"] for e in cluster.events() if e["event"] == "leader" and not e.get("resumed")]
 
 
-@pytest.mark.slow
 def test_killed_client_and_undone_change(cluster: zcluster.LocalCluster) -> None:
     command = [sys.executable, "-m", "zcluster", "-c", str(cluster.directory), "scale", "5"]
     asker = subprocess.Popen(command, stderr=subprocess.DEVNULL)
@@ -169,7 +162,6 @@ def test_killed_client_and_undone_change(cluster: zcluster.LocalCluster) -> None
     assert cluster.nodes["n4"].replica_id == 6
 
 
-@pytest.mark.slow
 def test_concurrent_changes_conflict(cluster: zcluster.LocalCluster) -> None:
     with ThreadPoolExecutor() as pool:
         begun = threading.Event()
@@ -181,7 +173,6 @@ def test_concurrent_changes_conflict(cluster: zcluster.LocalCluster) -> None:
     assert_settled(cluster, 5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("asker", ["waits", "was killed"])
 @pytest.mark.deep(keep=["was killed"])
 def test_pending_change_conflicts(cluster: zcluster.LocalCluster, asker: str) -> None:
@@ -207,7 +198,6 @@ def test_pending_change_conflicts(cluster: zcluster.LocalCluster, asker: str) ->
         assert_settled(cluster, 3)
 
 
-@pytest.mark.slow
 def test_change_during_creation(private_home: Path) -> None:
     """The caller may learn that all nodes answer before the supervisor does."""
     spec = create("default", make_settings(nodes=1, workers=0))
@@ -220,7 +210,6 @@ def test_change_during_creation(private_home: Path) -> None:
         cluster.down()
 
 
-@pytest.mark.slow
 def test_change_without_majority(cluster: zcluster.LocalCluster) -> None:
     for name in ("n2", "n3"):
         cluster.nodes[name].kill()
@@ -235,7 +224,6 @@ def test_change_without_majority(cluster: zcluster.LocalCluster) -> None:
     assert_settled(cluster, 3)
 
 
-@pytest.mark.slow
 def test_leaving_node_needed_for_majority(private_home: Path) -> None:
     """One of two dies when its leaving has been written down and nothing else; the supervisor dies as well."""
     cluster, _ = up("default", {"workers": 0, "nodes": 2})
@@ -255,7 +243,6 @@ def test_leaving_node_needed_for_majority(private_home: Path) -> None:
         cluster.down()
 
 
-@pytest.mark.slow
 def test_wiped_node_gets_new_replica_id(cluster: zcluster.LocalCluster, writers: list[Writer]) -> None:
     node = cluster.wait_leader()
     with pytest.raises(Conflict, match=f"{node.name} is running; stop it first"):
@@ -273,7 +260,6 @@ def test_wiped_node_gets_new_replica_id(cluster: zcluster.LocalCluster, writers:
             assert old not in cluster.status()["nodes"][0]["voters"]
 
 
-@pytest.mark.slow
 def test_lost_data_and_its_fix(cluster: zcluster.LocalCluster) -> None:
     with cluster.connect() as client:
         client.kv.put("k", b"v")
@@ -293,7 +279,6 @@ def test_lost_data_and_its_fix(cluster: zcluster.LocalCluster) -> None:
         assert client.kv.get("k") == b"v"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.deep(keep=["2"])
 def test_wipe_keeps_last_copies(count: int) -> None:
@@ -305,7 +290,7 @@ def test_wipe_keeps_last_copies(count: int) -> None:
         cluster.wait_healthy()
 
 
-@pytest.mark.slow
+@pytest.mark.medium(guide="operations.md")
 def test_client_finds_new_nodes() -> None:
     with zcluster.LocalCluster(nodes=1, workers=0) as cluster, cluster.connect() as client:
         client.kv.put("k", b"v")
@@ -315,7 +300,6 @@ def test_client_finds_new_nodes() -> None:
         client.kv.put("k", b"w", timeout=10)
 
 
-@pytest.mark.slow
 def test_leaving_node_finishes_tasks(tmp_path: Path) -> None:
     with zcluster.LocalCluster(nodes=4, workers=1) as cluster, cluster.connect() as client:
         futures = [client.submit(time.sleep, 0.3) for _ in range(16)]
@@ -324,7 +308,6 @@ def test_leaving_node_finishes_tasks(tmp_path: Path) -> None:
         assert_settled(cluster, 1)
 
 
-@pytest.mark.slow
 def test_scale_over_tcp() -> None:
     with zcluster.LocalCluster(nodes=1, workers=0, transport="tcp") as cluster, cluster.connect() as client:
         client.kv.put("k", b"v")
@@ -333,7 +316,6 @@ def test_scale_over_tcp() -> None:
         assert client.kv.get("k", timeout=60) == b"v"
 
 
-@pytest.mark.slow
 def test_change_outlives_down(private_home: Path) -> None:
     cluster, _ = up("default", {"workers": 0})
     try:

@@ -23,8 +23,6 @@ from zcluster.base.problems import ChangeStep
 from zcluster.chaos.traffic import Traffic
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 
 @both_engines
 @pytest.mark.deep(keep=["paxos"])

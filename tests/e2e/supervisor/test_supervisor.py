@@ -30,8 +30,6 @@ from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.system.control import spawn_supervisor
 
-pytestmark = pytest.mark.slow
-
 
 def order(cluster: Cluster, name: str, text: str) -> None:
     (cluster.directory / "orders").mkdir(exist_ok=True)

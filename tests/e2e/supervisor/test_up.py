@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import up
-
-pytestmark = pytest.mark.slow
 
 
 def test_second_up_brings_nodes_back(cluster: Cluster) -> None:

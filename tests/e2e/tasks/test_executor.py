@@ -24,8 +24,6 @@ from zcluster import Executor, InvalidInput, LocalCluster, NotRunning, TaskTimeo
 from zcluster.config import WORKERS_MAX
 from zcluster.executor import _worker_count
 
-pytestmark = pytest.mark.slow
-
 TIMEOUT_S = 60.0
 
 
@@ -286,6 +284,7 @@ def test_terminating_the_workers_ends_running_calls(files: Path, cluster: LocalC
         executor.submit(abs, 1)
 
 
+@pytest.mark.medium(guide="tasks.md")
 def test_a_call_that_kills_its_worker_is_lost_alone(cluster: LocalCluster) -> None:
     with Executor(cluster.directory) as executor:
         results = executor.map(die_at, range(20), [13] * 20, chunksize=20)

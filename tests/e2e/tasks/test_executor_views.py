@@ -6,8 +6,6 @@ import pytest
 
 from zcluster import Executor
 
-pytestmark = pytest.mark.slow
-
 
 def test_view_waits_for_its_calls_and_cancels_them_without_releasing_the_workers():
     with Executor(max_workers=1) as executor:

@@ -14,7 +14,7 @@ import pytest
 
 from zcluster import Executor
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # their warnings are not ours
+pytestmark = pytest.mark.filterwarnings("default")  # their warnings are not ours
 
 
 @pytest.fixture(scope="module")

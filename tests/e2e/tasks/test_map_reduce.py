@@ -28,8 +28,6 @@ from zcluster.mapreduce import result as results
 from zcluster.mapreduce import scratch as scratches
 from zcluster.transport.liveness import start_ticks
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[zcluster.LocalCluster]:
@@ -75,6 +73,7 @@ def read_output(directory: Path) -> list[tuple[object, ...]]:
     return sorted(tuple(map(json.loads, line.split("\t"))) for line in lines)
 
 
+@pytest.mark.medium(guide="map-reduce.md")
 def test_words_of_files_are_counted_into_the_result_and_the_output(client, place: Path, monkeypatch) -> None:
     text = "".join(f"w{number % 7} é w{number % 50}\n" for number in range(3_000))
     (place / "in.txt").write_text(text, "utf-8")
@@ -111,6 +110,7 @@ def test_no_input_gives_an_empty_result_and_empty_parts(client, place: Path) -> 
     assert {path.name: path.read_text() for path in (place / "out").iterdir()} == {"_SUCCESS": "", "part-00000": ""}
 
 
+@pytest.mark.medium
 def test_values_arrive_in_input_order_although_tasks_finish_in_another(client, place: Path) -> None:
     def first_waits_for_last(number):
         if number == 0:
@@ -345,6 +345,7 @@ client.map_reduce(mapper, hang, inputs(), partitions=1, output=place + "/out", s
 
 @pytest.mark.deep(keep=["SIGKILL"])
 @pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGINT], ids=lambda ending: ending.name)
+@pytest.mark.medium(only=["SIGKILL"])
 def test_a_program_that_is_killed_leaves_nothing(cluster, place: Path, tmp_path: Path, ending: signal.Signals) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, tmp_path / "program.py", cluster.spec.directory, place]

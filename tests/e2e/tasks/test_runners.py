@@ -28,8 +28,6 @@ from tests.skips import linux_only, needs_proc
 from zcluster import Executor, LocalCluster, TaskTimeout, WorkerDied
 from zcluster.tasks.client import retirement
 
-pytestmark = pytest.mark.slow
-
 TIMEOUT_S = 60.0
 Task = Callable[[Path], object]
 

@@ -13,8 +13,6 @@ from tests.polling import eventually
 from zcluster.cli.logs import log_files, recent
 from zcluster.dashboard.sampler import TaskSampler
 
-pytestmark = pytest.mark.slow
-
 
 def fail_if(is_wrong: bool) -> None:
     if is_wrong:

@@ -15,14 +15,11 @@ from pathlib import Path
 from typing import Final
 
 import psutil
-import pytest
 
 import zcluster
 from tests.depth import SEED, deep
 from zcluster.admin.cluster import Cluster
 from zcluster.tasks.running import read_record
-
-pytestmark = pytest.mark.slow
 
 TASKS: Final = deep(10_000)
 KILLS: Final = deep(20)

@@ -14,8 +14,6 @@ import pytest
 import zcluster
 from tests.depth import SEED
 
-pytestmark = pytest.mark.slow
-
 
 def square(number: int) -> int:
     total = 0
@@ -61,6 +59,7 @@ def test_a_worker_killed_on_purpose_is_not_charged_to_its_task(tmp_path: Path) -
         assert future.result(timeout=60) == "second run"
 
 
+@pytest.mark.small(guide="tasks.md")
 def test_killing_a_node_moves_its_tasks() -> None:
     with zcluster.LocalCluster(nodes=3, workers=1) as cluster, cluster.connect() as client:
         futures = [client.submit(square, number) for number in range(300)]

@@ -18,8 +18,6 @@ from zcluster.bench.loops import Load
 from zcluster.bench.scratch import PREFIX
 from zcluster.bench.workload import KvWork
 
-pytestmark = pytest.mark.slow
-
 ZCLUSTER = [sys.executable, "-m", "zcluster"]
 TAKES_CTRL_C = "import signal, zcluster.__main__ as z; signal.signal(2, signal.default_int_handler); z.main()"
 """The command line, also where the tests run in the background and so inherit an ignored SIGINT."""

@@ -24,8 +24,6 @@ EXAMPLE = ROOT / "examples" / "testing"
 BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "testing.md").read_text(), re.DOTALL)
 VISITS, BANK, BANK_TEST, MENDED, NODES, COUNTING, PRICE = BLOCKS
 
-pytestmark = pytest.mark.slow
-
 
 def start_pytest(directory: Path, *options: str, **files: str) -> subprocess.Popen[str]:
     for name, text in files.items():
@@ -200,6 +198,7 @@ def test_another_cluster_is_not_recorded(zcluster_cluster):
 """
 
 
+@pytest.mark.medium(guide="testing.md")
 def test_program_finds_the_cluster_by_itself(tmp_path: Path) -> None:
     with start_pytest(tmp_path, test_it=PROGRAM) as run:
         output = run.communicate(timeout=120)[0]

@@ -8,8 +8,6 @@ import pytest
 
 from zcluster.admin import lifecycle
 
-pytestmark = pytest.mark.slow
-
 OLDER = """
 import os, zcluster
 if os.path.exists({marker!r}):

@@ -24,8 +24,6 @@ from zcluster.system import process as system
 from zcluster.tasks.protocol import PROTOCOL, PYTHON
 from zcluster.version import UNKNOWN, is_older
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 120
 EARLIER = [release for release in listed_releases()[1:] if release.printed_version != UNKNOWN]
 """The releases from 0.4.0 on, which can deploy the whole application."""

@@ -29,8 +29,6 @@ from zcluster.base import wire
 from zcluster.errors import NotSupported
 from zcluster.system import control
 
-pytestmark = pytest.mark.slow
-
 DATA = Path(__file__).parents[2] / "data"
 DAY_S = 24 * 3600
 
@@ -42,6 +40,7 @@ def unpack(name: str, home: Path) -> None:
 
 
 @pytest.mark.parametrize("version", range(1, wire.VERSION + 1))
+@pytest.mark.medium(only=["1"], guide="operations.md")
 def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path))
     name = f"version-{version}"

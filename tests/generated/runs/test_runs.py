@@ -6,8 +6,6 @@ from tests.depth import SEED, deep
 from tests.e2e.conftest import private_home  # noqa: F401
 from tests.generated.runs.scenario import POLICIES, check_seed
 
-pytestmark = pytest.mark.slow
-
 MOVING = ("bursts", "loans_and_bursts", "cancels", "skewed_maps", "fixed_chunks", "medium_maps")
 """The loads whose calls move between workers most often."""
 VICTIMS = {
@@ -27,6 +25,7 @@ def check(loads, faults="none", balance="auto"):
         assert report.faults or faults == "none"
 
 
+@pytest.mark.small(guide="tasks.md")
 def test_without_faults_every_call_runs_once():
     check(["all"])
 

@@ -13,8 +13,6 @@ import zcluster
 from tests.depth import SEED, deep
 from tests.generated.workflows import oracle, program, real, trees
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("part", range(deep(2)))
 @pytest.mark.parametrize(("count", "points", "depth"), [(25, 3, 3), (1, 1000, 1)], ids=["some-points", "every-point"])

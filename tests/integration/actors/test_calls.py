@@ -80,6 +80,7 @@ def test_each_thread_sees_its_calls_in_order(a) -> None:
         assert [number for noted_by, number in notes if noted_by == thread] == list(range(200))
 
 
+@pytest.mark.medium
 def test_call_that_waits_for_an_argument_holds_back_later_calls(a) -> None:
     a.echo("connected").result(LIMIT_S)
     given, failing, cancelled = Future(), Future(), Future()
@@ -208,6 +209,7 @@ def test_a_repeated_call_whose_cancel_returned_false_has_its_result(client, gate
     assert repeated.result(LIMIT_S) == 1
 
 
+@pytest.mark.medium
 def test_submitting_blocks_while_too_many_calls_are_unanswered(a, gate, monkeypatch) -> None:
     monkeypatch.setattr(link, "CALLS_MAX", 5)
     futures = [a.run(wait_for_file, gate)]
@@ -272,6 +274,7 @@ def test_async_calls_raise_actor_died_if_a_signal_ends_the_actor(client) -> None
 
 
 # -- deaths -----------------------------------------------------------------------------------------------------------
+@pytest.mark.medium
 def test_death_fails_unanswered_calls_and_later_ones_reach_the_successor(client, gate) -> None:
     actor = client.options(restarts=1).actor(Subject)
     pid = actor.run(os.getpid).result(LIMIT_S)

@@ -181,6 +181,7 @@ def test_waiting_for_an_item_can_close_a_cycle(client, plain) -> None:
 
 
 # -- tasks ------------------------------------------------------------------------------------------------------------
+@pytest.mark.medium
 def test_task_runs_again_only_if_it_has_sent_no_item(client, tmp_path) -> None:
     assert list(client.iterate(p.die_once, tmp_path, 0)) == [0, 1, 2, 3, 4]
     (tmp_path / "runs").unlink()

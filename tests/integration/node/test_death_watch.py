@@ -8,16 +8,21 @@ import signal
 import subprocess
 from contextlib import closing
 
+import pytest
+
 from zcluster import platform
 from zcluster.node.peers import DeathWatch
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import start_ticks
+
+pytestmark = pytest.mark.medium
 
 
 def envelope(incarnation, pid):
     return Envelope(1, "c", 2, incarnation, 1, pid, start_ticks(pid))
 
 
+@pytest.mark.small(guide="faults.md")
 def test_only_the_exit_of_that_incarnation_is_a_death():
     with closing(DeathWatch()) as deaths, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as peer:
         try:
@@ -38,6 +43,7 @@ def test_only_the_exit_of_that_incarnation_is_a_death():
         assert (deaths.verify(2, 6), deaths.newly_dead(), len(deaths.descriptors())) == (False, [], 1)
 
 
+@pytest.mark.small(guide="faults.md")
 def test_process_that_cannot_be_watched_is_not_dead(monkeypatch):
     def refuse(pid):
         raise OSError(errno.EMFILE, "too many open files")

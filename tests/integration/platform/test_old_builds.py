@@ -84,7 +84,6 @@ def test_missing_program_is_an_error(python: None, tmp_path: Path) -> None:
         platform.spawn_session([str(tmp_path / "gone")], {}, [])
 
 
-@pytest.mark.slow
 def test_cluster_serves_where_python_lacks_them(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(LACKING)
     environment = os.environ | {"PYTHONPATH": str(tmp_path), "ZCLUSTER_HOME": str(tmp_path / "home")}

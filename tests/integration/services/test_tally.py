@@ -15,6 +15,8 @@ from zcluster.errors import FormatTooNew, InvalidInput
 from zcluster.node import features
 from zcluster.system import control
 
+pytestmark = pytest.mark.medium
+
 NODE = str(Path(__file__).with_name("tally_node.py"))
 CALLERS, ADDS = 4, 50
 

@@ -23,6 +23,8 @@ from zcluster.supervisor.restart import IMPORT_AGAIN_MS
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
 
+pytestmark = pytest.mark.medium
+
 SLEEP = ("-S", "-c", "import time; time.sleep(600)")
 SHOP = Deployment(module="shop", directory="/")
 IMPORTED = Report(functions=("shop:send",))

@@ -23,6 +23,8 @@ from zcluster.supervisor.plan import Create, Enter, after
 from zcluster.supervisor.reconcile import Reconciler
 from zcluster.system.control import CHANGE_S
 
+pytestmark = pytest.mark.medium
+
 IDLE = ("-c", "import signal; signal.pause()")
 
 

@@ -27,6 +27,8 @@ from zcluster.tasks.client.sender import LARGE_BYTES
 from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.running import RunningTask, record_path
 
+pytestmark = pytest.mark.medium
+
 DATA = p.Definition(b"data", b"x" * 100)
 
 

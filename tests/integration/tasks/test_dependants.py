@@ -39,6 +39,8 @@ from zcluster.tasks.client import waiting
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool
 
+pytestmark = pytest.mark.medium
+
 Pair = namedtuple("Pair", "left right")
 LARGE = 200_000
 LENGTHS = [1500, pytest.param(10_000, marks=pytest.mark.deep)]

@@ -60,7 +60,6 @@ def test_a_late_router_gets_the_submitted_tasks(absent: Processes) -> None:
     pool.close()
 
 
-@pytest.mark.slow
 def test_a_full_queue_is_waited_for_while_there_is_a_router_and_not_for_ever_without(
     tmp_path: Path, short_directory: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,7 +74,6 @@ def test_what_a_task_imports_does_not_count_for_its_limit(
         limited.submit(call, 3600).result(TIMEOUT_S)
 
 
-@pytest.mark.slow
 def test_the_limit_counts_anew_for_each_run(pool: TaskPool, tmp_path: Path) -> None:
     mark = str(tmp_path / "mark")
 

@@ -560,7 +560,6 @@ def crash_always() -> None:
 
 
 @pytest.mark.shows(mistake="one dead worker breaks the pool")
-@pytest.mark.slow
 def test_a_crash_is_run_again_and_poison_is_capped(tmp_path: Path, short_directory: str) -> None:
     with Processes(tmp_path / "c", short_directory + "/p", attempts_max=2) as processes:
         processes.keep()
@@ -575,7 +574,6 @@ def test_a_crash_is_run_again_and_poison_is_capped(tmp_path: Path, short_directo
                 pool.submit(crash_unless, str(tmp_path / "other"), rerun=False).result(TIMEOUT_S)  # type: ignore[call-arg]
 
 
-@pytest.mark.slow
 def test_deliberate_kills_charge_nobody(tmp_path: Path, short_directory: str) -> None:
     with (
         Processes(tmp_path / "c", short_directory + "/d", workers=1, attempts_max=1) as processes,
@@ -599,7 +597,6 @@ def test_deliberate_kills_charge_nobody(tmp_path: Path, short_directory: str) ->
         assert future.result(TIMEOUT_S) == processes.runner("n1.w1")
 
 
-@pytest.mark.slow
 @needs_full_device
 def test_a_worker_that_cannot_write_its_record_says_why_and_works_once_it_can(
     tmp_path: Path, short_directory: str
@@ -623,7 +620,6 @@ def test_a_worker_that_cannot_write_its_record_says_why_and_works_once_it_can(
 
 
 @pytest.mark.shows(mistake="ZeroMQ answers while Python is stuck")
-@pytest.mark.slow
 def test_a_stopped_worker_gets_nothing_new(tmp_path: Path, short_directory: str) -> None:
     with Processes(tmp_path / "c", short_directory + "/s") as processes, TaskPool(processes.spec) as pool:
         processes.wait_status(lambda s: len(s["workers"]) == 2)
@@ -686,7 +682,6 @@ def slow_square(n: int) -> int:
     return n * n
 
 
-@pytest.mark.slow
 def test_a_thousand_tasks_survive_kills_of_workers_and_router(tmp_path: Path, short_directory: str) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")

@@ -14,6 +14,8 @@ from tests.unit.tasks.simulation.scripted import Script
 from zcluster.base.types import MS, SECOND
 from zcluster.config import BALANCERS
 
+pytestmark = pytest.mark.medium
+
 PRIORITIES = (-1, 0, 1)
 FUNCTIONS = ("f", "g")
 DURATIONS = ([TINY], [TINY, MS // 3], [3 * MS, 30 * MS], [TINY] * 12 + [19 * MS, 100 * MS])
@@ -49,6 +51,7 @@ def play(world: Script, rng: random.Random) -> None:
 @each_policy
 @pytest.mark.parametrize("order", ["turns", "arrival"])
 @apart
+@pytest.mark.medium(only=["turns-auto"], guide="tasks.md")
 def test_generated_programs_finish_and_keep_the_rules(balance: str, order: str) -> None:
     for seed in seeds(8 if order == "turns" else 2, balance):
         rng = random.Random(seed)
@@ -83,6 +86,7 @@ def test_newcomer_starts_within_50_ms_beside_a_flood(balance: str) -> None:
 
 
 @apart
+@pytest.mark.medium(guide="tasks.md")
 def test_task_of_a_dead_worker_is_not_overtaken() -> None:
     """Its program has the other worker, but with a later task."""
     with Script([1, 2]) as world:

@@ -11,6 +11,8 @@ from tests.unit.tasks.simulation.apart import apart, end_child  # noqa: F401
 from tests.unit.tasks.simulation.kernel import kernel
 from tests.unit.tasks.simulation.scenario import FAULTS, NO_FORKS_FROM, Scenario
 
+pytestmark = pytest.mark.medium
+
 SEEDS_PER_PART = 20
 PARTS = 12
 RARE_PATHS = {
@@ -52,6 +54,7 @@ def run_part(part):
 
 
 @pytest.mark.parametrize("part", range(deep(PARTS)))
+@pytest.mark.small(guide="tasks.md")
 def test_seeds_keep_every_promise(part):
     run_part(part)
 

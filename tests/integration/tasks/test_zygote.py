@@ -31,6 +31,8 @@ from zcluster.tasks.worker.loop import Worker
 from zcluster.tasks.worker.outbox import Outbox
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX
 
+pytestmark = pytest.mark.medium
+
 PROGRAM = p.Definition(b"program", b"")
 CONTEXT = p.Context(b"context", PROGRAM.key)
 FUNCTION = p.Definition(b"f", b"code")
@@ -176,6 +178,7 @@ def test_task_whose_function_is_forgotten_reaches_no_runner(worker: Worker) -> N
     assert [result.status for result in worker._outbox._results] == [p.LOST]
 
 
+@pytest.mark.small
 def test_loaned_task_that_ends_just_before_its_interrupt_does_not_wait_again(worker: Worker) -> None:
     worker._runners.start(PROGRAM)
     found = worker._runners.current = worker._runners.active[PROGRAM.key]
@@ -200,6 +203,7 @@ def test_next_router_gets_no_reply_to_an_earlier_recall() -> None:
     assert repeated == p.Done(first.sequence, first.results)
 
 
+@pytest.mark.small
 def test_report_lists_the_tasks_that_wait_for_a_runner(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     give(worker, 1, 2)
     assert worker._custody.waiting
@@ -209,6 +213,7 @@ def test_report_lists_the_tasks_that_wait_for_a_runner(worker: Worker, monkeypat
     assert p.unpack(sent[0])[1].held == [p.TaskId(7, 1), p.TaskId(7, 2)]
 
 
+@pytest.mark.small
 def test_runner_that_has_just_gone_on_to_the_next_task_is_not_interrupted(worker: Worker) -> None:
     worker._runners.start(PROGRAM)
     (found,) = worker._runners.all()

@@ -60,6 +60,7 @@ def test_the_text_shows_losses_and_folds_heartbeats() -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 5, 7])
+@pytest.mark.medium
 def test_a_long_diagram_says_what_it_leaves_out(nodes: int) -> None:
     roles = {f"n{number + 1}": "follower" for number in range(nodes)}
     messages = [Message("Read", "clients", f"n{nodes}", None, 1, "arrived")] * (ROWS_MAX + 3)

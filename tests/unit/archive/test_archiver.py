@@ -42,6 +42,7 @@ def disturb(world, *, clock_jumps):
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(8)))
+@pytest.mark.medium
 def test_weeks_of_faults_leave_one_true_history(seed):
     world = World(seed)
     world.fault_rate = 0.02
@@ -80,6 +81,7 @@ def live_through_everything(world):
 
 
 @pytest.mark.parametrize("fault", [Killed, StorageError])
+@pytest.mark.medium
 def test_a_fault_at_any_step_is_harmless(fault):
     undisturbed = World()
     live_through_everything(undisturbed)
@@ -100,6 +102,7 @@ def test_logs_do_not_wait_for_a_base(world):
         assert world.jobs and world.is_archived()
 
 
+@pytest.mark.medium
 def test_a_backlog_is_uploaded_in_bounded_logs(world):
     for _ in range(40):
         world.write(LOG_BYTES // 16)
@@ -197,6 +200,7 @@ def test_settings_keep_their_times_through_an_outage(world):
     assert list(world.head().setups[1:]) == changes
 
 
+@pytest.mark.medium
 def test_retention_keeps_a_week_and_deletes_the_rest(world):
     world.pass_days(30, world.write)
     assert KEEP <= world.now - world.log[min(world.restorable())].true_ms < KEEP + 2 * DAY

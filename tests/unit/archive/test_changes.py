@@ -55,6 +55,7 @@ def generated(tmp_path, seed=0, bases=3, entries=60):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.medium
 def test_changes_are_those_of_the_oracle(tmp_path, seed):
     archive = generated(tmp_path, seed, entries=80)
     assert {change[2] for change in archive.changes} == {"put", "delete", "expire"}
@@ -65,6 +66,7 @@ def test_changes_are_those_of_the_oracle(tmp_path, seed):
     assert listed(archive, "user", "--since", time_text(since), "--until", time_text(until)) == (within, [])
 
 
+@pytest.mark.medium
 def test_a_time_that_the_clock_showed_twice_lists_both(tmp_path):
     archive = generated(tmp_path, bases=2)
     until = archive.now_ms + 100
@@ -87,6 +89,7 @@ def test_the_end_of_a_lease_is_an_expiry(tmp_path):
     assert "restore" not in run(archive, "--changes", "held").stderr
 
 
+@pytest.mark.medium
 def test_a_delete_that_overflows_the_stores_history_is_listed_whole(tmp_path, monkeypatch):
     for bound in ("BYTES_MIN", "BYTES_MAX"):
         monkeypatch.setattr(f"zcluster.machines.kv.state.{bound}", 1000)
@@ -99,6 +102,7 @@ def test_a_delete_that_overflows_the_stores_history_is_listed_whole(tmp_path, mo
     assert [change[2] for change in listed(archive, "k")[0]] == ["delete"] * 40
 
 
+@pytest.mark.medium
 def test_gaps_are_named_with_their_entries(tmp_path):
     archive = generated(tmp_path, bases=1)
     first_end = archive.applied.index
@@ -116,6 +120,7 @@ def test_gaps_are_named_with_their_entries(tmp_path):
     assert f"the changes after entry {first_end} " in run(archive, "--changes", "").stderr
 
 
+@pytest.mark.medium
 def test_a_lost_object_hides_only_what_a_gap_names(tmp_path):
     archive = generated(tmp_path, entries=15)
     first_base, *later_bases = sorted(archive.root.glob("*/*/base/*"))
@@ -139,6 +144,7 @@ def suggested(archive, prefix):
     return [(int(words[words.index("--index") + 1]), "--only-missing" in words) for words in commands]
 
 
+@pytest.mark.medium
 def test_text_has_one_line_for_a_change(tmp_path):
     archive = generated(tmp_path, bases=1)
     done = run(archive, "--changes", "users/")
@@ -168,6 +174,7 @@ def test_the_suggested_commands_give_each_deleted_key_its_last_value(tmp_path, m
     assert for_puts == (archive.changes[0][0] - 1, False)
 
 
+@pytest.mark.medium
 def test_a_loop_of_deletions_needs_one_command_and_churn_gets_none(tmp_path):
     archive = Generated(tmp_path / "archive", 0)
     archive.commands(*([wire.OP_PUT, f"it's {number}", b""] for number in range(12)))
@@ -207,6 +214,7 @@ def test_senseless_options_are_refused(tmp_path, words):
     run(generated(tmp_path, bases=1, entries=1), *words.split(), code=2)
 
 
+@pytest.mark.medium
 def test_changes_are_not_held_in_memory(tmp_path):
     app = App()
     app.json = True

@@ -78,6 +78,7 @@ def test_a_stop_fails_if_it_cannot_check_or_heal(world, denied):
     assert not world.stop() and world.progress.error
 
 
+@pytest.mark.medium
 def test_a_stop_finds_a_change_beyond_what_it_reads_back(world):
     world.write(9 << 20)
     world.run(AUDITED_MS)
@@ -89,6 +90,7 @@ def test_a_stop_finds_a_change_beyond_what_it_reads_back(world):
 
 @pytest.mark.parametrize("fault", [Killed, StorageError])
 @pytest.mark.parametrize("place", ["middle log", "base", "head"])
+@pytest.mark.medium
 def test_a_fault_at_any_step_of_healing_is_harmless(fault, place):
     def heal(step):
         world = started_world()
@@ -228,6 +230,7 @@ def test_an_unreadable_base_beyond_the_allowance_is_replaced(world, stops, monke
     assert (world.bases_built, world.progress.gaps, world.progress.error) == (2, 0, "")
 
 
+@pytest.mark.medium
 def test_audits_cost_little(world):
     for _ in range(16):
         world.write(1 << 20)
@@ -255,6 +258,7 @@ def test_denied_requests_are_repeated_ever_more_rarely(world, denies):
     assert world.is_archived() and not world.progress.error and world.bases_built == 2
 
 
+@pytest.mark.medium
 def test_a_refused_base_is_built_once(world):
     uploads = []
     world.target.denies = lambda method, name: name.endswith(".zb") and method == "put" and not uploads.append(name)
@@ -310,6 +314,7 @@ def damage_something(world):
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))
+@pytest.mark.medium
 def test_damage_and_changing_credentials_never_give_false_comfort(seed):
     world = World(seed)
     chooser = world.random
@@ -344,6 +349,7 @@ def test_damage_and_changing_credentials_never_give_false_comfort(seed):
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))
+@pytest.mark.medium
 def test_damage_that_is_undone_costs_no_moment_within_the_retention(seed):
     world = World(seed)
     chooser, stored = world.random, world.target.stored

@@ -62,6 +62,7 @@ def test_a_purge_warns_of_a_loss_and_keeps_its_exit_code(archive, spec, lost, mo
     assert CliRunner().invoke(root, ["--yes", *words]).exit_code == 0 and not spec.path.exists()
 
 
+@pytest.mark.medium
 def test_an_older_archiver_is_not_trusted_and_verification_says_how_to_replace_it(archive, spec):
     lose(archive, "base/*")
     assert "is missing" in doubt_before_purge(spec, archiver_finishes=True)

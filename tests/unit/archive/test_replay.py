@@ -67,6 +67,7 @@ def problems(archive):
     return verify(Source(archive.target, history, archive.root.parent, reading.silent))
 
 
+@pytest.mark.medium
 def test_every_entry_and_time_is_restored_exactly(archive):
     assert restore(archive).files
     for span in ranges(archive):
@@ -111,7 +112,7 @@ def follow_advice(archive, message):
 
 
 @pytest.mark.parametrize("kind", ["missing", "empty", "truncated", "extended", "flipped", "swapped"])
-@pytest.mark.slow
+@pytest.mark.medium
 def test_damage_to_any_object_is_named_with_a_time_that_works(archive, kind):
     rng = random.Random(kind)
     paths = sorted(path for path in archive.root.rglob("*") if path.is_file())
@@ -134,6 +135,7 @@ def test_damage_to_any_object_is_named_with_a_time_that_works(archive, kind):
         path.write_bytes(intact)
 
 
+@pytest.mark.medium
 def test_a_log_of_a_diverged_copy_is_never_applied(archive):
     for path in archive.root.glob("*/*/log/*"):
         intact = path.read_bytes()
@@ -237,6 +239,7 @@ def findings(archive, tmp_path, **choice):
     return found[0]
 
 
+@pytest.mark.medium
 def test_a_restore_finds_revived_tokens_and_a_gap_at_its_end(archive, tmp_path, monkeypatch):
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
     archive.write(*([OP_PUT, tokens.PREFIX + name, b"1"] for name in ("kept", "removed", "replaced")))
@@ -265,6 +268,7 @@ def test_a_newer_format_is_not_taken_for_damage(archive):
         restore(archive)
 
 
+@pytest.mark.medium
 def test_retention_during_a_verification_is_no_damage(archive):
     def check(history):
         return verify(Source(archive.target, history, archive.root.parent, reading.silent))
@@ -296,7 +300,7 @@ def test_a_base_with_a_malformed_state_or_format_is_passed_over(archive):
     assert len(warnings) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_ten_times_the_log_takes_no_more_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "AHEAD_BYTES", 100_000)
     archive = Recorder(tmp_path / "archive")
@@ -343,6 +347,7 @@ def test_an_interrupted_restore_leaves_nothing(archive, tmp_path, step):
     assert list(home.iterdir()) == []
 
 
+@pytest.mark.medium
 def test_records_that_are_too_old_by_now_are_reported(archive, tmp_path):
     archive.write([CONFIGURE.code, "orders", 60_000, None, None])
     archive.log()

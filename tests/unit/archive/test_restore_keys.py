@@ -42,6 +42,7 @@ def numbered(count, size_bytes=1):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.medium
 def test_the_cluster_gets_the_oracles_keys_and_keeps_all_others(tmp_path, seed):
     archive = Generated(tmp_path / "archive", seed)
     archive.base()
@@ -107,6 +108,7 @@ def test_a_key_that_changes_after_the_comparison_stays():
 
 
 @pytest.mark.parametrize(("count", "size_bytes"), [(1200, 1), (18, 1 << 20)])
+@pytest.mark.medium
 def test_an_interrupted_restore_of_many_or_large_keys_is_finished_by_the_next(count, size_bytes):
     def interrupt(line):
         if line.startswith("writing") and len(cluster.machine.kv):

@@ -179,6 +179,7 @@ def test_backlog_of_the_warm_up_is_dropped() -> None:
     assert result.throughput_per_s == 100, "never more than was offered"
 
 
+@pytest.mark.medium
 def test_huge_rate_takes_bounded_work() -> None:
     client = FakeClient()
     client.aio.kv.write_s = 5

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import time
 
+import pytest
+
 from zcluster.bench.other_work import Usage, read_processes, seconds_of_others
 
 
@@ -21,6 +23,7 @@ def test_descendants_and_kernel_threads_are_not_other_work() -> None:
     assert seconds_of_others(processes, own_pids={10, 11, 99}) == 1 + 64
 
 
+@pytest.mark.medium
 def test_readings_follow_the_processor_time() -> None:
     before = read_processes()[os.getpid()]
     end_s = time.process_time() + 0.1

@@ -26,12 +26,13 @@ def filled(values: list[int], exact_max: int) -> Recorder:
 
 
 @given(st.lists(st.integers(0, 10**11), min_size=1, max_size=300))
+@pytest.mark.medium
 def test_percentiles_of_samples_are_exact(values: list[int]) -> None:
     assert filled(values, 1000).percentiles_ns(SHARES) == [nearest_rank(values, share) for share in SHARES]
 
 
 @given(st.lists(st.integers(0, 2**62), min_size=20, max_size=300))
-@pytest.mark.slow
+@pytest.mark.medium
 def test_folded_percentiles_are_within_a_bucket(values: list[int]) -> None:
     recorder = filled(values, 8)
     assert len(recorder) == len(values)
@@ -42,6 +43,7 @@ def test_folded_percentiles_are_within_a_bucket(values: list[int]) -> None:
 
 
 @given(st.integers(0, 2**63 - 1))
+@pytest.mark.medium
 def test_a_bucket_holds_its_value_and_is_narrow(value: int) -> None:
     index = bucket_of(value)
     top = bucket_top(index)

@@ -120,6 +120,7 @@ def traffic(store: MemoryStore, **options: Any) -> Traffic:
     return Traffic(lambda: FakeClient(store), pace_s=0.0005, **options)  # type: ignore[arg-type,return-value]
 
 
+@pytest.mark.medium
 def test_traffic_records_a_linearizable_history() -> None:
     store, stream = MemoryStore(), io.StringIO()
     with traffic(store, consistency=("linearizable", "lease"), stream=stream) as running:
@@ -157,6 +158,7 @@ class OutdatesCopiesLate(MemoryStore):
         return super().store(key, value)
 
 
+@pytest.mark.medium
 def test_cached_reads_are_repeated_at_once_and_around_a_write() -> None:
     store = OutdatesCopiesLate()
     with traffic(store, clients=1, callers=1, keys=1000, consistency=("cached",)) as running:
@@ -215,6 +217,7 @@ class CountsTwice(MemoryStore):
 
 
 @pytest.mark.parametrize("wrong", [Stale, Twice, AppliesHalf, RevisionsFall, CountsTwice, LosesTheLast])
+@pytest.mark.medium
 def test_a_wrong_store_is_noticed(wrong: type[MemoryStore]) -> None:
     """With one caller the seed alone decides what happens: among several, a lost write may always be overwritten
     before anybody reads it."""
@@ -264,6 +267,7 @@ def test_no_progress_names_waiting_callers() -> None:
     running.stop(final_reads=False)
 
 
+@pytest.mark.medium
 def test_prefix_is_absent_from_history() -> None:
     store = MemoryStore()
     store.data["mine"] = b"precious"

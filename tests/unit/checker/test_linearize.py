@@ -33,7 +33,7 @@ def test_bad_histories_are_refused_and_say_where(name: str) -> None:
 
 @given(st.integers(0, 1 << 60), st.integers(1, 6), st.integers(1, 4), st.sampled_from([4, 8, 12, 20]))
 @settings(max_examples=400)
-@pytest.mark.slow
+@pytest.mark.medium
 def test_small_histories_match_brute_force(seed: int, count: int, values: int, times: int) -> None:
     history = random_history(random.Random(seed), count, values=values, times=times)
     expected = brute_force(history)
@@ -46,6 +46,7 @@ def test_small_histories_match_brute_force(seed: int, count: int, values: int, t
 
 @given(st.integers(0, 1 << 60), st.integers(1, 5))
 @settings(max_examples=150)
+@pytest.mark.medium
 def test_search_from_unknown_initial_value(seed: int, count: int) -> None:
     history = random_history(random.Random(seed), count)
     letters = ["a", "b", "c"]
@@ -61,6 +62,7 @@ def test_search_from_unknown_initial_value(seed: int, count: int) -> None:
     st.sampled_from([0.0, 0.5]),
 )
 @settings(max_examples=60)
+@pytest.mark.medium
 def test_correct_store_is_linearizable(seed: int, values: int | None, unknown: float, silent: float) -> None:
     history = run_clients(seed, operations=120, clients=6, values=values, unknown=unknown, silent=silent)
     found = find_order(history)
@@ -102,19 +104,19 @@ def check_a_small_history(seed: int) -> None:
     assert found.linearizable == brute_force(history), f"seed {seed}"
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_many_right_histories_are_accepted() -> None:
     for seed in range(500):
         check_a_right_history(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_very_many_right_histories_are_accepted() -> None:
     for seed in range(500, 500 + deep(200)):
         check_a_right_history(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_many_small_histories_match_brute_force() -> None:
     for seed in range(deep(1_500)):
         check_a_small_history(seed)
@@ -144,12 +146,14 @@ def test_right_histories_that_were_once_refused(
 
 
 @pytest.mark.parametrize("values", [2, 4])
+@pytest.mark.medium
 def test_many_unknown_operations_stay_cheap(values: int) -> None:
     history = run_clients(1, operations=2000, values=values, unknown=0.2, kinds=("put", "get", "cas", "delete"))
     found = Search(history).run(patience=1000)
     assert is_proof(history, found.order)
 
 
+@pytest.mark.medium
 def test_reasons_refute_stale_read() -> None:
     """Configurations alone would be far too many: 16 writers, four values."""
     history = run_clients(1, operations=1000, values=4, kinds=("put", "get"))
@@ -159,7 +163,7 @@ def test_reasons_refute_stale_read() -> None:
     assert not Search(history, look_ahead=False).run(patience=20_000).linearizable
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_most_changed_outputs_are_refused() -> None:
     refused = 0
     for seed in range(60):
@@ -173,6 +177,7 @@ def test_most_changed_outputs_are_refused() -> None:
     assert refused >= 54
 
 
+@pytest.mark.medium
 def test_the_deadline_is_kept() -> None:
     history = run_clients(1, operations=3000, values=4, unknown=0.2)
     with pytest.raises(OutOfTime):

@@ -66,7 +66,7 @@ def draw_history(draw):
     return records
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_verdicts_agree_with_trying_every_order():
     results = []
     for seed in range(deep(400)):

@@ -47,7 +47,7 @@ def check_window(window: Window) -> None:
     assert any(is_proof(window.order, window.order, start) for start in starts)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(6))
 def test_window_of_stale_read_is_small(seed: int) -> None:
     verdict = check_history(spoiled(seed, unknown=0.02 * (seed % 2)))
@@ -57,6 +57,7 @@ def test_window_of_stale_read_is_small(seed: int) -> None:
     check_window(verdict.window)
 
 
+@pytest.mark.medium
 def test_helpful_operations_suffice() -> None:
     left_out = 0
     for seed in range(600):

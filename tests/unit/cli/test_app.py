@@ -148,6 +148,7 @@ def test_exit_code_with_closed_output(run: Run, cluster: FakeCluster, monkeypatc
     assert run("status").exit_code == 4
 
 
+@pytest.mark.medium
 def test_bench_ends_with_reader() -> None:
     def on_progress(progress: Progress) -> None:
         raise BrokenPipeError

@@ -459,6 +459,7 @@ def test_compare_refuses_other_files(run: Run) -> None:
     assert run("bench", "compare", "a.txt", "absent").exit_code == 2
 
 
+@pytest.mark.medium
 def test_policies_are_compared(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def mix(client: Any, load: Load, on_progress: Any) -> Result:
         settings = client.spec.settings

@@ -36,6 +36,7 @@ def exit_codes(run: Run) -> list[int]:
         ([1980, 2000, 2020], "faster", [0, 0, 0, 0]),
     ],
 )
+@pytest.mark.medium
 def test_verdict_and_exit_codes(run: Run, rates: list[int], verdict: str, codes: list[int]) -> None:
     save("a", STEADY)
     save("b", rates)
@@ -50,6 +51,7 @@ def test_no_success_is_established(run: Run) -> None:
     assert exit_codes(run) == [2, 8, 8, 8]
 
 
+@pytest.mark.medium
 def test_slow_failover(run: Run) -> None:
     save("a", STEADY, (99, 100, 101))
     save("b", STEADY, (1980, 2000, 2020))

@@ -46,6 +46,7 @@ def column(found: dict[str, Any], name: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("kind", ["kv", "streams"])
+@pytest.mark.medium
 def test_each_variant_is_judged_against_the_first(run: Run, world: World, kind: str) -> None:
     found, text = bench(run, f"{kind} --vary nodes=3,2,5,3 {BRIEFLY} --svg a.svg")
     assert [each.settings.nodes for each in world.clusters] == [3, 2, 5, 3, 3, 5, 2, 3] * 4
@@ -113,7 +114,7 @@ def test_failed_requests_do_not_win_a_verdict(run: Run, world: World) -> None:
 
 
 @pytest.mark.parametrize("late_s", [0, 0.2])
-@pytest.mark.slow
+@pytest.mark.medium
 def test_failover_without_a_return_has_no_recovery_time(run: Run, world: World, late_s: float) -> None:
     def prepare(cluster: Temporary) -> None:
         fail = partial(setattr, cluster.client.aio.kv, "fail_every", 1)
@@ -350,6 +351,7 @@ def test_weak_reads_do_not_hide_a_failover(run: Run, world: World) -> None:
     assert len(world.clusters[0].client.aio.kv.puts) == 50, "1.5 s of writes that take 30 ms"
 
 
+@pytest.mark.medium
 def test_backlog_of_long_calls_is_awaited(run: Run, world: World, work: ModuleType) -> None:
     work.slow = lambda: world.clock.sleep(40)
     found, text = bench(run, "tasks --function work:slow --vary workers=3 --rounds 1 --callers 2")

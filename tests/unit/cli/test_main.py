@@ -42,6 +42,7 @@ def help_pages(command: click.Command, context: click.Context) -> list[tuple[cli
     return pages
 
 
+@pytest.mark.medium
 def test_every_help_shows_its_examples_line_by_line() -> None:
     examples = 0
     for command, page in help_pages(root, click.Context(root, info_name="zcluster")):
@@ -55,6 +56,7 @@ def test_every_help_shows_its_examples_line_by_line() -> None:
     assert examples > 10
 
 
+@pytest.mark.medium
 def test_help_names_no_repository_files() -> None:
     shown = [page for _, page in help_pages(root, click.Context(root, info_name="zcluster"))]
     assert len(shown) > len(VERBS)

@@ -22,6 +22,7 @@ def command_paths() -> Iterator[tuple[str, ...]]:
             yield from ((name, below) for below in command.list_commands(ctx))
 
 
+@pytest.mark.medium
 def test_every_command_refuses_an_unknown_option(run: Run, cluster: FakeCluster) -> None:
     for path in [(), *command_paths()]:
         done = run(*path, "--zzz=1")
@@ -89,7 +90,7 @@ def test_sub_commands_and_options_are_suggested_with_the_same_care(run: Run) -> 
     assert "--purge" not in run("down", "--pure-lookup").stderr + run("down", "--pause").stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_help_is_what_the_option_shows(run: Run) -> None:
     for path in [(), *command_paths()]:
         done = run("help", *path)

@@ -61,6 +61,7 @@ def test_violation_is_8_with_window(run: Run, path: Path) -> None:
     assert 'it needs "1", and the value could only be "2"' in shown.stdout
 
 
+@pytest.mark.medium
 def test_undecided_is_7(run: Run, path: Path) -> None:
     name = write(path, run_clients(1, operations=2000, values=4, unknown=0.2))
     shown = run("check", name, "--timeout", "0s")
@@ -110,7 +111,7 @@ def simulated() -> Outcome:
     return run_case(Case(seed=19, nodes=3, groups=("network",)))
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_sim_json() -> None:
     code, output = call("--seed", "19", "--nodes", "3", "--faults", "network", "--json")
     found = json.loads(output)
@@ -123,7 +124,7 @@ def test_sim_json() -> None:
     assert len(found["trace_hash"]) == 32
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_sim_output() -> None:
     code, output = call("--seed", "19", "--nodes", "3", "--faults", "crash")
     assert code == 0
@@ -131,6 +132,7 @@ def test_sim_output() -> None:
     assert "no violation" in output
 
 
+@pytest.mark.medium
 def test_sim_violation_names_replay(monkeypatch: pytest.MonkeyPatch) -> None:
     failed = copy.copy(simulated())
     failed.property, failed.detail = "election safety", "two leaders"

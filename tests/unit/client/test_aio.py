@@ -138,6 +138,7 @@ def test_burst_of_answers_is_read_to_its_end(cluster: FakeCluster, monkeypatch: 
     assert len(cluster.frame_sizes) > 150
 
 
+@pytest.mark.medium
 def test_several_loops_in_turn_and_at_once(cluster: FakeCluster) -> None:
     kv = AsyncKV(cluster.spec)
 
@@ -168,6 +169,7 @@ def test_a_loop_that_ends_closes_its_sockets(cluster: FakeCluster) -> None:
     assert connection.sockets.get(1) is None
 
 
+@pytest.mark.medium
 def test_abandoned_loop_leaks_nothing(cluster: FakeCluster) -> None:
     kv = AsyncKV(cluster.spec)
     loop = asyncio.new_event_loop()
@@ -181,6 +183,7 @@ def test_abandoned_loop_leaks_nothing(cluster: FakeCluster) -> None:
     assert connection() is None
 
 
+@pytest.mark.medium
 def test_a_dropped_client_closes_its_sockets(cluster: FakeCluster) -> None:
     async def main() -> loop_connection.LoopConnection:
         kv = AsyncKV(cluster.spec)

@@ -277,6 +277,7 @@ def test_after_runs_without_the_lock(client: Client) -> None:
     assert free == [True]
 
 
+@pytest.mark.medium
 def test_ctrl_c_leaves_the_channel_usable(client: Client, echo: Echo) -> None:
     client.call(b"first")
     for i in range(20):

@@ -72,6 +72,7 @@ def test_listing_reports_a_client_that_cannot_connect(cluster: FakeCluster, monk
         KV(cluster.spec).list()
 
 
+@pytest.mark.medium
 def test_what_a_dropped_facade_made_keeps_working(cluster: FakeCluster) -> None:
     watch, pipeline, lease = KV(cluster.spec).watch(), KV(cluster.spec).pipeline(), KV(cluster.spec).lease()
     gc.collect()

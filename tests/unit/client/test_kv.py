@@ -99,6 +99,7 @@ def test_refused_by_the_cluster(cluster: FakeCluster) -> None:
     kv.close()
 
 
+@pytest.mark.medium
 def test_large_answers_beside_each_other(cluster: FakeCluster) -> None:
     """Together they exceed what one answer may hold; each thread gets its own all the same."""
     kv = KV(cluster.spec)
@@ -113,6 +114,7 @@ def test_large_answers_beside_each_other(cluster: FakeCluster) -> None:
     kv.close()
 
 
+@pytest.mark.medium
 def test_many_threads_share_a_client(cluster: FakeCluster) -> None:
     kv = KV(cluster.spec)
     start = threading.Barrier(16)
@@ -311,6 +313,7 @@ def test_closing(cluster: FakeCluster) -> None:
     kv.close()
 
 
+@pytest.mark.medium
 def test_a_dropped_client_closes_its_connection(cluster: FakeCluster) -> None:
     kv = KV(cluster.spec)
     kv.put("k", b"")

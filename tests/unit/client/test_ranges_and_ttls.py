@@ -80,6 +80,7 @@ def test_listing_starts_again_when_its_revision_is_lost(cluster: FakeCluster, kv
     assert len(pairs) == KEYS - 1
 
 
+@pytest.mark.medium
 def test_after_limit_count_and_delete_prefix(cluster: FakeCluster, kv: KV) -> None:
     keys = list(fill(cluster, 12_000))
     assert list(kv.list("k/", after=keys[9], limit=3)) == keys[10:13]

@@ -11,6 +11,7 @@ from zcluster.errors import NoQuorum, Timeout, Unknown
 
 
 @pytest.mark.parametrize("block", range(deep(3)))
+@pytest.mark.medium
 def test_each_operation_gets_one_true_result(block: int) -> None:
     for seed in range(block * 25, block * 25 + 25):
         world = World(seed)

@@ -81,7 +81,7 @@ def test_the_end_of_a_block_revokes_its_lease(kv: KV) -> None:
     assert lease.revoke() is False
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_lost_lease_is_told_once(kv: KV, cluster: FakeCluster) -> None:
     lost = threading.Event()
     calls: list[int] = []
@@ -96,7 +96,7 @@ def test_a_lost_lease_is_told_once(kv: KV, cluster: FakeCluster) -> None:
     assert calls == [1, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_revoked_lease_is_not_lost(kv: KV, cluster: FakeCluster) -> None:
     calls: list[int] = []
     lease, other = kv.lease(ttl=3), kv.lease(ttl=3)

@@ -117,7 +117,7 @@ class SharedWorld(World):
                 self.session.deadline(self.now)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("block", range(deep(1)))
 def test_every_change_once_and_no_lease_believed_in_too_long(block: int) -> None:
     for seed in range(block * 15, block * 15 + 15):
@@ -135,6 +135,7 @@ def test_every_change_once_and_no_lease_believed_in_too_long(block: int) -> None
             assert reader.seen == changes_after(changes, 0, reader.prefix, 1 << 30)[1], f"seed {seed}"
 
 
+@pytest.mark.medium
 def test_without_trouble_no_lease_is_lost() -> None:
     world = SharedWorld(1)
     world.trouble = 0.0

@@ -8,7 +8,7 @@ from tests.depth import deep
 from tests.unit.consensus.faults import Faults, SlotFaults, WeakFaults, WeakSlotFaults, leave_few
 
 RUNS = [
-    pytest.param(engine, seed, id=f"{engine}-{seed}", marks=[pytest.mark.slow] if seed >= 1 else [])
+    pytest.param(engine, seed, id=f"{engine}-{seed}", marks=[pytest.mark.medium] if seed >= 1 else [])
     for engine, seeds in (("raft", deep(14)), ("paxos", deep(20)))
     for seed in range(seeds)
 ]
@@ -33,7 +33,7 @@ def test_nobody_ever_diverges_over_power_cuts_in_weak_mode(engine: str, seed: in
 @pytest.mark.shows(mistake="Paxos: a proposer that cannot succeed keeps its ballot")
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.slow] if seed >= 1 else []) for seed in range(deep(12))]
+    "seed", [pytest.param(seed, marks=[pytest.mark.medium] if seed >= 1 else []) for seed in range(deep(12))]
 )
 def test_a_bare_quorum_makes_progress_while_the_others_stay_down(engine: str, seed: int) -> None:
     faults = SlotFaults(seed) if engine == "paxos" else Faults(seed)

@@ -22,7 +22,7 @@ verbs = st.one_of(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("solo_class", [SoloRaft, SoloPaxos])
 @settings(max_examples=150)
 @given(st.booleans(), st.lists(verbs, max_size=25))

@@ -122,7 +122,7 @@ def test_one_value_is_chosen_with_two_ballots() -> None:
     assert ever == {"v1.1", "v1.2"}, "each proposer wins in some interleaving"
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_one_value_is_chosen_with_three_ballots() -> None:
     states, ever = Model(THREE).explore()
     assert states > 10_000
@@ -156,7 +156,7 @@ def accepts_anything(_: Acceptor, ballot: Ballot, value: Value) -> Acceptor | No
         Model(rule=own_value),
         Model(prepare=forgets_its_promise),
         Model(accept=accepts_anything),
-        pytest.param(Model(THREE, rule=lowest_reported), marks=pytest.mark.slow),
+        pytest.param(Model(THREE, rule=lowest_reported), marks=pytest.mark.medium),
         Model(THREE, prepare=forgets_what_it_accepted),
     ],
     ids=["own_value", "promise_forgotten", "accepts_anything", "lowest_reported", "acceptance_forgotten"],

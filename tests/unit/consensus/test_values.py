@@ -31,6 +31,7 @@ def test_examples_in_docstrings() -> None:
 
 @settings(max_examples=50)
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=7))
+@pytest.mark.medium
 def test_majority_has_reached_value_and_none_higher(values: list[int]) -> None:
     reached = quorum.reached_by_majority(values)
     needed = quorum.majority(len(values))

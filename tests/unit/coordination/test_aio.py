@@ -174,6 +174,7 @@ def test_deleted_key_is_reported() -> None:
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "read-write"])
+@pytest.mark.medium
 def test_cost_grows_linearly_and_order_is_kept(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(line, "QUEUED_MAX", 150)
 

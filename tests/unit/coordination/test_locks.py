@@ -73,7 +73,7 @@ def test_waiters_get_it_in_order_of_arrival_one_wake_each(store: Store, threads:
     assert store.wakes == 10
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_waiter_behind_one_that_gives_up_waits_for_the_holder(store: Store, threads: ThreadPoolExecutor) -> None:
     lock, impatient, patient = (Lock(Client(store), "l") for _ in range(3))
     lock.acquire()
@@ -274,6 +274,7 @@ def test_election(store: Store, threads: ThreadPoolExecutor) -> None:
 
 
 # -- a holder is never wrong ------------------------------------------------------------------------------------------
+@pytest.mark.medium
 def test_lock_without_a_variable_stays_held_and_can_be_released(store: Store) -> None:
     client = Client(store)
     Lock(client, "l").acquire()

@@ -60,7 +60,7 @@ def holders_over_time(seed: int, make_queue: Callable[[random.Random], Queue]) -
     assert store.data == {}
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("limit", [None, 1, 3, 6])
 def test_holders_reach_the_limit_and_never_exceed_it(limit: int | None) -> None:
     queue = Queue("lock", "x") if limit is None else SemaphoreQueue("x", limit)
@@ -68,6 +68,7 @@ def test_holders_reach_the_limit_and_never_exceed_it(limit: int | None) -> None:
     assert max(counts) == (limit or 1)
 
 
+@pytest.mark.medium
 def test_a_writer_is_always_alone() -> None:
     reader, writer = ReadWriteQueue("x", writes=False), ReadWriteQueue("x", writes=True)
     states = [

@@ -225,6 +225,7 @@ def test_neither_a_small_body_nor_an_answer_waits_for_running_calls():
     run(scenario)
 
 
+@pytest.mark.medium
 def test_a_burst_waits_unread_and_only_an_upload_is_refused(monkeypatch):
     monkeypatch.setattr(uploads, "ROOM_S", 0)
 

@@ -58,6 +58,7 @@ def fail_on_all(client):
     assert consume(client, "billing", VALUES) == []
 
 
+@pytest.mark.medium
 def test_groups_that_share_a_stream_of_letters_get_only_their_own(client):
     bad = {"billing": VALUES[:4], "shipping": VALUES[2:]}
     for value in VALUES:
@@ -103,7 +104,7 @@ def with_event(steps, number, event):
 
 
 @pytest.mark.parametrize("event", ["interruption", "second replay"])
-@pytest.mark.slow
+@pytest.mark.medium
 def test_each_letter_comes_once_whatever_happens_after_any_step(event, monkeypatch):
     monkeypatch.setattr(replay, "MOVED_BYTES_MAX", 12)
     for number in itertools.count():

@@ -22,7 +22,7 @@ from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import SLOW_S, Member, Options
 from zcluster.streams.records import NewRecords
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 KEYS = Keys("input", "group")
 RECORDS = 120

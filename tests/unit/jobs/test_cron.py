@@ -41,7 +41,7 @@ def model(walls: dict[int, datetime], minute: str, hour: str) -> list[int]:
 
 
 @pytest.mark.parametrize(("zone", "day"), CHANGES)
-@pytest.mark.slow
+@pytest.mark.medium
 def test_five_and_six_fields_follow_one_rule_when_the_clocks_change(zone: str, day: str) -> None:
     start = int(datetime.fromisoformat(day).replace(tzinfo=UTC).timestamp()) - 6 * 3600 + 60
     end = start + 36 * 3600

@@ -205,6 +205,7 @@ def test_children_are_awaited_beside_each_other_and_a_timeout():
 
 
 @pytest.mark.parametrize("form", ["blocking", "gather"])
+@pytest.mark.medium
 def test_a_parent_is_not_run_for_each_of_many_children(form):
     async def flow():
         run = current_job()

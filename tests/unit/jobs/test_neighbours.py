@@ -104,6 +104,7 @@ class Queues:
                 self.end_run()
 
 
+@pytest.mark.medium
 def test_limit_and_pause_hold_and_only_chosen_jobs_of_an_unserved_queue_stay() -> None:
     for seed in range(SEED, SEED + deep(8)):
         queues = Queues(seed)

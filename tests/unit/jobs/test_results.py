@@ -15,6 +15,8 @@ import pytest
 from zcluster.errors import WrongType
 from zcluster.jobs.values import Converter
 
+pytestmark = pytest.mark.medium
+
 NOON = datetime(2027, 1, 4, 12, tzinfo=ZoneInfo("Asia/Tokyo"))
 
 

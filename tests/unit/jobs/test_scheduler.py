@@ -37,7 +37,7 @@ def test_higher_priorities_go_first_and_then_older_jobs() -> None:
     assert world.started == list("bdace")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_an_urgent_job_behind_ten_thousand_is_claimed_next() -> None:
     world = started(workers=1)
     for number in range(10_000):
@@ -322,6 +322,7 @@ def test_ended_jobs_expire_but_failed_ones_and_their_children_stay(monkeypatch: 
     assert sorted(world.jobs) == ["child", "failed"]
 
 
+@pytest.mark.medium
 def test_a_saturated_job_runner_still_deletes_expired_jobs() -> None:
     world = World({"f": function(keep=0)})
     for number in range(600):

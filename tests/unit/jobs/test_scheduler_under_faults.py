@@ -239,7 +239,7 @@ class StormOnHosts(Storm):
                 self.world.expire_lease(runner)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_promises_hold_on_several_hosts_under_faults() -> None:
     for seed in range(SEED * 100_000, SEED * 100_000 + deep(16)):
         print("seed", seed)
@@ -249,7 +249,7 @@ def test_promises_hold_on_several_hosts_under_faults() -> None:
         check_all_jobs_end_and_go(storm)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("group", range(4))
 def test_promises_hold_under_faults(group: int) -> None:
     for seed in range(SEED * 100_000 + group, SEED * 100_000 + deep(32), 4):
@@ -260,7 +260,7 @@ def test_promises_hold_under_faults(group: int) -> None:
         check_all_jobs_end_and_go(storm)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_promises_hold_and_work_goes_on_after_the_clock_was_wrong() -> None:
     for seed in range(SEED * 100_000, SEED * 100_000 + deep(12)):
         print("seed", seed)

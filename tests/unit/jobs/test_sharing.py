@@ -70,7 +70,7 @@ class Race:
 
 @pytest.mark.parametrize("keys", [0, 100])
 @pytest.mark.parametrize("workers", [(4, 4), (1, 7), (2, 2, 2, 2)])
-@pytest.mark.slow
+@pytest.mark.medium
 def test_hosts_are_as_fast_as_one_with_all_their_workers(workers: tuple[int, ...], keys: int) -> None:
     race = Race(workers, 100 * MS)
     assert race.time_for(240, keys) < 1.1 * Race((8,), 100 * MS).time_for(240, keys)
@@ -79,7 +79,7 @@ def test_hosts_are_as_fast_as_one_with_all_their_workers(workers: tuple[int, ...
 
 @pytest.mark.parametrize("latency", [MS, 40 * MS])
 @pytest.mark.parametrize("workers", [(1, 4), (1, 1, 1)])
-@pytest.mark.slow
+@pytest.mark.medium
 def test_hosts_with_short_jobs_rarely_spoil_a_transaction(workers: tuple[int, ...], latency: int) -> None:
     race = Race(workers, MS, latency)
     race.time_for(1000, keys=0)
@@ -173,6 +173,7 @@ def test_job_of_a_cut_off_host_is_taken_over_only_after_its_run_was_killed() -> 
     assert world.running == ["job"]
 
 
+@pytest.mark.medium
 def test_job_that_waits_for_a_worker_moves_to_the_other_host_ever_more_slowly() -> None:
     world, _, _ = two_hosts()
     world.workers_are_busy = True

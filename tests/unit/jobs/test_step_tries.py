@@ -101,6 +101,7 @@ def test_a_late_try_costs_as_much_as_an_early_one(form):
 
 
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.medium
 def test_tries_that_were_stored_unfolded_go_on(form, monkeypatch):
     life = retrying(form, 12, backoff=10, other_s=120)
     with monkeypatch.context() as patch:
@@ -139,6 +140,7 @@ def test_a_timeout_ends_each_try(is_async, is_direct):
 
 
 @pytest.mark.parametrize("form", ["fallback", "deeper", "retried"])
+@pytest.mark.medium
 def test_the_inner_failures_of_old_tries_do_not_pile_up(form):
     def pay():
         run = current_job()

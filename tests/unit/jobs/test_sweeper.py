@@ -21,6 +21,7 @@ def chain(links: int, keep: int, state: str = "cancelled") -> World:
     return world
 
 
+@pytest.mark.medium
 def test_an_expired_chain_goes_at_once() -> None:
     world = chain(2000, keep=0)
     world.add_runner(operations_max=124)
@@ -29,6 +30,7 @@ def test_an_expired_chain_goes_at_once() -> None:
     assert not world.jobs
 
 
+@pytest.mark.medium
 def test_a_chain_gives_way_and_says_so() -> None:
     world = chain(1000, keep=DAY)
     world.add_runner()

@@ -97,6 +97,7 @@ def test_a_timer_stands_still_during_a_short_wait() -> None:
     assert outcome(limited(timeout, body, 100)) == ("late", 120)
 
 
+@pytest.mark.medium
 def test_a_guard_outlasts_any_number_of_short_waits() -> None:
     async def body() -> None:
         for number in range(20):
@@ -119,10 +120,12 @@ def test_short_receives_that_run_out_count_toward_a_timeout(limit: Callable) -> 
 
 
 @pytest.mark.parametrize("seconds", [29, 30])
+@pytest.mark.medium
 def test_a_receive_that_is_no_shorter_than_a_timeout_does_not_count(seconds: int) -> None:
     assert outcome(limited(timeout, reminders, seconds))[0] == "in time"
 
 
+@pytest.mark.medium
 def test_a_receive_that_gets_a_message_does_not_count() -> None:
     flow = limited(timeout, reminders, 100)
     life = enqueued(flow)

@@ -334,6 +334,7 @@ class Response(Exception):
         raise KeyError(name)
 
 
+@pytest.mark.medium
 def test_any_exception_can_be_described_and_replayed() -> None:
     assert "Response: no\n" in describe(Response("no"), skipped_frames=0).traceback  # Python 3.13 adds a remark
     assert describe(Unprintable()).error.startswith("Unprintable: <")

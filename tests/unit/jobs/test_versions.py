@@ -323,6 +323,7 @@ def test_single_cluster_stores_no_routing() -> None:
 
 
 # -- the version of some code -----------------------------------------------------------------------------------------
+@pytest.mark.medium
 def test_version_follows_the_text_of_the_code_and_not_its_directory(tmp_path, monkeypatch) -> None:
     def version(directory: str, result: int) -> str:
         file = tmp_path / directory / "rolling.py"
@@ -337,6 +338,7 @@ def test_version_follows_the_text_of_the_code_and_not_its_directory(tmp_path, mo
     assert version("a", 1) == version("b", 1) != version("c", 2)
 
 
+@pytest.mark.medium
 def test_settings_of_a_host_are_no_part_of_the_version(tmp_path, monkeypatch) -> None:
     def load(name: str, text: str) -> Any:
         file = tmp_path / f"{name}.py"

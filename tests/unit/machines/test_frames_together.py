@@ -58,6 +58,7 @@ def checkpoint_bytes(view):
 @pytest.mark.parametrize("scale", [1, 14], ids=["small", "medium"])
 @pytest.mark.parametrize("version", [1, 3, wire.VERSION])
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.medium
 def test_replicas_of_any_release_get_the_same_answers_and_checkpoints(seed, version, scale):
     rng = random.Random(seed)
     limits = DEFAULT_LIMITS._replace(history_changes=rng.choice([16, 90, 100_000]))

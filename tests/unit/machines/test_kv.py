@@ -247,7 +247,7 @@ def model_apply(model: dict[str, bytes], op: list[Any]) -> Any:
     return [[x for k in found[: op[3]] for x in (k, model[k])], len(found) > op[3]]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @settings(max_examples=200)
 @given(STEPS)
 def test_behaves_like_dict_whatever_is_captured_meanwhile(steps: list[Any]) -> None:
@@ -283,6 +283,7 @@ def test_behaves_like_dict_whatever_is_captured_meanwhile(steps: list[Any]) -> N
     assert store._map.base.keys() == model.keys(), "all is merged back"
 
 
+@pytest.mark.medium
 def test_overlay_is_merged_back_in_bounded_slices() -> None:
     store = make_store()
     store.apply([[OP_PUT, f"old{i}", b"v"] for i in range(5_000)])
@@ -331,6 +332,7 @@ def patiently(store: KvStore, *op: Any) -> Any:
             assert store.maintain() or store._listings._listed == 0
 
 
+@pytest.mark.medium
 def test_listing_waits_for_index_and_then_is_complete() -> None:
     store = make_store()
     for start in range(0, 20_000, 5_000):
@@ -360,6 +362,7 @@ def test_one_turn_lists_bounded_number_of_keys() -> None:
     assert store.query([[OP_LIST, "", None, 1]]) == [[["00000", b"v"], True]]
 
 
+@pytest.mark.medium
 def test_listing_catches_up_while_keys_come_faster_than_slice() -> None:
     store = make_store()
     key = iter(range(10_000_000))
@@ -385,6 +388,7 @@ def test_listing_in_frame_that_writes_is_answered_at_once() -> None:
 
 
 @pytest.mark.parametrize("maintained", [False, True])
+@pytest.mark.medium
 def test_listing_in_frame_that_writes_where_keys_come_and_go(maintained: bool) -> None:
     """An exception would end every replica, again and again."""
     store = make_store()
@@ -399,6 +403,7 @@ def test_listing_in_frame_that_writes_where_keys_come_and_go(maintained: bool) -
             store.apply([[OP_PUT, f"other/{number}", b""], [OP_DELETE, f"other/{number}"]])
 
 
+@pytest.mark.medium
 def test_few_keys_are_left_to_pass_after_most_were_deleted() -> None:
     store = make_store()
     store.apply([[OP_PUT, f"{i * 7919 % 20_000:05}", b""] for i in range(20_000)])
@@ -415,7 +420,7 @@ def test_few_keys_are_left_to_pass_after_most_were_deleted() -> None:
     assert store._listings._listed < 2_000
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @settings(max_examples=200)
 @given(STEPS, st.integers(1, 3))
 def test_index_agrees_with_sorting(steps: list[Any], lag: int) -> None:

@@ -219,6 +219,7 @@ def test_captured_session_never_changes() -> None:
 @pytest.mark.shows(mistake="a table that keeps only the last result")
 @settings(max_examples=80)
 @given(st.data())
+@pytest.mark.medium
 def test_any_order_with_any_duplicates_applies_each_frame_once(data: st.DataObject) -> None:
     count = data.draw(st.integers(1, 8))
     frames = {i: frame(i, data.draw(st.integers(1, min(i, 1))), add(bytes([i]))) for i in range(1, count + 1)}

@@ -153,7 +153,7 @@ def digest_of(machine: ClusterMachine) -> str | None:
     return digest
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @settings(max_examples=300)
 @given(st.lists(st.one_of(OPS, st.just("restart")), max_size=40))
 def test_store_does_what_the_model_says(steps: list[Any]) -> None:

@@ -228,6 +228,7 @@ def test_nesting_is_refused_at_any_stack_depth() -> None:
 
 @settings(max_examples=150)
 @given(st.binary(max_size=60), st.integers(0, 60), st.integers(0, 255))
+@pytest.mark.medium
 def test_bytes_at_random_never_raise(noise: bytes, at: int, byte: int) -> None:
     machine = make_machine()
     good = bytearray(frame(1, put("a"), [wire.OP_CAS, "a", b"v", None], [wire.OP_LIST, "", None, 3]))
@@ -338,6 +339,7 @@ def test_restore_replaces_everything_even_while_view_is_open() -> None:
     assert wire.decode(target.query([[wire.OP_GET, "kept"], [wire.OP_GET, "gone"]])) == [b"v", None]
 
 
+@pytest.mark.medium
 def test_damage_is_found_and_changes_nothing() -> None:
     chunks = list(filled(pairs=1500, sessions=3).capture().chunks())
     assert len(chunks) >= 5
@@ -415,6 +417,7 @@ def test_new_operation_is_unknown_until_its_version_is_in_force() -> None:
     assert machine.kv.revision == 2
 
 
+@pytest.mark.medium
 def test_version_is_part_of_the_state() -> None:
     old, new = filled(), filled()
     new.upgrade(2)
@@ -447,7 +450,7 @@ ODD = st.sampled_from(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @given(st.lists(st.lists(PUTS) | st.lists(INCREMENTS) | st.lists(PUTS | INCREMENTS | ODD), max_size=9))
 @settings(derandomize=True)
 def test_operations_do_together_what_they_do_one_by_one(frames: list[list[Any]]) -> None:

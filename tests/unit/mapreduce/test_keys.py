@@ -21,6 +21,8 @@ from hypothesis import strategies as st
 from zcluster.errors import WrongType
 from zcluster.mapreduce.keys import encode_key
 
+pytestmark = pytest.mark.medium
+
 Pair = namedtuple("Pair", "left right")
 Colour = enum.Enum("Colour", "RED GREEN")
 Light = enum.Enum("Light", "RED GREEN")

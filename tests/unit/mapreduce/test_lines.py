@@ -74,6 +74,7 @@ def test_an_empty_file_has_no_lines(tmp_path, data):
     assert list(lines) == read(lines.splits(1)) == []
 
 
+@pytest.mark.medium
 def test_splits_agree_with_open_on_lines_and_their_numbers(tmp_path, monkeypatch):
     choices = random.Random(SEED)
     for _ in range(deep(60)):
@@ -154,6 +155,7 @@ def test_a_file_that_would_be_misread_is_an_error(tmp_path, name, data, message)
 
 
 @pytest.mark.parametrize("compress", [gzipped, bz2.compress, xz], ids=["gzip", "bzip2", "xz"])
+@pytest.mark.medium
 def test_no_damage_to_a_later_stream_loses_lines(tmp_path, monkeypatch, compress):
     monkeypatch.setattr(input_files, "CHUNK_BYTES", 16)
     first, second, third = (compress(word + b"\n") for word in (b"one", b"two", b"three"))

@@ -191,6 +191,7 @@ def test_many_files_with_the_same_fault_give_few_warnings(rows_of, tmp_path):
     assert "Further files are not reported" in str(caught[-1].message)
 
 
+@pytest.mark.medium
 def test_splits_agree_with_the_csv_module_on_records_and_their_lines(rows_of, monkeypatch):
     choices = random.Random(SEED)
 

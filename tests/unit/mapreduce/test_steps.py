@@ -37,6 +37,8 @@ from zcluster.mapreduce.job import Layout, map_task, reduce_task
 from zcluster.mapreduce.result import MapReduceResult
 from zcluster.mapreduce.text import format_line
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture(autouse=True)
 def tiny_buffers(monkeypatch: pytest.MonkeyPatch) -> None:

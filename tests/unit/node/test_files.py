@@ -299,6 +299,7 @@ def count_writes(cluster: StreamCluster, replica: int, patch: pytest.MonkeyPatch
 
 
 @both_engines
+@pytest.mark.medium
 def test_interrupted_transfer_continues_with_the_files_that_it_has(
     engine: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -314,7 +315,7 @@ def test_interrupted_transfer_continues_with_the_files_that_it_has(
     assert sorted(file for file in written if file in fetched) == sorted(fetched)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_slow_transfer_does_not_time_out_and_survives_a_trim() -> None:
     cluster, follower = lagging(records=160)
     leader = cluster.leader

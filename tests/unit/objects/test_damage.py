@@ -132,7 +132,7 @@ def test_an_exception_that_other_copies_would_not_have_skips_no_call(open_, acci
     assert_replay_is_repeated(open_, accident, error)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_an_exception_at_any_line_leaves_a_call_whole_or_absent(open_, alarm, monkeypatch):
     monkeypatch.setattr(caller, "_interval", lambda head: 1)  # every call stores a snapshot
     mine, theirs = open_(), open_()
@@ -282,7 +282,7 @@ class Votes:
         return max(self.votes)
 
 
-@pytest.mark.parametrize("size", [2, 1_000, pytest.param(LARGE, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [2, 1_000, pytest.param(LARGE, marks=pytest.mark.medium)])
 def test_a_read_that_changes_the_state_is_refused_at_any_size(open_, size):
     votes = open_(Votes)
     votes.fill(size)

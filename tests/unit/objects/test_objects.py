@@ -89,7 +89,7 @@ def test_the_only_writer_reads_only_before_its_first_call(store, open_):
     assert ([tickets.take(name) for name in "abc"], store.fetches) == ([1, 2, 3], 1)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_threads_of_several_programs_get_each_number_once_while_snapshots_are_stored(store, open_, monkeypatch):
     monkeypatch.setattr(caller, "SNAPSHOT_COST_MIN", 1_000)
     store.page_records = 3
@@ -443,7 +443,7 @@ def test_the_digest_is_part_of_the_stored_format():
 
 
 # -- snapshots --------------------------------------------------------------------------------------------------------
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_large_snapshot_replaces_the_calls_once_they_are_old(store, open_, monkeypatch):
     tickets, idle = open_(), open_()
     for _ in range(5):

@@ -2,9 +2,12 @@
 
 import pickle
 
+import pytest
+
 from zcluster.objects.fold import _reorder_sets
 
 
+@pytest.mark.medium
 def test_reordered_set_has_the_same_members_and_pops_another():
     unchanged = 0
     for attempt in range(1_000):

@@ -17,7 +17,7 @@ from zcluster.actors.connection import AS_JSON, AS_UPLOAD
 from zcluster.services import validation
 from zcluster.services.validation import RejectedCall
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 REJECTED = "rejected"
 DEFAULTS = [  # of a method, and the same of a route
     (REQUIRED, REQUIRED),

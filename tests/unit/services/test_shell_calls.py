@@ -14,6 +14,8 @@ from zcluster.cli.jobs_controls import parse_call
 from zcluster.cli.shared.app import App
 from zcluster.jobs.model.shell_arguments import convert
 
+pytestmark = pytest.mark.medium
+
 
 @dataclass
 class Point:

@@ -94,6 +94,7 @@ def receiver_of(annotation, validate, is_batched=False):
 
 @pytest.mark.parametrize("validate", MODES)
 @pytest.mark.parametrize("is_batched", [False, True])
+@pytest.mark.medium
 def test_a_file_fills_no_path(validate, is_batched):
     for annotation, content in [*((annotation, NAME) for annotation in ALONE), *NESTED]:
         receiver = receiver_of(annotation, validate, is_batched)

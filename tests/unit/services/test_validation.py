@@ -199,6 +199,7 @@ def test_a_deploy_names_the_converted_parameters_until_the_option_is_set():
     assert warnings_of(None, plain=plain) == []
 
 
+@pytest.mark.medium
 def test_a_deploy_names_each_generated_parameter_that_is_converted():
     for seed in range(deep(200)):
         annotation, draw_value = draw(Random(f"{SEED} {seed}"))

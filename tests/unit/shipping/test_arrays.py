@@ -19,6 +19,8 @@ from zcluster.shipping.pickling import arrays
 from zcluster.tasks import shared_files
 from zcluster.tasks.client.repeated_arrays import RepeatedArrays
 
+pytestmark = pytest.mark.medium
+
 
 def rebuild(reduced: Any) -> Any:
     return reduced[0](*reduced[1])

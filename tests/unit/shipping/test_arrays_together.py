@@ -3,11 +3,14 @@
 import pickle
 
 import numpy
+import pytest
 
 from zcluster.shipping import payload
 from zcluster.shipping.calls import run_call
 from zcluster.shipping.together import join_arguments
 from zcluster.tasks.protocol import CHUNK
+
+pytestmark = pytest.mark.medium
 
 
 def run_chunk(function, calls):

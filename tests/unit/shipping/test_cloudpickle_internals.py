@@ -4,23 +4,13 @@ from __future__ import annotations
 
 import abc
 import enum
-import re
 import sys
 import types
-from pathlib import Path
 
 import cloudpickle
 import pytest
 
 from zcluster.shipping.pickling import cloudpickle_internals as internals
-
-
-def test_no_other_module_uses_its_private_names() -> None:
-    pattern = re.compile(r"from cloudpickle import|cloudpickle\.(_|cloudpickle)")
-    package = Path(internals.__file__).parents[2]
-    assert [file.name for file in package.rglob("*.py") if pattern.search(file.read_text())] == [
-        "cloudpickle_internals.py"
-    ]
 
 
 def test_its_reducers() -> None:

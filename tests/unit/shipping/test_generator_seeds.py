@@ -16,6 +16,7 @@ def without_source(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(script, "current", lambda: script.Script("", None))
 
 
+@pytest.mark.medium
 def test_any_seed_is_found_after_any_draws() -> None:
     choices = random.Random(SEED)
     for _ in range(deep(10)):

@@ -38,6 +38,7 @@ def arrives_as(argument: Any, results: dict[Future[Any], Any]) -> Any:
     return payload.load(*joined)[0]
 
 
+@pytest.mark.medium
 def test_containers_keep_their_types_and_their_cycles() -> None:
     one, two = Future[int](), Future[bytes]()
     results: dict[Future[Any], Any] = {one: 1, two: bytes(100_000)}
@@ -49,6 +50,7 @@ def test_containers_keep_their_types_and_their_cycles() -> None:
     assert (arrived.value, arrived.next is arrived) == (1, True)
 
 
+@pytest.mark.medium
 def test_a_caller_that_takes_no_futures_gets_an_error_with_a_remedy() -> None:
     with pytest.raises(Unpicklable, match=r"argument 1 \(list\) of abs\(\) .* use future\.result\(\)"):
         Program().prepare_call(abs, ([Future()],), {})
@@ -62,6 +64,7 @@ def test_the_listing_of_classes_is_invisible_to_unpicklers() -> None:
     assert classes.listed_in(pickle.dumps(b"\xff" * 100_000, 5)) is None
 
 
+@pytest.mark.medium
 def test_a_call_that_is_sent_again_restores_its_inputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As when a cluster is stopped, which removes all files, and started again."""
     tmp_path.chmod(0o700)

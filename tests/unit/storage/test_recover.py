@@ -140,7 +140,7 @@ def test_clean_stop_and_boot_are_told_apart() -> None:
 
 
 @pytest.mark.shows(mistake="a torn tail is taken for damage")
-@pytest.mark.slow
+@pytest.mark.medium
 def test_last_segment_truncated_at_every_byte_starts() -> None:
     disk = log_of(64)
     last = segments(disk)[-1]
@@ -159,7 +159,7 @@ def test_last_segment_truncated_at_every_byte_starts() -> None:
             assert len(found.entries) == before
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_segment_shorter_than_watermark_is_repaired() -> None:
     """No power cut does that: what is missing had been synced, and acknowledged."""
     disk = log_of(64)
@@ -251,7 +251,7 @@ def test_recycled_segment_does_not_show_old_records() -> None:
 # -- damage -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.shows(mistake="damage is taken for a torn tail")
 @pytest.mark.parametrize("position", [0, 1, -1])
 def test_flipped_bit_anywhere_is_never_silent_truncation(position: int) -> None:
@@ -386,6 +386,7 @@ def test_damage_behind_checkpoint_costs_nothing() -> None:
 
 @given(st.data())
 @settings(max_examples=60)
+@pytest.mark.medium
 def test_any_garbage_in_log_leaves_true_prefix_or_refuses(data: st.DataObject) -> None:
     disk = log_of(70)
     for _ in range(data.draw(st.integers(1, 3))):

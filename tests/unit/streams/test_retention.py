@@ -57,7 +57,7 @@ def test_restart_neither_hastens_nor_delays_the_end_of_a_record(segment_bytes: i
     assert stream.info().first == 1
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_small_segment_has_a_small_row() -> None:
     leader = Leader(stream_segment_bytes=16_000)
     for number in range(64 * 34):  # 64 tails of 1,000 bytes each reach the bound on all tails

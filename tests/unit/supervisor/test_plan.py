@@ -211,7 +211,7 @@ class Life:
             self.apply(*self.late.pop(self.random.randrange(len(self.late))))
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(300))
 def test_interrupted_changes_finish(seed: int) -> None:
     life = Life(seed)

@@ -66,6 +66,7 @@ def test_no_secret_is_shown(address: str) -> None:
     "address",
     ["postgresql://", "postgresql://:6432", "postgresql://ada:p?w@[::1]", "postgres://one,two/shop?sslmode=disable"],
 )
+@pytest.mark.medium
 def test_variables_fill_in_what_libpq_finds_missing(address: str) -> None:
     parse = pytest.importorskip("psycopg.conninfo").conninfo_to_dict
     variables = {"PGHOST": "/a b&c", "PGPORT": "1", "PGDATABASE": "d", "PGUSER": "u@x", "PGSSLMODE": "require"}

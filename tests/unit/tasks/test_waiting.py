@@ -53,6 +53,7 @@ class FakeLink:
         return done()
 
 
+@pytest.mark.medium
 def test_outside_of_tasks_nothing_is_claimed() -> None:
     link = FakeLink(begun=False)
     with pytest.raises(TimeoutError):

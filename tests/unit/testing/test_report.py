@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from zcluster.base import wire
 from zcluster.checker.verdict import check_record
 from zcluster.cli.logs import Line
@@ -36,6 +38,7 @@ def test_what_a_client_repeats_is_one_line() -> None:
     assert len(timeline([], entries, 0, "raft")) == 2
 
 
+@pytest.mark.medium
 def test_of_many_operations_those_near_a_fault_are_shown() -> None:
     entries = [entry((wire.OP_PUT, "k", b"value %d" % at), 1, at) for at in range(1000)]
     text = "\n".join(timeline([event("killed", 500.5, process="n1", signal="SIGKILL")], entries, 0, "raft"))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import msgspec
 import pytest
 import zmq
 
-import zcluster
 from zcluster.base import wire
 from zcluster.client.kv.blocking import KV
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings
@@ -27,64 +25,8 @@ from zcluster.transport.sockets import (
     serve_authentication,
 )
 
-PACKAGE = Path(zcluster.__file__).parent
 WATCHDOG_MS = 10_000
 RESULT = wire.pack_head(wire.RESULT, 1)
-
-
-def calls_and_imports() -> Iterator[tuple[str, str]]:
-    """(file, what) for each attribute that is called or set, and each module that is imported, in the package."""
-    for path in sorted(PACKAGE.rglob("*.py")):
-        name = str(path.relative_to(PACKAGE))
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
-                yield name, f"{node.func.attr}()"
-            elif isinstance(node, ast.Attribute):
-                yield name, node.attr
-            elif isinstance(node, ast.Import):
-                yield from ((name, f"import {alias.name}") for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                yield from ((name, f"import {node.module}.{alias.name}") for alias in node.names)
-
-
-@pytest.mark.shows(mistake="a reused identity is refused, or routes to the wrong one")
-@pytest.mark.shows(mistake="zmq.asyncio on a hot path")
-@pytest.mark.slow
-def test_sockets_are_made_in_one_place() -> None:
-    """One place knows the options. A name of one's own would be refused, or routed wrongly, after a crash; zmq.asyncio
-    costs several times a plain socket."""
-    found = list(calls_and_imports())
-    makers = {name for name, what in found if what == "socket()"}
-    plain = {
-        "system/ports.py",
-        "admin/shared_descriptors.py",
-        "platform/peers.py",
-        "tasks/worker/runner.py",
-        "tasks/worker/runner_process.py",
-    }  # not ZeroMQ's
-    assert makers == {"transport/sockets.py"} | plain
-    assert [
-        name for name, what in found if what in ("IDENTITY", "ROUTING_ID", "routing_id", "setsockopt_string()")
-    ] == []
-    assert [name for name, what in found if what.startswith("import zmq.asyncio")] == []
-    forks = {name for name, what in found if what in ("fork()", "forkpty()")}
-    assert forks == {
-        "bench/processes.py",  # in a launcher that has no socket
-        "cli/lock_processes.py",
-        "platform/linux.py",
-        "platform/portable/exits.py",
-        "supervisor/children.py",  # through `system.forking`, before the supervisor has a socket
-        "system/forking.py",
-        "tasks/worker/fork_safety.py",
-        "tasks/worker/fork_server.py",
-        "tasks/worker/zygote.py",
-    }  # their children use no inherited ZeroMQ socket
-    # One spawns, one uses pipes, one looks for an import's children, and the others carry a program's settings over.
-    users = {name for name, what in found if what.startswith("import multiprocessing")}
-    carriers = {f"shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
-    carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
-    observer = "adapters/dask.py"  # it only asks whether this process is a starting worker
-    assert users == {"sim/prove.py", "bench/processes.py", "admin/job_program.py", observer, *carriers}
 
 
 @pytest.mark.shows(mistake="LINGER hangs the exit")

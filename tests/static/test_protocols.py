@@ -33,7 +33,6 @@ def reopen(name):
 '''
 
 
-@pytest.mark.slow
 def test_all_that_travels_is_as_recorded_for_its_protocol_number() -> None:
     shapes = find_shapes(PACKAGE, PICKLING)
     complaints = [recording.complaint(one, recording.read(one), recording.describe(one, shapes)) for one in PROTOCOLS]

@@ -107,7 +107,6 @@ def breaches(package: Path, allowed: dict[str, str]) -> list[str]:
     return problems
 
 
-@pytest.mark.slow
 def test_exactly_the_listed_modules_guess():
     problems = breaches(ROOT / "zcluster", MAY_GUESS)
     assert not problems, "\n".join(problems)
