@@ -574,10 +574,7 @@ def connect(path: str) -> socket.socket:
         try:
             connection = _try_connect(path)
             if connection is None:
-                _start(path)
-                connection = _try_connect(path)
-            if connection is None:
-                raise ConnectionRefusedError(f"{path} is gone")
+                _, connection = _start(path)
             return connection
         finally:
             if locked:
@@ -603,11 +600,8 @@ def own(spec: ClusterSpec) -> Iterator[socket.socket]:
         OSError: The zygote cannot be started or reached.
     """
     path = socket_path(spec, os.urandom(4).hex())
-    pid = _start(path)
+    pid, connection = _start(path)
     try:
-        connection = _try_connect(path)
-        if connection is None:
-            raise ConnectionRefusedError(f"{path} is gone")
         os.unlink(path)
         yield connection
     finally:
@@ -636,14 +630,20 @@ def _try_connect(path: str) -> socket.socket | None:
         return None
 
 
-def _start(path: str) -> int:
-    """Start a zygote that serves `path`, and return its pid. Requests may be sent at once: they wait until it runs."""
+def _start(path: str) -> tuple[int, socket.socket]:
+    """Start a zygote that serves `path`, and return its pid and a connection. Requests wait until it runs.
+
+    The connection is made first, so that the zygote notices this process's death at any moment. A cluster's clean-up
+    may miss the zygote: during its exec, it has no environment to be recognized by.
+    """
     with same_release(["-m", "zcluster.tasks.worker.zygote"]) as start, _listen(path) as listener:
-        return platform.spawn_session(
-            [sys.executable, "-P", *start.arguments],
-            os.environ,
-            [(os.POSIX_SPAWN_DUP2, listener.fileno(), 3), *start.spawn_actions],
-        )
+        actions = [(os.POSIX_SPAWN_DUP2, listener.fileno(), 3), *start.spawn_actions]
+        connection = peers.connect(path)
+        try:
+            return platform.spawn_session([sys.executable, "-P", *start.arguments], os.environ, actions), connection
+        except BaseException:
+            connection.close()
+            raise
 
 
 def _listen(path: str) -> socket.socket:
