@@ -192,16 +192,23 @@ def kill_all(directory: Path | str, *, spare: int | None = None) -> None:
 
     A parent kills a child's group when it reaps the child. If the parent were killed just before, the group would
     survive, and its processes need not carry the cluster's marks.
+
+    A process may start another between the search and its death, so the search is repeated until it finds no new one.
     """
-    found = [(marks.get("ZCLUSTER_PROCESS") != "supervisor", pid) for pid, marks in find_processes(directory)]
-    living = [pid for _, pid in sorted(found) if pid != spare]  # supervisors first: they would start the others again
-    unreaped = []
-    for pid in platform.process_ids() if living else ():
-        with suppress(OSError):  # hidden from this user
-            if (stat := read_stat(pid)) is not None and stat.dead and stat.parent in living:
-                unreaped.append(pid)
-    for pid in (*unreaped, *living):
-        kill_pid(pid)
+    handled = {spare}
+    while True:
+        found = [(marks.get("ZCLUSTER_PROCESS") != "supervisor", pid) for pid, marks in find_processes(directory)]
+        living = [pid for _, pid in sorted(found) if pid not in handled]  # supervisors first: they restart the others
+        if not living:
+            return
+        unreaped = []
+        for pid in platform.process_ids():
+            with suppress(OSError):  # hidden from this user
+                if (stat := read_stat(pid)) is not None and stat.dead and stat.parent in living:
+                    unreaped.append(pid)
+        for pid in (*unreaped, *living):
+            kill_pid(pid)
+        handled.update(living)
 
 
 def _is_for(pid: int, variables: Mapping[str, str], directory: Path | str) -> bool:
@@ -275,7 +282,7 @@ class Process:
     def pid(self) -> int:
         return self.identity.pid
 
-    def exited(self, timeout_s: float = 0.0) -> bool:
+    def exited(self, timeout_s: float | None = 0.0) -> bool:
         """Return whether the process has exited, waiting up to `timeout_s`. A closed handle counts as exited."""
         return self.pidfd < 0 or platform.has_exited(self.pidfd, timeout_s)
 

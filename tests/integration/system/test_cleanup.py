@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 import tempfile
+from contextlib import ExitStack
+from pathlib import Path
 
+import pytest
+
+from zcluster.system import process as system
 from zcluster.tasks.worker import zygote
 
 DIES_IN_THE_SPAWN = """
@@ -25,3 +31,28 @@ def test_zygote_ends_if_its_worker_dies_while_starting_it() -> None:
         command = [sys.executable, "-c", DIES_IN_THE_SPAWN, f"{sockets}/z"]
         worker = subprocess.run(command, capture_output=True, check=False, timeout=zygote.IDLE_S / 2)
     assert (worker.returncode, worker.stderr) == (9, b"")
+
+
+def start(directory: Path, name: str, at_end: ExitStack) -> system.Process:
+    """Start an idle process of the cluster in `directory`."""
+    arguments = ["-c", "import signal; signal.pause()"]
+    environment = system.child_environment(ZCLUSTER_DIRECTORY=str(directory))
+    process = system.spawn(name, name, arguments, environment=environment, log=directory / "log")
+    at_end.callback(process.reap)
+    at_end.callback(process.signal, signal.SIGKILL)
+    return process
+
+
+def test_kill_all_ends_a_process_that_starts_during_the_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    kill = system.kill_pid
+    with ExitStack() as at_end:
+        processes = [start(tmp_path, "early", at_end)]
+
+        def kill_too_late(pid: int) -> None:
+            if len(processes) == 1:
+                processes.append(start(tmp_path, "late", at_end))
+            kill(pid)
+
+        monkeypatch.setattr(system, "kill_pid", kill_too_late)
+        system.kill_all(tmp_path)
+        assert [process.exited(30) for process in processes] == [True, True]
