@@ -80,7 +80,7 @@ def _take_lock(directory: Path) -> int:
     """Take the cluster's lock and return its descriptor. A supervisor that still holds the lock is killed.
 
     Raises:
-        Conflict: Another process still holds the lock after LOCK_S.
+        Conflict: Another process than the supervisor still holds the lock after LOCK_S.
     """
     give_up = monotonic() + LOCK_S
     while True:
@@ -93,7 +93,7 @@ def _take_lock(directory: Path) -> int:
         supervisor = system.Process.adopt(identity) if identity is not None else None
         if supervisor is not None:
             system.kill_pid(supervisor.pid)
-            supervisor.exited(LOCK_S)
+            supervisor.exited(None)  # it may be in a long sync, and nobody cleans up if this process gives up
             supervisor.close()
         else:
             time.sleep(0.02)

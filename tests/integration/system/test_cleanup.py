@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from zcluster import platform
+from zcluster.system import cleanup, run_files
 from zcluster.system import process as system
 from zcluster.tasks.worker import zygote
 
@@ -23,6 +25,7 @@ spawn = platform.spawn_session
 platform.spawn_session = lambda *arguments: spawn(*arguments) and os._exit(9)
 zygote.connect(sys.argv[1])
 """
+STALL_S = 60.0
 
 
 def test_zygote_ends_if_its_worker_dies_while_starting_it() -> None:
@@ -56,3 +59,25 @@ def test_kill_all_ends_a_process_that_starts_during_the_search(tmp_path: Path, m
         monkeypatch.setattr(system, "kill_pid", kill_too_late)
         system.kill_all(tmp_path)
         assert [process.exited(30) for process in processes] == [True, True]
+
+
+def test_cleanup_outwaits_a_supervisor_that_is_slow_to_die(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """SIGKILL does not interrupt a sync. Here the supervisor keeps its lock for STALL_S of a simulated clock."""
+    now_s = 0.0
+    with ExitStack() as at_end:
+        supervisor = start(tmp_path, "supervisor", at_end)
+        held = run_files.lock(tmp_path / "lock")
+
+        def has_exited(pidfd: int, timeout_s: float | None) -> bool:
+            nonlocal now_s
+            now_s += STALL_S if timeout_s is None else timeout_s + 0.001
+            if now_s >= STALL_S:
+                run_files.unlock(held)
+            return now_s >= STALL_S
+
+        with monkeypatch.context() as patch:
+            patch.setattr(run_files, "read_run_file", lambda directory, name: supervisor.identity)
+            patch.setattr(system, "kill_pid", lambda pid: None)
+            patch.setattr(platform, "has_exited", has_exited)
+            patch.setattr(cleanup, "monotonic", lambda: now_s)
+            run_files.unlock(cleanup._take_lock(tmp_path))
