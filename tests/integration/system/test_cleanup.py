@@ -16,6 +16,8 @@ from zcluster.system import cleanup, run_files
 from zcluster.system import process as system
 from zcluster.tasks.worker import zygote
 
+pytestmark = pytest.mark.medium
+
 DIES_IN_THE_SPAWN = """
 import os, sys
 from zcluster import platform
