@@ -11,10 +11,11 @@ import marshal
 import os
 import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from io import BytesIO
 
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` takes longer than this module
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from mmap import mmap
     from types import CodeType
 
@@ -22,17 +23,18 @@ OWN_PATH = "release/importer.py"
 _TRAILER_BYTES = 8
 
 
-def pack(directory: str, sources: dict[str, bytes]) -> bytes:
-    """Return the snapshot of the package in `directory`, given its sources by their paths within it."""
-    paths = sorted(sources, key=lambda path: (path != OWN_PATH, path))
+def pack(directory: str, paths: list[str], read: Callable[[str], bytes]) -> bytes:
+    """Return the snapshot of the package in `directory`, given the paths of its sources within it."""
+    data = BytesIO()  # the only copy: touching new memory takes longer than reading the files
     spans = {}
     end = 0
-    for path in paths:
+    for path in sorted(paths, key=lambda path: (path != OWN_PATH, path)):
         start = end
-        end += len(sources[path])
+        end += data.write(read(f"{directory}/{path}"))
         spans[path] = (start, end)
     index = marshal.dumps((directory, spans), 2)  # later formats give equal values different bytes
-    return b"".join([*(sources[path] for path in paths), index, end.to_bytes(_TRAILER_BYTES, "little")])
+    data.write(index + end.to_bytes(_TRAILER_BYTES, "little"))
+    return data.getvalue()
 
 
 class Snapshot:

@@ -37,25 +37,24 @@ def is_replaced() -> bool:
 
 
 def _read_installed(directory: str) -> bytes | None:
-    sources: dict[str, bytes] = {}
     try:
-        _read_sources(directory, "", sources)
+        paths = _list_sources(directory, "")
+        return pack(directory, paths, _read_file) if "__init__.py" in paths else None
     except OSError:
         return None
-    if "__init__.py" not in sources:
-        return None
-    return pack(directory, sources)
 
 
-def _read_sources(directory: str, prefix: str, sources: dict[str, bytes]) -> None:
-    """Add the modules in a directory and below it to `sources`, each under `prefix` and its path."""
+def _list_sources(directory: str, prefix: str) -> list[str]:
+    """Return the paths of the modules in a directory and below it, each with `prefix`."""
     with os.scandir(directory) as found:
         entries = list(found)
+    paths = []
     for entry in entries:
         if entry.name.endswith(".py") and entry.name.removesuffix(".py").isidentifier():
-            sources[prefix + entry.name] = _read_file(entry.path)
+            paths.append(prefix + entry.name)
         elif entry.name.isidentifier() and entry.name != "__pycache__" and entry.is_dir():
-            _read_sources(entry.path, f"{prefix}{entry.name}/", sources)
+            paths += _list_sources(entry.path, f"{prefix}{entry.name}/")
+    return paths
 
 
 def _read_file(path: str) -> bytes:
