@@ -87,14 +87,16 @@ def _why_late(app: App, late: Timeout) -> Error:
         NoQuorum, or `late`.
     """
     from zcluster.errors import Error, NoQuorum
-    from zcluster.status.judge import may_have_quorum
-    from zcluster.status.records import NO_QUORUM
 
     if app.connected_to is None:
         return late
     try:
-        status = app.connected_to.describe()
-    except Error:
+        from zcluster.admin.cluster import Cluster
+        from zcluster.status.judge import may_have_quorum
+        from zcluster.status.records import NO_QUORUM
+
+        status = Cluster(app.connected_to).describe()
+    except (Error, OSError, ImportError):  # an import fails if no descriptor is left
         return late
     if status.state == NO_QUORUM and not may_have_quorum(status):
         return NoQuorum(f"there is no quorum: {late}")

@@ -354,11 +354,12 @@ def _checked_against_status(app: App, error: BaseException) -> BaseException:
 
     if not isinstance(error, NoQuorum) or app.connected_to is None:
         return error
-    from zcluster.status.judge import BUSY_ADVICE
-
     try:
-        status = app.connected_to.describe()
-    except (Error, OSError, KeyboardInterrupt):
+        from zcluster.admin.cluster import Cluster
+        from zcluster.status.judge import BUSY_ADVICE
+
+        status = Cluster(app.connected_to).describe()
+    except (Error, OSError, ImportError, KeyboardInterrupt):  # an import fails if no descriptor is left
         return error
     if not status.quorum or status.leader is None:
         return error

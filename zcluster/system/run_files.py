@@ -19,7 +19,7 @@ from zcluster.base.permissions import share
 from zcluster.errors import Conflict, InvalidInput, StorageError
 from zcluster.guest.unfaked import read_bytes
 from zcluster.storage.disk import is_full
-from zcluster.system.process import Identity, runs_elsewhere
+from zcluster.system.process import Identity, lacks_interpreter, living, runs_elsewhere
 from zcluster.transport import marks
 
 LOG_BYTES_MAX: Final = 8 << 20
@@ -74,6 +74,12 @@ def read_run_file(directory: Path, name: str) -> Identity | None:
         mark = marks.path_of(directory, identity.pid, identity.start_ticks, identity.namespace)
         return msgspec.structs.replace(identity, mark=str(mark))
     return None if runs_elsewhere(identity, directory) else identity
+
+
+def is_supervised(directory: Path) -> bool:
+    """Return whether the cluster has a live supervisor that can still start processes."""
+    identity = read_run_file(directory, "supervisor")
+    return identity is not None and living(identity) is not None and not lacks_interpreter(identity.pid)
 
 
 def read_run_files(directory: Path) -> dict[str, Identity]:

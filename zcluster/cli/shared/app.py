@@ -21,6 +21,7 @@ from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secr
 from zcluster.text.escaping import escape, escape_json, escape_lines
 
 if TYPE_CHECKING:
+    from pathlib import Path
     from threading import Event, Timer
 
     from zcluster.admin.cluster import Cluster
@@ -93,8 +94,8 @@ class App:
         """Whether standard output carries data: then what is said of them goes to standard error, --json included."""
         self.outcome = 0
         """The exit code of a command that has its answer: it counts also if the reader leaves before all is written."""
-        self.connected_to: Cluster | None = None
-        """The cluster of the latest `connect`, if its own nodes hold the data."""
+        self.connected_to: Path | None = None
+        """The directory of the cluster of the latest `connect`, if its own nodes hold the data."""
         self._drawn = False
         self._notice: Timer | None = None
 
@@ -179,9 +180,12 @@ class App:
         cluster = self.cluster()
         if not cluster.running:
             raise NotRunning(f"cluster {cluster.name!r} is stopped; start it: {self.command} up")
-        answer = f'an answer from cluster "{cluster.name}"'
-        self.notice(f"   waiting for {waits_for or answer} …")
+        self._notice_wait(cluster.name, waits_for)
         return cluster
+
+    def _notice_wait(self, name: str, waits_for: str) -> None:
+        answer = f'an answer from cluster "{name}"'
+        self.notice(f"   waiting for {waits_for or answer} …")
 
     def connect(self, waits_for: str = "", *, workers: bool = False) -> Client:
         """A client of the chosen cluster or address.
@@ -196,12 +200,31 @@ class App:
             self.notice(f"   waiting for {waits_for or self.shown_name} …")
             return connect(self.name, streams=self.streams)
         self.check_streams()
+        if not workers and (client := self._connect_if_supervised(waits_for)) is not None:
+            return client
         cluster = self.running_cluster(waits_for)
         if workers:
             self.require_workers(cluster, "tasks")
         if not cluster.spec.shares_data:
-            self.connected_to = cluster
+            self.connected_to = cluster.directory
         return cluster.connect()
+
+    def _connect_if_supervised(self, waits_for: str) -> Client | None:
+        """Connect without importing `admin`, which only a cluster without a working supervisor needs."""
+        from zcluster.api import new_client
+        from zcluster.config import find_directory, load_spec
+        from zcluster.system import fence, guests, run_files
+
+        directory = find_directory(self.cluster_given).absolute()
+        fence.check(directory)
+        if not run_files.is_supervised(directory):
+            return None
+        spec = load_spec(directory)
+        self._notice_wait(spec.name, waits_for)
+        if not spec.shares_data:
+            self.connected_to = directory
+        guests.require_reachable(spec)
+        return new_client(spec)
 
     def check_streams(self) -> None:
         """Raise a usage error if --streams was given without an address of etcd."""
