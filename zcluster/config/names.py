@@ -60,10 +60,12 @@ def home() -> Path:
 
 def program() -> str:
     """Return the command that starts zcluster, for advice in messages. It is a path if the shell would not find it."""
+    called = os.environ.get("ZCLUSTER_COMMAND")  # set by bin/zcluster
+    if not called:
+        return "zcluster"
     import shutil
 
-    called = os.environ.get("ZCLUSTER_COMMAND")  # set by bin/zcluster
-    return shlex.quote(called) if called and shutil.which("zcluster") is None else "zcluster"
+    return shlex.quote(called) if shutil.which("zcluster") is None else "zcluster"
 
 
 def command(directory: Path, called: str | None = None) -> str:
