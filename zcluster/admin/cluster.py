@@ -28,7 +28,6 @@ from zcluster.admin.faults import (
     wait_out_confirmation,
 )
 from zcluster.admin.operations import Progress, read_status, resolve, transfer, wait_healthy, wait_workers
-from zcluster.admin.readiness import check_restartable, wait_ready, wait_store_of, wait_trusted, wait_workers_of
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
@@ -40,8 +39,6 @@ from zcluster.system import deployments, guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import ask
 from zcluster.system.control import CHANGE_S
-from zcluster.tasks.protocol import PROTOCOL
-from zcluster.tasks.queries import PROTOCOL_FIELD
 from zcluster.text.formatting import duration_text
 
 if TYPE_CHECKING:
@@ -318,6 +315,8 @@ class Cluster(Access):
         Args:
             wait: return only when they answer, and raise `Degraded` if one cannot start.
         """
+        from zcluster.admin.readiness import wait_ready, wait_workers_of
+
         names = self._call_on(selector, "start", timeout_s=10, timeout=20)
         if wait:
             for name in names:
@@ -352,6 +351,8 @@ class Cluster(Access):
             InvalidInput: A module's directory, Python or environment file is unusable, so it is left running.
             Conflict: The router would refuse a job runner of this release. Nothing was restarted.
         """
+        from zcluster.admin.readiness import check_restartable, wait_ready, wait_store_of, wait_trusted, wait_workers_of
+
         names = []
         selected = sorted(resolve(self, selector, to_start=True), key=deployments.is_job_runner)  # they need the nodes
         self._check_router_admits(selected)
@@ -410,6 +411,9 @@ class Cluster(Access):
 
     def _has_other_task_protocol(self) -> bool:
         """Whether the running router reports another version of the task protocol than this process has."""
+        from zcluster.tasks.protocol import PROTOCOL
+        from zcluster.tasks.queries import PROTOCOL_FIELD
+
         if self.identity("router") is None:
             return False
         router = self.ask_status(["router"]).router
@@ -417,6 +421,8 @@ class Cluster(Access):
 
     def _restart_refused_job_runners(self, timeout: float, progress: Callable[[str, float | None], None]) -> None:
         """Restart the job runners that the new router refuses. One with its own Python would only be refused again."""
+        from zcluster.tasks.protocol import PROTOCOL
+
         for deployment in deployments.read_valid(self.directory):
             report = deployments.read_report(self.directory, deployment.name)
             if deployment.python or report is None or report.error or self.identity(deployment.name) is None:
