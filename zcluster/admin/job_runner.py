@@ -11,6 +11,11 @@ the supervisor (see `supervisor.deploy`) and runs its jobs, services and consume
 
 from __future__ import annotations
 
+import gc
+
+if __name__ == "__main__":
+    gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
+
 import atexit
 import logging
 import os
@@ -299,6 +304,9 @@ class _ExitLimit:
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.unfreeze()  # now in the oldest generation. Frozen, they could keep a module's files from being closed at exit
+    gc.enable()
     status = 1
     try:
         status = main(sys.argv[1:])
