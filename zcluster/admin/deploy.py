@@ -215,12 +215,15 @@ def _wait_for_handover(cluster: Cluster, new: Mapping[str, Any] | None, old_pids
 
     A job, call or record that comes afterwards does not meet the old code.
     """
+    from zcluster.coordination.steps import run
+    from zcluster.jobs.calls import overview  # `client.jobs` would import twice as much
+
     give_up = monotonic() + HANDOVER_S
     old_names = [name for name, one in run_files.read_run_files(cluster.directory).items() if one.pid in old_pids]
     with Client(cluster.spec) as client:
-        while (left_s := give_up - monotonic()) > 0:
+        while monotonic() < give_up:
             try:
-                queues = client.jobs.queues(timeout=left_s)
+                queues = run(client.kv, overview.queues(client.systems.directory), give_up)
             except Error:
                 return False
             runners = [runner for queue in queues for runner in queue.runners if runner.local]
