@@ -23,4 +23,5 @@ The other files:
 Data goes to standard output and everything else to standard error. With --json, exactly one object goes to standard
 output. `--help` imports no command outside `main`. Where possible, a command's module imports only click and the
 standard library at its top; zmq, rich and the lower layers are imported inside the functions that need them.
+`tests/e2e/cli/test_imports.py` limits the number of modules that `get` and `status` load.
 """
