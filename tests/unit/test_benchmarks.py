@@ -56,6 +56,7 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
+@pytest.mark.medium
 def test_every_experiment_has_a_table_on_the_page() -> None:
     blocks = {match[2] for match in report.BLOCK.finditer(report.PAGE.read_text())}
     assert blocks == {"run", "grid", *report.TABLES}
@@ -112,6 +113,7 @@ def test_a_target_may_use_a_peer_of_an_earlier_experiment(capsys: pytest.Capture
     assert "2.00 x Celery, MISSED" in capsys.readouterr().out
 
 
+@pytest.mark.medium
 def test_a_run_publishes_its_worst_cell_and_its_plot(results: Results, pages: Path) -> None:
     ratios = {"slow": [2.0, 2.0, 3.0], "noisy": [1.0, 1.0, 9.0], "fast": [0.5] * 3}
     results[grid.NAME] = Outcome(RUN, {f"{name}: ratio": {OWN: rounds} for name, rounds in ratios.items()})
@@ -141,6 +143,7 @@ def test_targets_compare_medians_in_the_right_direction(results: Results, capsys
     ]
 
 
+@pytest.mark.medium
 def test_page_names_its_run_once_and_says_what_is_missing(results: Results, pages: Path) -> None:
     report.publish(results)
 
@@ -175,6 +178,7 @@ def test_a_table_of_two_runs_says_which_experiment_is_from_the_other(results: Re
     assert f"Experiment store.one was measured separately: {later.started}" in report.PAGE.read_text()
 
 
+@pytest.mark.medium
 def test_pages_show_the_stored_results() -> None:
     for path in (report.PAGE, report.README):
         assert path.read_text() == report.page(path.read_text(), report.load()), "run: python -m benchmarks.report"

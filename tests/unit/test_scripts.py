@@ -29,6 +29,7 @@ def parameter(path: Path) -> object:
 
 
 @pytest.mark.parametrize("path", [parameter(path) for path in SCRIPTS])
+@pytest.mark.medium
 def test_script(path: Path) -> None:
     text = path.read_text()
     now = replay(text)

@@ -5,7 +5,11 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 import zcluster
+
+pytestmark = pytest.mark.medium
 
 MODULES_MAX = {"get": 105, "status": 98, "connect": 95}
 """Of zcluster, each with room for four more. The number of the others varies with Python and the libraries."""

@@ -95,7 +95,7 @@ def test_buffered_log_loses_only_its_unsynced_end_and_knows_a_power_cut_from_a_k
 
 
 @pytest.mark.parametrize("keep_names", [False, pytest.param(True, marks=pytest.mark.deep)])
-@pytest.mark.small(guide="faults.md")
+@pytest.mark.medium(guide="faults.md")
 def test_settings_secrets_deployments_actors_and_output_survive(machine, keep_names):
     for module in ("shop", "retired"):
         (machine.root / f"{module}.py").write_text(SHOP)

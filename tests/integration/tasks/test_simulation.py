@@ -54,7 +54,8 @@ def run_part(part):
 
 
 @pytest.mark.parametrize("part", range(deep(PARTS)))
-@pytest.mark.small(guide="tasks.md")
+@pytest.mark.small(only=["0", "1", "2", "10"])
+@pytest.mark.medium(guide="tasks.md")
 def test_seeds_keep_every_promise(part):
     run_part(part)
 

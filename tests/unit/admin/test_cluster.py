@@ -45,6 +45,7 @@ def leaves(cluster: Cluster, node: str) -> None:
     save_spec(after(cluster.spec, Enter(node, LEAVING)))
 
 
+@pytest.mark.medium
 def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "wait", lambda *_, **__: None)
     monkeypatch.setattr("zcluster.admin.cluster.read_status", lambda *_, **__: a_status(quorum=False))

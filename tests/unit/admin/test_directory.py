@@ -167,6 +167,7 @@ def test_purged_copy_leaves_original_sockets(home: Path) -> None:
     assert not Path(spec.socket_directory).exists()
 
 
+@pytest.mark.medium
 def test_copy_has_own_sockets_and_ports(home: Path) -> None:
     for transport in ("ipc", "tcp"):
         spec = directory.create(transport, make_settings(transport=transport))

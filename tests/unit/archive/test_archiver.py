@@ -111,6 +111,7 @@ def test_a_backlog_is_uploaded_in_bounded_logs(world):
     assert max(map(len, world.target.stored.values())) < 1.25 * LOG_BYTES
 
 
+@pytest.mark.medium
 def test_uploads_in_threads_keep_their_order_through_failures(monkeypatch):
     monkeypatch.setattr("zcluster.archive.archiver.LOG_BYTES", 500)
     world = World()
@@ -150,6 +151,7 @@ def test_an_outage_within_the_held_log_leaves_no_gap(world):
     assert world.events[-2:] == ["archive_failed", "archive_resumed"]
 
 
+@pytest.mark.medium
 def test_an_idle_cluster_adds_no_objects_and_stays_restorable(world):
     world.pass_days(1, world.upkeep)
     names = set(world.target.stored)
@@ -307,6 +309,7 @@ def damage_the_head_without_a_copy(world):
         copy_the_directory_back_and_lose_the_head,
     ],
 )
+@pytest.mark.medium
 def test_a_fork_begins_a_new_history_and_leaves_the_old_one_alone(world, fork):
     fork(world)
     history, objects = world.progress.history, dict(world.target.stored)

@@ -79,6 +79,7 @@ def test_a_time_that_the_clock_showed_twice_lists_both(tmp_path):
     assert listed(archive, "", "--until", time_text(until)) == (within, [])
 
 
+@pytest.mark.medium
 def test_the_end_of_a_lease_is_an_expiry(tmp_path):
     archive = Recorder(tmp_path / "archive")
     archive.write([wire.OP_GRANT, LEASE, 1000], [wire.OP_PUT_LEASE, "held", b"", LEASE])
@@ -153,6 +154,7 @@ def test_text_has_one_line_for_a_change(tmp_path):
 
 @pytest.mark.parametrize("puts_max", [1, 100])
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.medium
 def test_the_suggested_commands_give_each_deleted_key_its_last_value(tmp_path, monkeypatch, seed, puts_max):
     monkeypatch.setattr("zcluster.archive.changes._PUTS_MAX", puts_max)
     archive = Generated(tmp_path / "archive", seed)

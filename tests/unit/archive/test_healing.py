@@ -106,6 +106,7 @@ def test_a_fault_at_any_step_of_healing_is_harmless(fault, place):
         heal(step + 1)
 
 
+@pytest.mark.medium
 def test_a_loss_before_the_newest_base_needs_no_base_and_expires(world):
     world.pass_days(1, world.write)
     world.damage(name_of(world, "middle log"), "delete")
@@ -162,6 +163,7 @@ def test_a_listing_alone_proves_no_loss(world, place, stops):
 @pytest.mark.parametrize("asks", [False, True])
 @pytest.mark.parametrize("how", ["delete", "truncate"])
 @pytest.mark.parametrize("place", ["first log", "middle log", "last log", "base"])
+@pytest.mark.medium
 def test_a_lost_object_is_kept_and_taken_back(world, place, how, asks):
     world.damage(name_of(world, place), how)
     world.run(AUDITED_MS)
@@ -177,6 +179,7 @@ def test_a_lost_object_is_kept_and_taken_back(world, place, how, asks):
     assert world.is_archived() and len(world.histories()) == 1
 
 
+@pytest.mark.medium
 def test_a_damaged_object_is_not_read_by_each_audit(world):
     name, reads = name_of(world, "base"), []
     world.damage(name, "flip")

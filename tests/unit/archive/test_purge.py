@@ -49,6 +49,7 @@ def lose(archive, pattern, number=0):
 
 
 @pytest.mark.parametrize("lost", [None, "all", ("base/*",), ("head.json",), ("log/*", -2), ("log/*", -1)], ids=str)
+@pytest.mark.medium
 def test_a_purge_warns_of_a_loss_and_keeps_its_exit_code(archive, spec, lost, monkeypatch):
     if lost == "all":
         shutil.rmtree(archive.root)

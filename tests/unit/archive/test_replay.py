@@ -147,6 +147,7 @@ def test_a_log_of_a_diverged_copy_is_never_applied(archive):
         path.write_bytes(intact)
 
 
+@pytest.mark.medium
 def test_objects_that_the_head_does_not_name_yet_are_restored(archive):
     archive.update(bases=archive.head.bases[:1], chains=archive.head.chains[:1])
     assert restore(archive).index == archive.applied.index
@@ -157,6 +158,7 @@ def test_objects_that_the_head_does_not_name_yet_are_restored(archive):
     follow_advice(archive, str(refused.value))
 
 
+@pytest.mark.medium
 def test_logs_that_still_lack_their_base_are_reported(archive):
     last = archive.applied.index
     archive.write(PUT)
@@ -167,6 +169,7 @@ def test_logs_that_still_lack_their_base_are_reported(archive):
     assert "no base" in warnings[0]
 
 
+@pytest.mark.medium
 def test_a_clock_that_jumped_ahead_hides_no_later_write(archive):
     archive.write(PUT, after_ms=10**9)
     archive.write(PUT, after_ms=50 - 10**9)
@@ -177,6 +180,7 @@ def test_a_clock_that_jumped_ahead_hides_no_later_write(archive):
     assert restore(archive).index == archive.applied.index
 
 
+@pytest.mark.medium
 def test_several_histories_need_a_choice(archive):
     second = HISTORY.removesuffix("1") + "2"
     other = Recorder(archive.root, second)
@@ -197,6 +201,7 @@ def later_history(archive, digit, after_ms, cluster="shop"):
     return other
 
 
+@pytest.mark.medium
 def test_a_time_selects_the_only_history_that_has_it(archive):
     last, middle = later_history(archive, "a", 9000), later_history(archive, "f", 5000)
     assert [history.head for history in reading.read_histories(archive.target)] == [
@@ -215,6 +220,7 @@ def test_a_time_selects_the_only_history_that_has_it(archive):
     assert re.findall(r"--history (\S+)", str(refused.value)) == [last.head.history, twin.head.history]
 
 
+@pytest.mark.medium
 def test_keys_come_from_the_running_clusters_history_or_its_predecessor(archive):
     own = later_history(archive, "a", 5000)
     own_id = "a" * 32
@@ -255,6 +261,7 @@ def test_a_restore_finds_revived_tokens_and_a_gap_at_its_end(archive, tmp_path, 
     assert findings(archive, tmp_path) == (([], ["kept", "replaced"]), name, True)
 
 
+@pytest.mark.medium
 def test_settings_are_those_of_the_restored_time(archive):
     setups = [layout.Setup(time_ms=START_MS + 15 * n, settings={"workers": n}, deployments=[]) for n in (0, 1, 99)]
     archive.update(setups=tuple(setups))
@@ -282,6 +289,7 @@ def test_retention_during_a_verification_is_no_damage(archive):
     assert (history.head, found) == (archive.head, [])
 
 
+@pytest.mark.medium
 def test_verification_finds_a_base_that_the_log_does_not_lead_to(archive):
     archive.machine.sessions.registrations += 1
     path = archive.base()
@@ -289,6 +297,7 @@ def test_verification_finds_a_base_that_the_log_does_not_lead_to(archive):
     assert f"{path} has another state" in problem
 
 
+@pytest.mark.medium
 def test_a_base_with_a_malformed_state_or_format_is_passed_over(archive):
     path = archive.base()
     path.write_bytes(path.read_bytes().replace(b"zcbackup\2", b"zcbackup\x42"))
@@ -319,6 +328,7 @@ def test_ten_times_the_log_takes_no_more_memory(tmp_path, monkeypatch):
     assert long - short < manifest.files_bytes / 4  # the threads' read buffers may coincide or not
 
 
+@pytest.mark.medium
 def test_small_logs_are_fetched_side_by_side(tmp_path, monkeypatch):
     archive = Recorder(tmp_path / "archive")
     archive.base()
@@ -336,6 +346,7 @@ def test_small_logs_are_fetched_side_by_side(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("step", ["fetching", "replaying", "copying"])
+@pytest.mark.medium
 def test_an_interrupted_restore_leaves_nothing(archive, tmp_path, step):
     def interrupt(work, *amounts):
         if work.startswith(step):

@@ -64,17 +64,20 @@ def assert_rate(result: Result, per_s: float) -> None:
 @pytest.mark.parametrize(
     ("callers", "rate"), [(1, None), (8, None), (150, None), (400, None), (8, 50), (8, 300), (1000, 300)]
 )
+@pytest.mark.medium
 def test_load_reports_the_capacity(client: Any, work: Work, callers: int, rate: int | None) -> None:
     result = run_work(client, Load(callers=callers, rate=rate, **TIMES), work, None)
     assert_rate(result, min(CAPACITY, rate or CAPACITY))
 
 
+@pytest.mark.medium
 def test_each_step_of_a_sweep_reports_the_capacity(client: Any, work: Work, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.bench.sweep.run_steps", lambda measure, most: map(measure, (1, most)))
     for step in run_sweep(client, Load(**TIMES), work, 256):
         assert_rate(step, CAPACITY)
 
 
+@pytest.mark.medium
 def test_processes_report_the_capacity(clock: Clock) -> None:
     def caller(place: int) -> Callable[[], None]:
         waits = itertools.chain([place / CAPACITY], itertools.repeat(80 / CAPACITY))

@@ -54,6 +54,7 @@ def test_too_little_evidence_is_undecided(a: list[float], b: list[float]) -> Non
     ("noise", "factor", "expected"),
     [*((noise, 1, "undecided") for noise in NOISES), ("quiet", 1.5, "faster"), ("drift", 1 / 1.5, "slower")],
 )
+@pytest.mark.medium
 def test_simulated_verdicts(monkeypatch: pytest.MonkeyPatch, noise: str, factor: float, expected: str) -> None:
     monkeypatch.setattr(intervals, "t_quantile", cache(t_quantile))
     rng = random.Random(1)

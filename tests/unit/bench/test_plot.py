@@ -71,6 +71,7 @@ def text_of(name: str) -> str:
 
 
 @pytest.mark.parametrize("name", PLOTS)
+@pytest.mark.medium
 def test_labels_have_room(name: str) -> None:
     assert_labels_have_room(PLOTS[name].svg())
 

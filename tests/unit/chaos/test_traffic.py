@@ -234,6 +234,7 @@ class Lost(MemoryStore):
         raise Unknown("lost")
 
 
+@pytest.mark.medium
 def test_unknown_outcomes_are_recorded() -> None:
     with traffic(Lost()) as running:
         running.wait_progress(20)

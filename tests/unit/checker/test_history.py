@@ -54,6 +54,7 @@ def test_a_byte_order_mark_is_read_over() -> None:
     assert parse_history([b"\xef\xbb\xbf\n"]) == []
 
 
+@pytest.mark.medium
 def test_what_is_written_is_read_back(tmp_path: Path) -> None:
     history = run_clients(3, operations=300, keys=3, unknown=0.1, silent=0.5)
     history += run_clients(4, operations=100, kinds=("get", "increment"), unknown=0.1)
@@ -209,6 +210,7 @@ def test_client_errors_are_recorded_and_raised(error: Exception, status: str) ->
     assert [o.status for o in recorder.operations()] == [status]
 
 
+@pytest.mark.medium
 def test_threads_record_a_readable_history() -> None:
     stream = io.StringIO()
     with Recorder(stream) as recorder:

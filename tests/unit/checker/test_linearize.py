@@ -184,6 +184,7 @@ def test_the_deadline_is_kept() -> None:
         Search(history, deadline=0.0).run()
 
 
+@pytest.mark.medium
 def test_a_hundred_running_writes_are_no_matter() -> None:
     history = [put(f"{i}", 0, 1000 + i) for i in range(100)]
     history += [get(f"{i}", 2000 + 2 * i, 2001 + 2 * i) for i in (50, 50)]

@@ -77,6 +77,7 @@ def test_good_histories_have_no_window() -> None:
         assert (verdict.result, verdict.window) == ("linearizable", None)
 
 
+@pytest.mark.medium
 def test_timeout_is_undecided_by_key() -> None:
     verdict = check_history(run_clients(1, operations=2000, values=4, unknown=0.2), timeout_s=0.0)
     assert verdict.result == "undecided"

@@ -159,6 +159,7 @@ def test_header_comes_first(run: Run, bench: FakeBench, kind: str) -> None:
     assert "CLOSED loop, 3 callers" in done.stdout
 
 
+@pytest.mark.medium
 def test_missed_objective_is_8(run: Run, bench: FakeBench) -> None:
     assert run("bench", "kv", "--slo", "p99=20ms").exit_code == 0
     done = run("bench", "kv", "--slo", "p99=20ms,p50=1ms")
@@ -351,6 +352,7 @@ def sweep(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeSweep:
     return fake
 
 
+@pytest.mark.medium
 def test_sweep_shows_writes_and_draws(run: Run, sweep: FakeSweep) -> None:
     done = run("bench", "sweep", "--value-size", "16", "--duration", "1s", "-o", "a.json", "--svg", "a.svg")
     assert done.exit_code == 0
@@ -429,6 +431,7 @@ def test_clusters_take_turns_and_share_one_plot(run: Run, monkeypatch: pytest.Mo
     assert len(json.loads(run("bench", "compare", "a.json", "a.json", "--json").stdout)["runs"]) == 8
 
 
+@pytest.mark.medium
 def test_compare_judges_with_tolerance(run: Run, sweep: FakeSweep) -> None:
     run("bench", "sweep", "-o", "a.json")
     sweep.steps = [step(each.callers, each.operations // 2, each.latency.p50) for each in CURVE]
@@ -487,6 +490,7 @@ def test_policies_are_compared(run: Run, tmp_path: Path, monkeypatch: pytest.Mon
     assert run("bench", "tasks", "--balance", "random", "-w", "1").exit_code == 2
 
 
+@pytest.mark.medium
 def test_all_policies_with_shares_and_round_trips(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def round_trips(client: Any, load: Load) -> Result:
         return replace(step(1, 100), direct_tasks=100 if client.spec.settings.balance == "auto" else 0)
@@ -542,6 +546,7 @@ def test_stalls_of_rounds_and_kills_are_reported(run: Run, monkeypatch: pytest.M
     assert [warning.partition(":")[0] for warning in stalls] == ["raft, round 2", "raft, round 2, kill 1"]
 
 
+@pytest.mark.medium
 def test_plot_carries_the_warnings_of_its_run(run: Run, sweep: FakeSweep, monkeypatch: pytest.MonkeyPatch) -> None:
     run("bench", "sweep", "--svg", "clean.svg")
     assert "Warning" not in Path("clean.svg").read_text()
@@ -553,6 +558,7 @@ def test_plot_carries_the_warnings_of_its_run(run: Run, sweep: FakeSweep, monkey
         assert f"Warning: {beginning}" in Path("a.svg").read_text()
 
 
+@pytest.mark.medium
 def test_sweep_names_the_file_of_its_plot(run: Run, sweep: FakeSweep) -> None:
     assert "wrote the plot to a.svg\n" in run("bench", "sweep", "--svg", "a.svg").stderr
     assert "wrote" not in run("bench", "sweep", "--svg", "-").stderr
@@ -615,6 +621,7 @@ def test_ample_room_gets_fewer_keys_unless_they_are_given(run: Run, cluster: Fak
 
 
 @pytest.mark.parametrize("kind", ["kv", "sweep"])
+@pytest.mark.medium
 def test_caveats_reach_files_and_comparisons(
     run: Run, cluster: FakeCluster, bench: FakeBench, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:

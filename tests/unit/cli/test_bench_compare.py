@@ -45,6 +45,7 @@ def test_verdict_and_exit_codes(run: Run, rates: list[int], verdict: str, codes:
     assert ("one round cannot tell" in run(*COMPARE).stdout) == (len(rates) == 1)
 
 
+@pytest.mark.medium
 def test_no_success_is_established(run: Run) -> None:
     save("a", STEADY)
     save("b", [0, 0, 0])

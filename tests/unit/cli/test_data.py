@@ -75,6 +75,7 @@ def test_keys_are_lines(run: Run, cluster: FakeCluster) -> None:
     assert json.loads(run("keys", "x", "--json").stdout)["keys"] == []
 
 
+@pytest.mark.medium
 def test_del_prefix(run: Run, cluster: FakeCluster) -> None:
     cluster.client.kv.data = {f"a{i:04}": b"" for i in range(2_500)} | {"b": b""}
     assert json.loads(run("del", "--prefix", "a", "--json").stdout) == {"version": 1, "prefix": "a", "deleted": 2500}

@@ -59,6 +59,7 @@ def test_an_endless_stream_is_refused_at_its_start(
     [None, f"nodes = {DEEP}", "nodes = " + "[\n" * 5000, "nodes = " + "9" * 5000, "a." * 20_000 + "a = 1", DEEP],
     ids=["endless", "deep", "deep in lines", "long number", "long key", "deep JSON"],
 )
+@pytest.mark.medium
 def test_an_absurd_file_is_refused_by_name(run: Run, line: str, content: str | None) -> None:
     name = "/dev/zero" if content is None else "given.txt"
     if content is not None:

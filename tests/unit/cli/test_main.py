@@ -21,6 +21,7 @@ from zcluster.cli.shared.app import App
 from zcluster.errors import Degraded
 
 
+@pytest.mark.medium
 def test_verbs_are_documented() -> None:
     context = click.Context(root)
     for name, place in VERBS.items():

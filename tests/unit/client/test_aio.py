@@ -116,6 +116,7 @@ def test_lone_call_is_sent_before_the_turn_ends_and_later_ones_share_a_frame(clu
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_burst_of_answers_is_read_to_its_end(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The descriptor of a ZeroMQ socket is edge-triggered, and a turn of the loop takes only so much."""
     monkeypatch.setattr(socket_set, "MESSAGES_PER_TURN", 4)

@@ -143,6 +143,7 @@ def test_multipart_messages_arrive_whole(client: Client) -> None:
 
 
 @pytest.mark.shows(mistake="a socket is used by two threads")
+@pytest.mark.medium
 def test_each_waiter_is_woken_for_its_own_answer(client: Client, echo: Echo) -> None:
     client.call(b"first")
     done: list[bytes] = []

@@ -39,6 +39,7 @@ def test_every_call_does_what_it_promises(cluster: FakeCluster) -> None:
     kv.close()
 
 
+@pytest.mark.medium
 def test_list_gives_all_pages_in_order(cluster: FakeCluster) -> None:
     kv = KV(cluster.spec)
     with kv.pipeline() as pipeline:
@@ -240,6 +241,7 @@ def test_write_without_a_cluster_is_not_applied() -> None:
 
 
 @pytest.mark.shows(mistake="a client of a removed cluster waits in vain for the one in its place")
+@pytest.mark.medium
 def test_a_cluster_made_anew_serves_old_clients() -> None:
     """Its terms begin anew as well: they are lower than what the client has seen."""
     with FakeCluster(3) as first:

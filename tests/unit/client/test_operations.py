@@ -178,6 +178,7 @@ def test_a_frame_that_fails_fails_its_results() -> None:
         result.result()
 
 
+@pytest.mark.medium
 def test_pipelines_are_bounded() -> None:
     pipeline = Pipeline(OperationBuilder(make_settings(value_bytes_max=16 << 20)), Sender(), 7, HeldLease)
     pipeline.put("k", b"x" * (PIPELINE_BYTES_MAX - 1000))

@@ -51,6 +51,7 @@ def downgrade(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("consistency", ["linearizable", "lease", "eventual", bounded(ms=50)])
+@pytest.mark.medium
 def test_all_pages_come_from_one_replica_and_one_moment(three: FakeCluster, consistency: Consistency) -> None:
     fill(three)
     asked = []
@@ -66,6 +67,7 @@ def test_all_pages_come_from_one_replica_and_one_moment(three: FakeCluster, cons
     assert len(asked) >= 3 and len(set(asked[-3:])) == 1
 
 
+@pytest.mark.medium
 def test_listing_starts_again_when_its_revision_is_lost(cluster: FakeCluster, kv: KV) -> None:
     pairs = fill(cluster)
 
@@ -90,6 +92,7 @@ def test_after_limit_count_and_delete_prefix(cluster: FakeCluster, kv: KV) -> No
     assert (kv.delete_prefix("k/000"), kv.delete_prefix("k/000"), kv.count()) == (100, 0, 11_900)
 
 
+@pytest.mark.medium
 def test_a_small_limit_of_large_values_takes_several_pages(kv: KV) -> None:
     for key in "abcd":
         kv.put(key, bytes(700_000))
@@ -145,6 +148,7 @@ def test_transaction_with_too_large_an_answer_is_refused(kv: KV) -> None:
     assert kv.get("other") is None
 
 
+@pytest.mark.medium
 def test_async_calls(cluster: FakeCluster) -> None:
     pairs = fill(cluster)
 
@@ -159,6 +163,7 @@ def test_async_calls(cluster: FakeCluster) -> None:
         asyncio.run(main(kv))
 
 
+@pytest.mark.medium
 def test_version_3_still_lists(cluster: FakeCluster, kv: KV, monkeypatch: pytest.MonkeyPatch) -> None:
     downgrade(cluster, monkeypatch)
     pairs = fill(cluster)

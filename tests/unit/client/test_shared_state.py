@@ -182,6 +182,7 @@ def test_ctrl_c_ends_a_watch(kv: KV) -> None:
     assert next(watch).value == b"v"
 
 
+@pytest.mark.medium
 def test_a_new_leader_goes_on(three: FakeCluster) -> None:
     kv = KV(three.spec)
     watch = kv.watch()

@@ -79,6 +79,7 @@ def world() -> Iterator[World]:
         one.close()
 
 
+@pytest.mark.medium
 def test_sends_do_not_hide_messages(world: World) -> None:
     for i in range(200):
         world.peer.send_multipart([world.identity, b"%d" % i, b"second"])

@@ -204,6 +204,7 @@ def test_cost_grows_linearly_and_order_is_kept(kind: str, monkeypatch: pytest.Mo
     assert asyncio.run(requests_per_waiter(300)) < 1.5 * asyncio.run(requests_per_waiter(30))
 
 
+@pytest.mark.medium
 def test_burst_without_blocking_gets_exactly_the_free_places() -> None:
     async def main() -> None:
         semaphore, tried = AsyncSemaphore(AsyncClient(Store()), "s", 70), asyncio.Barrier(100)

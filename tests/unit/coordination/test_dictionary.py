@@ -82,6 +82,7 @@ def test_others_see_changes_at_once() -> None:
     assert "a" not in mine
 
 
+@pytest.mark.medium
 def test_popitem_and_clear(shared: Dict[object, object]) -> None:
     shared.update(a=1, b=2)
     assert {shared.popitem(), shared.popitem()} == {("a", 1), ("b", 2)}

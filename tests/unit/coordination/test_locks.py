@@ -406,6 +406,7 @@ def test_earlier_keys_count_wherever_they_sort(store: Store, name: str, count: i
         pass
 
 
+@pytest.mark.medium
 def test_order_of_arrival_does_not_depend_on_the_clock(
     store: Store, threads: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:

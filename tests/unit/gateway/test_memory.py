@@ -58,6 +58,7 @@ async def stall(holding):
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.medium
 def test_half_arrived_bodies_all_finish_within_the_budget(seed):
     chance = random.Random(seed)
 

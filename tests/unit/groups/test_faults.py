@@ -284,6 +284,7 @@ def test_no_write_that_reaches_a_restored_cluster_passes_over_new_records(client
 
 # -- lost records -----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(20)))
+@pytest.mark.medium
 def test_skipping_lost_records_repeats_none_and_keeps_the_lag_exact(client, store, monkeypatch, seed):
     chance, stream, committed = random.Random(seed), client.stream("orders"), []
     stream.append_all([(chance.choice([None, *"aaabcd"]), b"") for _ in range(60)])

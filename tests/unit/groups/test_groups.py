@@ -82,6 +82,7 @@ def test_lag_counts_records_and_not_the_distance_to_the_slowest_partition(orders
         assert (group.lag(), group.info().offset) == (7, 0)
 
 
+@pytest.mark.medium
 def test_the_partition_of_a_key_is_part_of_the_stored_format(client):
     client.stream("keyed").append(b"", key="äda")
     with client.stream("keyed").group("billing", partitions=251) as group:
@@ -309,6 +310,7 @@ def test_a_seek_from_elsewhere_moves_running_members_and_refuses_their_batches(o
     assert (orders.group("late").seek("end"), orders.group("late").lag()) == (10, 0)
 
 
+@pytest.mark.medium
 def test_only_a_stopped_group_gets_more_partitions_and_no_record_comes_twice(orders):
     with orders.group("billing", partitions=2) as group:
         (first := group.next()).commit()

@@ -78,6 +78,7 @@ def test_groups_that_share_a_stream_of_letters_get_only_their_own(client):
     assert len(client.kv.list(origins.ROOT)) == 2
 
 
+@pytest.mark.medium
 def test_a_letter_that_fails_again_can_be_replayed_again(client):
     fail_on_all(client)
     open_group(client, "billing").replay_dead()
@@ -128,6 +129,7 @@ def test_each_letter_comes_once_whatever_happens_after_any_step(event, monkeypat
     assert number > 20
 
 
+@pytest.mark.medium
 def test_a_replayed_key_goes_to_the_member_that_holds_its_partition(client):
     client.stream("orders").append_all([(f"key {value}", value) for value in VALUES])
     consume(client, "billing", VALUES)
@@ -149,6 +151,7 @@ def test_a_replayed_key_goes_to_the_member_that_holds_its_partition(client):
         until(lambda: poll() or first._member._second is second._member._second is None)
 
 
+@pytest.mark.medium
 def test_letters_of_unknown_origin_are_replayed_only_from_a_named_stream(client):
     client.stream("dead").append(b"old")
     fail_on_all(client)
@@ -184,6 +187,7 @@ def test_a_group_goes_on_if_its_replay_stream_is_damaged(client, damage):
     assert values(consume(client, "billing")) == [b"new"]
 
 
+@pytest.mark.medium
 def test_deleting_the_streams_leaves_nothing(client):
     fail_on_all(client)
     open_group(client, "billing").replay_dead()

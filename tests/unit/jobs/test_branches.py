@@ -449,6 +449,7 @@ def test_sleeps_with_jitter_do_not_stall_a_replay() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.medium
 def test_requests_outside_steps_do_not_make_a_finished_step_time_out(seed: int) -> None:
     chance = random.Random(seed)
 
@@ -553,6 +554,7 @@ def test_a_retry_keeps_a_fallback(is_in_step: bool, has_history: bool, monkeypat
     assert (retried(flow, 2), effects) == ("invoice", ["card", "invoice", "ship", "ship", "ship"])
 
 
+@pytest.mark.medium
 def test_a_retry_keeps_the_fallback_of_a_sleep() -> None:
     @job
     async def flow() -> None:

@@ -43,6 +43,7 @@ def test_only_equal_calls_have_the_same_digest():
     assert digest([{0, 8}, {"a": 1, "b": 2}]) == digest([{8, 0}, {"b": 2, "a": 1}])
 
 
+@pytest.mark.medium
 def test_hidden_state_and_cycles_cannot_be_compared():
     cycle = []
     cycle.append(cycle)

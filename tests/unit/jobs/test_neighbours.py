@@ -118,6 +118,7 @@ def test_limit_and_pause_hold_and_only_chosen_jobs_of_an_unserved_queue_stay() -
             assert record.state == ("waiting" if "/old/" in key and not record.adoptable else "done"), seed
 
 
+@pytest.mark.medium
 def test_the_storm_finds_claims_that_trust_an_outdated_view(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Neighbours, "conditions", lambda *_: [])
     with pytest.raises(AssertionError, match="over the limit"):

@@ -79,6 +79,7 @@ def test_a_job_that_runs_or_waits_for_many_leases_runs_once() -> None:
     assert world.started == ["long", "late"]
 
 
+@pytest.mark.medium
 def test_the_back_off_doubles_up_to_a_day() -> None:
     world = started(f=function(retries=80, backoff=2 * SECOND))
     world.enqueue("j")

@@ -57,6 +57,7 @@ def cancel_and_retry(life):
 
 @pytest.mark.parametrize("control", [retry_now, retry_all, cancel_and_retry])
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.medium
 def test_each_control_ends_one_back_off_and_no_other_wait(form, control, caplog):
     life = retrying(form, 99, other_s=3600)
     for tries in range(1, 9):
@@ -91,6 +92,7 @@ def test_a_test_can_skip_the_back_off(form):
 
 
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.medium
 def test_a_late_try_costs_as_much_as_an_early_one(form):
     life, costs = retrying(form, 30, backoff=1, other_s=DAY), []
     for _ in range(30):
@@ -158,6 +160,7 @@ def test_the_inner_failures_of_old_tries_do_not_pile_up(form):
     assert (sizes[-1], effects.count("visa")) == (sizes[-4], 13 * (8 if form == "retried" else 1))
 
 
+@pytest.mark.medium
 def test_a_late_try_keeps_the_failure_of_a_declined_card():
     def pay():
         for card, failures in (("visa", 99), ("amex", 8)):

@@ -90,6 +90,7 @@ def charge(customer):
 
 
 @pytest.mark.parametrize("between", ["sleep", "retry"])
+@pytest.mark.medium
 def test_a_helpers_second_call_does_not_get_the_first_ones_result(between):
     def flow():
         for customer in "abc":
@@ -131,6 +132,7 @@ def test_steps_may_be_prepared_and_not_all_needed(caplog):
 
 
 @pytest.mark.parametrize("wait", ["sleep", "receive", "child", "retry"])
+@pytest.mark.medium
 def test_progress_does_not_go_back_in_a_replay(wait, monkeypatch):
     monkeypatch.setattr(progress, "monotonic", lambda: 0)  # a slow machine must not look like work
 

@@ -66,6 +66,7 @@ WAITS = (receive, bare_sleep, child, receive_in_a_step, sleep_in_a_step, receive
 
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.medium
 def test_a_wait_that_outlasts_a_timer_gives_it_its_whole_time_again(limit: Callable, wait: Callable) -> None:
     async def body() -> None:
         await step("ask", 60)
@@ -78,6 +79,7 @@ def test_a_wait_that_outlasts_a_timer_gives_it_its_whole_time_again(limit: Calla
 
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.medium
 def test_a_timer_that_has_counted_a_sleep_goes_on_with_the_rest(limit: Callable, wait: Callable) -> None:
     async def body() -> None:
         await nap("before", 60)
@@ -114,6 +116,7 @@ async def reminders() -> None:
 
 
 @pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.medium
 def test_short_receives_that_run_out_count_toward_a_timeout(limit: Callable) -> None:
     expected = ("in time", 620) if limit is timed_flows.call_later else ("late", 124)
     assert outcome(limited(limit, reminders, 100)) == expected

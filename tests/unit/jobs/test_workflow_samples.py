@@ -54,6 +54,7 @@ def test_an_ended_back_off_stays_ended():
 
 
 @pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+@pytest.mark.medium
 def test_a_step_has_only_its_remaining_tries(release):
     life = load("eight tries", release)
     assert life.finish(samples.retrying) == "failed: ConnectionError: charge"

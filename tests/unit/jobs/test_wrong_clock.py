@@ -37,6 +37,7 @@ def count_jobs(world: World, minutes: int) -> int:
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.medium
 def test_a_schedule_goes_on_also_through_times_that_had_their_job(is_stored: bool) -> None:
     world = running_world(None if is_stored else Schedule(every=MINUTE))
     if is_stored:

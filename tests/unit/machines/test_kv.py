@@ -190,6 +190,7 @@ def test_list_is_cut_at_its_bounds_and_says_that_there_is_more() -> None:
     assert list(listed(store, "")) == ["big", "k0", "k1", "k2", "k3", "k4"]
 
 
+@pytest.mark.medium
 def test_reply_bytes_of_a_frame_are_bounded() -> None:
     store = KvStore(64, 4 << 20)
     one(store, OP_PUT, "k", b"x" * (4 << 20))
@@ -348,6 +349,7 @@ def test_listing_waits_for_index_and_then_is_complete() -> None:
     assert found == [f"{i:05}" for i in range(20_000)]
 
 
+@pytest.mark.medium
 def test_one_turn_lists_bounded_number_of_keys() -> None:
     store = make_store()
     store.apply([[OP_PUT, f"{i:05}", b"v"] for i in range(10_000)])
@@ -380,6 +382,7 @@ def test_listing_catches_up_while_keys_come_faster_than_slice() -> None:
     raise AssertionError("never answered")
 
 
+@pytest.mark.medium
 def test_listing_in_frame_that_writes_is_answered_at_once() -> None:
     store = make_store()
     store.apply([[OP_PUT, f"{i * 7919 % 20_000:05}", b""] for i in range(20_000)])

@@ -220,6 +220,7 @@ def filled(changes: int, *, changes_max: int = 5_000, value: bytes = b"revision"
     return history
 
 
+@pytest.mark.medium
 def test_history_is_bounded_by_number_and_by_size() -> None:
     assert filled(5_000).first == 100
     many = filled(20_000)

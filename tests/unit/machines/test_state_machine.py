@@ -97,6 +97,7 @@ def digest_of(machine: ClusterMachine) -> str:
     return digest
 
 
+@pytest.mark.medium
 def test_digest_does_not_depend_on_order_in_which_keys_lie() -> None:
     one, other = filled(sessions=3), make_machine()
     other.restore(one.capture().chunks())
@@ -113,6 +114,7 @@ def test_digest_does_not_depend_on_order_in_which_keys_lie() -> None:
 
 
 @pytest.mark.parametrize("change", ["value", "key", "absent", "swapped", "revision", "session", "time"])
+@pytest.mark.medium
 def test_digest_tells_states_apart(change: str) -> None:
     machine, sound = filled(sessions=3), filled(sessions=3)
     base = machine.kv._map.base
@@ -261,6 +263,7 @@ def test_state_does_not_depend_on_captures_or_maintenance() -> None:
 
 # -- snapshots --------------------------------------------------------------------------------------------------------
 @pytest.mark.shows(mistake="sessions are missing from the checkpoint")
+@pytest.mark.medium
 def test_snapshot_carries_everything_sessions_included() -> None:
     """A retry after a checkpoint and a restart must not be applied twice."""
     machine = filled()
@@ -276,6 +279,7 @@ def test_snapshot_carries_everything_sessions_included() -> None:
     assert restored.state_hash() == machine.state_hash()
 
 
+@pytest.mark.medium
 def test_writes_during_capture_do_not_show_in_it() -> None:
     machine = filled()
     at_capture = machine.state_hash()
@@ -291,6 +295,7 @@ def test_writes_during_capture_do_not_show_in_it() -> None:
     assert machine.state_hash() != at_capture
 
 
+@pytest.mark.medium
 def test_chunks_are_bounded() -> None:
     machine = filled(pairs=5000, sessions=1)
     chunks = list(machine.capture().chunks())
@@ -310,6 +315,7 @@ def test_session_with_many_results_spans_chunks() -> None:
 
 
 @pytest.mark.parametrize("ending", ["exhausted", "closed", "closed unread", "dropped"])
+@pytest.mark.medium
 def test_view_ends_however_reader_leaves(ending: str) -> None:
     machine = filled(pairs=3000)
     chunks: Any = machine.capture().chunks()

@@ -84,6 +84,7 @@ def change_something(store: KvStore, draw: random.Random) -> None:
 
 # -- scans -------------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", range(40))
+@pytest.mark.medium
 def test_pages_show_one_revision_and_the_size_is_exact(seed: int) -> None:
     draw, store = random.Random(seed), new_machine().kv
     fill(store, "a", 30)
@@ -119,6 +120,7 @@ def test_a_page_is_cut_at_about_a_mebibyte() -> None:
     assert (pairs[::2], cursor) == (["a", "b"], "b")
 
 
+@pytest.mark.medium
 def test_writers_do_not_outrun_a_scan() -> None:
     store = KvStore(64, 64, StateLimits(page_keys=100))
     store.set_version(4)
@@ -202,6 +204,7 @@ def test_ranges_beside_other_operations_are_bounded(code: int) -> None:
     assert transact(store, [wire.OP_DELETE, "a00"], [code, "a"]) == [True, [True, 8]]
 
 
+@pytest.mark.medium
 def test_one_frame_passes_a_bounded_number_of_keys() -> None:
     store = KvStore(64, 64)
     store.set_version(4)

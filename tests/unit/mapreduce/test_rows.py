@@ -107,6 +107,7 @@ def test_every_form_of_a_file_gives_the_same_rows(rows_of, form):
     ],
     ids=range(30),
 )
+@pytest.mark.medium
 def test_unusual_files_are_read_as_written(rows_of, data, options, expected):
     assert read(rows_of(data, **options)) == expected
 

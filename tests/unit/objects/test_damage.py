@@ -177,6 +177,7 @@ def test_a_signal_waits_while_the_client_has_a_request_half_queued(open_, alarm,
     assert steps == ["queued"]
 
 
+@pytest.mark.medium
 def test_a_program_with_little_stack_left_withdraws_nothing(open_):
     mine, limit = open_(), sys.getrecursionlimit()
     mine.deposit(1)
@@ -189,6 +190,7 @@ def test_a_program_with_little_stack_left_withdraws_nothing(open_):
     ("arguments", "error"),
     [((endless,), RecursionError), ((bytes, 1 << 60), MemoryError), ((__import__, "no_such_module"), ImportError)],
 )
+@pytest.mark.medium
 def test_a_call_that_no_program_can_finish_is_withdrawn(open_, arguments, error):
     mine, idle = open_(), open_()
     mine.run(int)
@@ -283,6 +285,7 @@ class Votes:
 
 
 @pytest.mark.parametrize("size", [2, 1_000, pytest.param(LARGE, marks=pytest.mark.medium)])
+@pytest.mark.medium
 def test_a_read_that_changes_the_state_is_refused_at_any_size(open_, size):
     votes = open_(Votes)
     votes.fill(size)
@@ -314,6 +317,7 @@ def test_a_read_cannot_hand_the_state_to_an_argument(open_):
     assert votes.vote(0) == (1, 0)
 
 
+@pytest.mark.medium
 def test_reads_of_a_large_state_follow_few_and_many_writes(open_):
     reader, writer = open_(Votes), open_(Votes)
     writer.fill(1_000)

@@ -148,6 +148,7 @@ def test_an_argument_that_would_not_come_back_is_refused_before_it_is_stored(sto
     assert store.logs[STREAM].records == []
 
 
+@pytest.mark.medium
 def test_a_call_that_is_too_large_is_refused(open_):
     with pytest.raises(TooLarge, match="record_bytes_max"):
         open_().take(bytes(2 << 20))
@@ -615,6 +616,7 @@ def test_a_changed_class_without_a_new_version_is_refused(open_):
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(10)))
+@pytest.mark.medium
 def test_programs_that_die_at_any_write_lose_no_call(store, open_, monkeypatch, seed):
     """Creation, snapshots and the upgrade are cut short at random writes."""
     chance = random.Random(seed)

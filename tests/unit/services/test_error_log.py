@@ -49,6 +49,7 @@ def test_a_frequent_error_does_not_hide_a_rare_one(log: ErrorLog, caplog: pytest
     assert caplog.text.count("in frequent") == PER_KIND_MAX + 1
 
 
+@pytest.mark.medium
 def test_the_number_of_kinds_is_bounded(log: ErrorLog, caplog: pytest.LogCaptureFixture) -> None:
     for number in range(2 * KINDS_MAX):
         log.report(f"method{number}", KeyError())

@@ -67,6 +67,7 @@ def test_a_file_with_a_charset_fills_no_path(validate):
             received(validate, annotation, content, charset="latin1", is_file=True)
 
 
+@pytest.mark.medium
 def test_the_limits_of_json_hold_inside_a_form(validate):
     def nested(depth):
         return "[" * depth + "]" * depth

@@ -351,6 +351,7 @@ def test_a_wrap_validator_gets_all_errors_and_a_caller_the_first():
 
 @pytest.mark.parametrize("nest", [nest for nest, _ in NESTINGS])
 @pytest.mark.parametrize("validate", [True, False, None])
+@pytest.mark.medium
 def test_a_deploy_warns_of_paths_and_of_classes_that_json_cannot_fill(nest, validate):
     def found(annotation):
         text = " ".join(warnings_of(validate, take=method_with(parameter("value", nest(annotation)))))

@@ -6,6 +6,8 @@ import random
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
+import pytest
+
 from tests.depth import deep
 from zcluster.shipping import payload
 from zcluster.shipping.calls import run_call
@@ -100,6 +102,7 @@ def run(function, calls):
     return payload.load(data, buffers)[1]
 
 
+@pytest.mark.medium
 def test_joined_arguments_share_neither_a_part_nor_an_error():
     joined = 0
     for seed in range(deep(1500)):
@@ -113,6 +116,7 @@ def test_joined_arguments_share_neither_a_part_nor_an_error():
     assert joined > 150
 
 
+@pytest.mark.medium
 def test_a_copied_result_stays_as_it_was_returned():
     copied = 0
     for seed in range(deep(1500)):

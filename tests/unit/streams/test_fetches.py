@@ -97,6 +97,7 @@ def test_one_turn_sends_a_bounded_amount_to_a_crowd_of_readers(parked: bool) -> 
     assert leader.replies[fetch(leader, "s", 0, 0)] == leader.replies[numbers[0]]
 
 
+@pytest.mark.medium
 def test_crowd_of_listings_shares_the_work_and_gets_a_bounded_answer() -> None:
     leader = Leader()
     for number in range(100):

@@ -85,6 +85,7 @@ def test_upgrade_frees_a_cluster_whose_log_time_is_stuck_in_the_future() -> None
     assert stream.info().first == 1
 
 
+@pytest.mark.medium
 def test_many_small_setbacks_do_not_displace_a_large_one() -> None:
     leader = Leader()
     for error_s in [YEAR_S] + [10] * SETBACKS_MAX:

@@ -50,6 +50,7 @@ def test_idle_workers_take_exact_turns(balance, workers):
 
 
 @pytest.mark.parametrize("balance", ["random", "power_of_two"])
+@pytest.mark.medium
 def test_chance_is_independent_of_the_previous_worker(balance):
     visits, _ = one_at_a_time(started(balance), 1800)
     pairs = Counter(pairwise(visits))

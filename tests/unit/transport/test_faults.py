@@ -116,6 +116,7 @@ def test_delayed_messages_arrive_after_heal(world: World) -> None:
     assert not world.network.active
 
 
+@pytest.mark.medium
 def test_messages_under_way_are_bounded(world: World) -> None:
     world.order(Rule("slow", "out", delay=SECOND))
     for _ in range(HELD_MAX + 5):

@@ -63,6 +63,7 @@ def no_descriptor(*arguments):
 
 
 @pytest.mark.parametrize(("excess", "arrives"), [(0, True), (1, True), (16 << 20, True), (1, False)])
+@pytest.mark.medium
 def test_a_reply_arrives_whole_or_without_its_body(node, excess, arrives, monkeypatch):
     lane, body = node.connect(), os.urandom(MESSAGE_BYTES_MAX - wire.HEAD_BYTES + excess)
     if not arrives:

@@ -54,6 +54,7 @@ def connected(
 
 
 @pytest.mark.shows(mistake="the high-water mark of one peer blocks the engine")
+@pytest.mark.medium
 def test_slow_client_blocks_nobody(context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path) -> None:
     endpoint = f"ipc://{tmp_path}/c"
     server = ClientSocket(context, bind=endpoint)
@@ -154,6 +155,7 @@ def write_key(directory: Path, public: bytes, secret: bytes) -> None:
 
 
 @pytest.mark.shows(mistake="a failed CURVE handshake looks like a hang")
+@pytest.mark.medium
 def test_wrong_key_times_out_and_is_never_heard(context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path) -> None:
     ours, theirs = zmq.curve_keypair(), zmq.curve_keypair()
     write_key(tmp_path, *theirs)
