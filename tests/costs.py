@@ -29,13 +29,16 @@ STARTERS = (
     (multiprocessing.process.BaseProcess, "start"),
 )
 UNIT = "tests/unit/"
-DEAREST_COUNT = 10
 BEGAN = pytest.StashKey[float]()
 seconds_by_test: Counter[str] = Counter()
 
 # Tests patch clocks and psutil, and some of those patches last until the teardown has ended.
 process_time = time.process_time
 Process = psutil.Process
+
+
+def pytest_addoption(parser):
+    parser.addoption("--dearest", type=int, default=10, metavar="N", help="list the N dearest tests at the end")
 
 
 def refuse_process(*arguments, **keywords):
@@ -89,8 +92,8 @@ def pytest_runtest_logreport(report):
         seconds_by_test[report.nodeid] = report.processor_seconds
 
 
-def pytest_terminal_summary(terminalreporter):
-    if seconds_by_test:
+def pytest_terminal_summary(terminalreporter, config):
+    if dearest := seconds_by_test.most_common(config.option.dearest):
         terminalreporter.section(f"the dearest tests, of {seconds_by_test.total():.0f} s of processor time")
-        for test, seconds in seconds_by_test.most_common(DEAREST_COUNT):
+        for test, seconds in dearest:
             terminalreporter.line(f"{seconds:6.1f} s  {test}")

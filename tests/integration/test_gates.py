@@ -252,7 +252,7 @@ def test_only_the_plain_run_does_without_the_development_tools(
     done = run_bin_test(tmp_path, 'echo "$@"', *arguments.split())
     assert (done.returncode, done.stderr) == (0, kind)
     assert ("static checks" in done.stdout) == (arguments == "--all")
-    assert re.findall(r"--size=(\w+)", done.stdout) == ([size] if size else [])
+    assert set(re.findall(r"--size=(\w+)", done.stdout)) == ({size} if size else set())
     assert ("tests/sim" in done.stdout) == (arguments == "--computing")
 
 
@@ -270,11 +270,23 @@ def run_bin_test(root: Path, python: str, *arguments: str) -> subprocess.Complet
 def test_the_output_of_the_last_failure_is_kept_and_nothing_is_repeated(tmp_path: Path) -> None:
     kept = tmp_path / "build" / "last-failure.log"
     for name in ("first", "second"):
-        done = run_bin_test(tmp_path, f"echo {name} failure; echo stacks >&2; exit 1")
+        done = run_bin_test(tmp_path, f"echo {name} failure; echo stacks >&2; exit 1", "tests/e2e")
         assert done.returncode == 1
         assert done.stdout == f"{name} failure\nstacks\nbin/test: failed; the output is kept in {kept}\n"
-    assert run_bin_test(tmp_path, "echo passed").stdout == "passed\n"
+    assert run_bin_test(tmp_path, "echo passed", "tests/e2e").stdout == "passed\n"
     assert kept.read_text() == "second failure\nstacks\n"
+
+
+PLAIN_PARTS = [part[-1] for part in load_script("test").PLAIN_PARTS]
+"""The last argument of each."""
+
+
+@pytest.mark.parametrize("failing", PLAIN_PARTS)
+def test_the_plain_run_reports_all_its_parts_and_fails_with_any(tmp_path: Path, failing: str) -> None:
+    done = run_bin_test(tmp_path, f'echo "$@"; case "$*" in *"{failing}") exit 1; esac')
+    *calls, verdict = done.stdout.splitlines()
+    assert [call.split()[-1] for call in calls] == PLAIN_PARTS
+    assert done.returncode == 1 and verdict.startswith("bin/test: failed")
 
 
 def test_pytest_leaves_the_assertions_of_zcluster_as_they_are() -> None:
