@@ -299,7 +299,6 @@ def count_writes(cluster: StreamCluster, replica: int, patch: pytest.MonkeyPatch
 
 
 @both_engines
-@pytest.mark.medium
 def test_interrupted_transfer_continues_with_the_files_that_it_has(
     engine: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

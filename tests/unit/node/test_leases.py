@@ -243,7 +243,6 @@ STEPS = st.lists(
 @settings(deadline=None)
 @given(STEPS)
 @example([("grant", 1, 100), ("sleep", 0, 100), ("keep", 1, 0)])
-@pytest.mark.medium
 def test_clock_ends_each_lease_at_its_time(steps: list[tuple[str, Any, int]]) -> None:
     """Never before, and at most two ticks later, however leases are granted, put again, revoked and kept alive."""
     leases, clock, ends, now, revision = Leases(), LeaseClock(), dict[Any, int](), 0, 0

@@ -403,7 +403,6 @@ STEPS = st.lists(st.one_of(st.sampled_from(KEYS), st.tuples(st.integers(0, 3), s
 
 @settings(deadline=None)
 @given(st.lists(st.sampled_from([*KEYS, "abcd"]), min_size=4, max_size=4), STEPS)
-@pytest.mark.medium
 def test_every_change_once_and_in_order(prefixes: list[str], steps: list[Any]) -> None:
     """Four clients watch, forget answers and ask again; in the end each has heard exactly what concerns it."""
     history, now = History(changes_max=100), 0

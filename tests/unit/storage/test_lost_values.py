@@ -195,7 +195,6 @@ def walk(steps: tuple[str, ...]) -> None:
         acceptor.damage_checkpoint()
 
 
-@pytest.mark.medium
 def test_no_order_of_steps_presents_a_lost_value() -> None:
     for steps in permutations(STEPS, 4):
         walk(steps)

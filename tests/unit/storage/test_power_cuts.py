@@ -50,7 +50,6 @@ def test_power_cut_at_any_operation_loses_nothing_acknowledged(keep: str, stride
 
 
 @pytest.mark.parametrize("durability", ["fsync", "none"])
-@pytest.mark.medium
 def test_killed_process_loses_nothing_acknowledged_in_any_mode(durability: str) -> None:
     def look(operation: int, disk: FaultyDisk, life: Life) -> None:
         if operation % 2:
@@ -60,7 +59,6 @@ def test_killed_process_loses_nothing_acknowledged_in_any_mode(durability: str) 
 
 
 @pytest.mark.parametrize("durability", ["interval:20", "none"])
-@pytest.mark.medium
 def test_power_cut_in_weak_mode_loses_suffix_but_no_vote(durability: str) -> None:
     def look(operation: int, disk: FaultyDisk, life: Life) -> None:
         disk.power_cut("random" if operation % 2 else "nothing")
@@ -69,7 +67,6 @@ def test_power_cut_in_weak_mode_loses_suffix_but_no_vote(durability: str) -> Non
     live(durability, look)
 
 
-@pytest.mark.medium
 def test_second_power_cut_during_recovery_changes_nothing() -> None:
     def look(operation: int, disk: FaultyDisk, life: Life) -> None:
         def look_again(twin: FaultyDisk) -> None:
@@ -84,7 +81,6 @@ def test_second_power_cut_during_recovery_changes_nothing() -> None:
     live("fsync", look)
 
 
-@pytest.mark.medium
 def test_recovered_log_can_be_continued_over_another_power_cut() -> None:
     def look(operation: int, disk: FaultyDisk, life: Life) -> None:
         if operation % 7 or not life.moment.created:

@@ -131,7 +131,6 @@ def test_garbage_never_raises_and_never_counts(data: bytes) -> None:
 
 @given(st.lists(st.binary(max_size=50), min_size=1, max_size=6), st.data())
 @settings(max_examples=80)
-@pytest.mark.medium
 def test_any_damage_leaves_true_prefix(payloads: list[bytes], data: st.DataObject) -> None:
     good = row(*payloads)
     begin = data.draw(st.integers(0, len(good) - 1))

@@ -386,7 +386,6 @@ def test_damage_behind_checkpoint_costs_nothing() -> None:
 
 @given(st.data())
 @settings(max_examples=60)
-@pytest.mark.medium
 def test_any_garbage_in_log_leaves_true_prefix_or_refuses(data: st.DataObject) -> None:
     disk = log_of(70)
     for _ in range(data.draw(st.integers(1, 3))):

@@ -44,7 +44,6 @@ class Log:
 
 
 @both_engines
-@pytest.mark.medium
 def test_any_covered_byte_costs_a_single_node_nothing(engine):
     log = Log(engine, ALONE)
     intact, (path, end) = log.disk, log.place_of(10)
