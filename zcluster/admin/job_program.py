@@ -30,6 +30,7 @@ from zcluster import platform
 from zcluster.admin import shared_descriptors
 from zcluster.admin.known_import import KnownImport, change_times
 from zcluster.admin.shared_descriptors import LISTENER
+from zcluster.apps.consumers import Consumer
 from zcluster.apps.contents import Contents
 from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, InvalidInput
@@ -40,6 +41,7 @@ from zcluster.jobs.runner.job_runner import require_workers
 from zcluster.jobs.runner.launch import Fork
 from zcluster.jobs.workflow.logs import use_default_handler
 from zcluster.release.keeping import keep
+from zcluster.services.definition import Service
 from zcluster.shipping.setup import own_modules
 from zcluster.system import deployments
 from zcluster.tasks.worker import fork_safety
@@ -206,7 +208,10 @@ def _first_processes(contents: Contents) -> tuple[Purpose, ...]:
     if contents.code is not None:
         processes.append("own")
     for declaration in contents.declarations.values():
-        processes += declaration.first_processes()
+        if isinstance(declaration, Service):
+            processes.extend("actor" for _ in range(declaration.scaling.fewest))
+        elif isinstance(declaration, Consumer):
+            processes.extend("own" for _ in range(declaration.members))
     return tuple(processes)
 
 

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from zcluster.apps.parts import Declaration, Host, Kind, Part, declare
 from zcluster.base.signatures import read_signature
@@ -15,9 +15,6 @@ from zcluster.jobs.options import Duration, checked_limit
 from zcluster.streams.arguments import checked_name, checked_number
 from zcluster.streams.groups.handle import check_options, checked_pause
 from zcluster.streams.groups.member import Options
-
-if TYPE_CHECKING:
-    from zcluster.tasks.worker.spares import Purpose
 
 F = TypeVar("F", bound=Callable[[Any], object])
 
@@ -38,9 +35,6 @@ class Consumer(Declaration):
         from zcluster.apps.consumer_part import ConsumerPart  # a program that only imports the module needs none of it
 
         return ConsumerPart(self, target, host)
-
-    def first_processes(self) -> list[Purpose]:
-        return ["own"] * self.members
 
 
 def consumer(

@@ -22,7 +22,6 @@ from zcluster.errors import InvalidInput
 if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.shipping.program import Program
-    from zcluster.tasks.worker.spares import Purpose
 
 T = TypeVar("T", bound=Callable[..., object])
 Kind = Literal["service", "consumer"]
@@ -113,10 +112,6 @@ class Declaration(ABC):
         Raises:
             NotSupported: The declaration needs something that the systems of the host's client lack.
         """
-
-    @abstractmethod
-    def first_processes(self) -> list[Purpose]:
-        """Return the processes that its part needs at once."""
 
     def warnings(self, target: Callable[..., object]) -> Iterable[str]:
         """Return what a deploy should say about the decorated class or function."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeVar, overload
+from typing import Final, TypeVar, overload
 
 from zcluster.actors.handle import has_async_methods, method_names
 from zcluster.apps.parts import Declaration, Host, Part, declaration_of, declare
@@ -18,9 +18,6 @@ from zcluster.services.batching import batching_of
 from zcluster.services.records import Interface
 from zcluster.services.scaling import Scaling
 from zcluster.services.validation import Validation
-
-if TYPE_CHECKING:
-    from zcluster.tasks.worker.spares import Purpose
 
 C = TypeVar("C", bound=type)
 
@@ -48,9 +45,6 @@ class Service(Declaration):
 
         assert isinstance(target, type)
         return Keeper(target, self, host)
-
-    def first_processes(self) -> list[Purpose]:
-        return ["actor"] * self.scaling.fewest
 
     def warnings(self, target: Callable[..., object]) -> Iterable[str]:
         from zcluster.services.deploy_warnings import annotation_warnings
