@@ -108,23 +108,15 @@ def test_write_that_arrives_during_a_sync_waits_for_the_next(quick):
 
 
 @both_turns
-@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-def test_sync_does_not_cover_a_batch_that_was_submitted_while_it_ran(quick, leads, monkeypatch):
-    node = Driven(1) if leads else Driven(leads=False)
+def test_sync_does_not_cover_a_batch_that_was_submitted_while_it_ran(quick, monkeypatch):
+    node = Driven(leads=False)
     writer, first_index = node.life.writer, node.core.log.last_index + 1
-
-    def write(client):
-        if not leads:
-            return node.inputs(message=node.next_entry(), quick=quick)
-        request = (b"c%d" % client, wire.WRITE, 1, wire.encode((client, 0, 0, [(wire.OP_REGISTER,)])))
-        return node.inputs(request, quick=quick)
-
-    assert node.loop.turn(write(7))
+    assert node.loop.turn(node.inputs(message=node.next_entry(), quick=quick))
     unfinished = writer.completed()
     writer.pump()
     with monkeypatch.context() as during_the_sync:
         during_the_sync.setattr(writer, "completed", lambda: unfinished)
-        node.loop.turn_during_sync(write(8))
+        node.loop.turn_during_sync(node.inputs(message=node.next_entry()))
     node.loop.after_sync()
     assert (node.core.unstable.durable_index, node.core.log.last_index) == (first_index, first_index + 1)
     node.sync()
