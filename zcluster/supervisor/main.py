@@ -188,7 +188,7 @@ class Supervisor:
         if not self.fleet.displaced:
             run_files.remove_run_file(self.spec.path, "supervisor")  # first, so that no client keeps waiting
         if self.spec.ephemeral:
-            system.kill_all(self.spec.directory)  # also what a task has started in a session of its own
+            system.kill_all(self.spec.directory)  # also the zygotes and runners, which no run file names
         with suppress(StorageError):  # no client is left to notify
             if self.fleet.displaced:
                 if self.spec.place:  # no other directory has had these sockets while we work in this one

@@ -39,7 +39,7 @@ def end_processes(directory: Path, *, spare: int | None = None, strays: bool = T
 
     Args:
         spare: a pid left alone.
-        strays: also what no run file names, and what tasks have started in sessions of their own.
+        strays: also the processes that no run file names, such as zygotes and runners, with their groups.
     """
     found = [system.Process.adopt(i) for i in run_files.read_run_files(directory).values() if i.pid != spare]
     processes = [p for p in found if p is not None]
