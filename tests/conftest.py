@@ -59,6 +59,7 @@ settings.load_profile("repeatable")
 
 COMPUTING = [Path(__file__).parent / name for name in ("crash", "sim")]
 """Of these tests, none depends on the time of day."""
+FAILED_EARLIER = pytest.StashKey[set[str]]()
 PRELOADED = ("cloudpickle", "msgspec", "psutil")
 
 
@@ -73,8 +74,18 @@ def pytest_configure(config: pytest.Config) -> None:
         hook._marked_for_rewrite_cache.clear()
 
 
-def pytest_sessionstart() -> None:
+def pytest_sessionstart(session: pytest.Session) -> None:
     gc.set_threshold(100_000)  # collecting tests makes objects that stay
+    if record := session.config.pluginmanager.get_plugin("lfplugin"):
+        session.stash[FAILED_EARLIER] = set(record.lastfailed)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """The parts of plain `bin/test` share one record for `--lf`. Keep the failures that the others have added."""
+    if record := session.config.pluginmanager.get_plugin("lfplugin"):
+        stored = session.config.cache.get("cache/lastfailed", {})
+        record.lastfailed.update(dict.fromkeys(stored.keys() - session.stash[FAILED_EARLIER], True))
 
 
 def pytest_collection_finish() -> None:

@@ -124,7 +124,7 @@ ALL_STAGES = {name: call.replace("medium", "large") for name, call in CI_STAGES.
     "downloads": "test --libraries --collect-only*",
     "docs": "docs",
     "libraries": "test --libraries fail",
-    "python": "newcomer --size=medium tests/e2e *",
+    "python": "newcomer --size=medium *",
     "portable": "test --portable --size=medium tests/e2e * hidden",
     "differential": "differential --quick --conda",
 }
@@ -287,6 +287,27 @@ def test_the_plain_run_reports_all_its_parts_and_fails_with_any(tmp_path: Path, 
     *calls, verdict = done.stdout.splitlines()
     assert [call.split()[-1] for call in calls] == PLAIN_PARTS
     assert done.returncode == 1 and verdict.startswith("bin/test: failed")
+
+
+def test_a_part_without_tests_hides_no_verdict(tmp_path: Path) -> None:
+    for code in (0, 1):
+        done = run_bin_test(tmp_path, f'case "$*" in *--ignore=tests/unit) exit {code}; esac; exit 5')
+        assert done.returncode == code
+
+
+@pytest.mark.parametrize("option", ["--all", "--deep"])
+def test_a_size_does_not_silently_narrow_a_whole_run(tmp_path: Path, option: str) -> None:
+    done = run_bin_test(tmp_path, "echo ran", option, "--size=small")
+    assert (done.returncode, done.stdout) == (2, "") and "leave out --size" in done.stderr
+
+
+def test_a_run_whose_reader_has_left_ends_and_keeps_its_output(tmp_path: Path) -> None:
+    run_bin_test(tmp_path, "seq 100000; exit 1", "--help")
+    command = [sys.executable, tmp_path / "bin" / "test", "tests/e2e"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        process.stdout.close()
+        assert (process.wait(60), process.stderr.read()) == (1, b"--dev")
+    assert len((tmp_path / "build" / "last-failure.log").read_text().split()) == 100_000
 
 
 def test_pytest_leaves_the_assertions_of_zcluster_as_they_are() -> None:
