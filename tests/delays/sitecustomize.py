@@ -1,8 +1,8 @@
 """Makes threads and processes late, as a busy machine does. `bin/test --delays` puts this directory on PYTHONPATH.
 
-A thread may pause when it starts, when it wakes from a wait, and before it logs a line. That holds for every thread of
-every Python process, so for the loops of nodes, routers and workers too, but not for the thread that runs a test.
-A test that waits for one event and asserts another then fails often, and not once in a thousand runs.
+A background thread pauses when it starts, and before it logs a line. Any thread may pause when it wakes from a wait.
+That holds in every Python process, so for the loops of nodes, routers and workers too, but not for the thread that runs
+a test. A test that waits for one event and asserts another then fails often, and not once in a thousand runs.
 
 ZCLUSTER_TEST_SEED chooses the pauses. The kernel still orders the threads, so a seed makes a failure likely, not
 certain. A test that sets PYTHONPATH or has its own `sitecustomize` turns the pauses off in its child processes.
@@ -19,6 +19,7 @@ from functools import partial, partialmethod
 from time import monotonic, sleep
 
 CHANCE = 0.5
+PAUSE_MIN_S = 0.01
 PAUSE_MAX_S = 0.1
 """Well below an election timeout, since a test may rely on its leader."""
 WORK_PER_PAUSE = 10
@@ -29,24 +30,28 @@ generator = random.Random(f"{seed}/{os.environ.get('PYTEST_CURRENT_TEST')}")
 this_thread = threading.local()
 
 
-def pause():
-    if "pytest" in sys.modules and threading.get_ident() == threading.main_thread().ident:
+def is_main_thread():
+    return threading.get_ident() == threading.main_thread().ident
+
+
+def pause(chance):
+    if "pytest" in sys.modules and is_main_thread():
         return
-    if generator.random() < CHANCE:
-        seconds = generator.uniform(0, PAUSE_MAX_S)
+    if generator.random() < chance:
+        seconds = generator.uniform(PAUSE_MIN_S, PAUSE_MAX_S)
         sleep(seconds)
         this_thread.works_until = monotonic() + WORK_PER_PAUSE * seconds
 
 
 def pause_and_call(owner, method, /, *arguments, **keywords):
-    pause()
+    pause(CHANCE if is_main_thread() else 1)
     return method(owner, *arguments, **keywords)
 
 
 def call_and_pause(owner, method, /, *arguments, **keywords):
     result = method(owner, *arguments, **keywords)
     if monotonic() >= getattr(this_thread, "works_until", 0):
-        pause()
+        pause(CHANCE)
     return result
 
 
