@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from tests.unit.tasks.dispatcher_bench import A, Bench, context
+from tests.unit.tasks.dispatcher_bench import A, Bench, F, context
 from zcluster.base import wire
 from zcluster.config import Settings
 from zcluster.tasks import queries
-from zcluster.tasks.protocol import ENDED, LOST, RAISED, CancelReply, Definition, Result, TaskId
+from zcluster.tasks.protocol import ENDED, LOST, RAISED, CancelReply, Definition, Loan, Result, TaskId
 from zcluster.tasks.queries import CancelTask, GetAccounts, GetTimeline, ListTasks, Query
 from zcluster.tasks.router.accounts import FUNCTIONS_MAX, OTHERS, Accounts
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
@@ -107,6 +107,25 @@ def test_counters_of_ended_tasks_never_fall() -> None:
     assert accounts.describe(8, 2)["returned"] == 6
     actual = accounts.describe(7, 2)
     assert (actual["returned"], actual["failed"]) == (6, 2)
+
+
+def test_loaned_task_that_is_registered_after_its_answer_counts_as_one_run() -> None:
+    bench = Bench()
+    bench.client()
+    bench.worker(1)
+    bench.submit(1)
+    loans = bench.d.loans
+
+    def totals() -> list[tuple[int, float]]:
+        return [(each["runs"], each["seconds"]) for each in bench.d.accounts.functions({})]
+
+    loans.attribute(1, Loan(A, F.key, b""))
+    loans.count(1, LoanTotals(3, 0, 3_000_000_000))
+    assert totals() == [(3, 3)]
+    loans.count(1, LoanTotals(2, 0, 2_000_000_000))  # the worker leaves the last one to the router
+    assert totals() == [(3, 3)]
+    bench.done(1, 1, ns=1_000_000_000)
+    assert totals() == [(3, 3)]
 
 
 def test_functions_beyond_the_bound_are_summed_up() -> None:

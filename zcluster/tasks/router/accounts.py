@@ -27,6 +27,7 @@ class Accounts:
     def __init__(self) -> None:
         self._names: dict[bytes, str] = {}
         self._functions: dict[str, list[int]] = {}  # name -> [runs, nanoseconds]
+        self._listed: dict[str, tuple[int, int]] = {}  # the highest of each that `functions` has returned
         self._times = Histogram(TASKS_MS)
         self._returned = self._failed = 0
 
@@ -47,7 +48,7 @@ class Accounts:
         self.add_all(self.name_of(function), len(durations), sum(durations))
 
     def add_all(self, function: str, runs: int, duration: Nanoseconds) -> None:
-        """Count several runs of which only the total duration is known."""
+        """Count several runs of which only the total duration is known. Negative numbers take runs back."""
         totals = self._functions.get(function)
         if totals is None:
             name = function if len(self._functions) < FUNCTIONS_MAX else OTHERS
@@ -56,11 +57,14 @@ class Accounts:
         totals[1] += duration
 
     def functions(self, running: Mapping[str, Nanoseconds]) -> list[dict[str, Any]]:
-        """List the functions by total time, descending. `running` holds the elapsed time of their current runs."""
-        totals = {
-            **dict.fromkeys(running, (0, 0)),
-            **{name: (runs, ns) for name, (runs, ns) in self._functions.items()},
-        }
+        """List the functions by total time, descending. `running` holds the elapsed time of their current runs.
+
+        The listed totals never fall, although a run that was taken back may not have been counted again yet.
+        """
+        for name, (runs, ns) in self._functions.items():
+            listed_runs, listed_ns = self._listed.get(name, (0, 0))
+            self._listed[name] = max(runs, listed_runs), max(ns, listed_ns)
+        totals = dict.fromkeys(running, (0, 0)) | self._listed
         ordered = sorted(totals, key=lambda name: -totals[name][1] - running.get(name, 0))
         return [
             {

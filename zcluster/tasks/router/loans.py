@@ -141,8 +141,8 @@ class Loans:
         self._workers[key].done += ended
         self._out.done_total += ended
         self._out.failed_total += totals.failed - ledger.counted.failed
-        if ended > 0 and ledger.function:
-            self._accounts.add_all(ledger.function, ended, max(0, totals.duration_ns - ledger.counted.duration_ns))
+        if totals != ledger.counted and ledger.function:  # they fall by a task that is registered after its answer
+            self._accounts.add_all(ledger.function, ended, totals.duration_ns - ledger.counted.duration_ns)
         ledger.counted = totals
 
     def attribute(self, key: int, loan: Loan) -> None:
