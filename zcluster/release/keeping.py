@@ -33,7 +33,10 @@ def keep() -> Snapshot | None:
 def is_replaced() -> bool:
     """Return whether the installed files differ from those that this process keeps."""
     snapshot = keep()
-    return snapshot is not None and _read_installed(snapshot.directory) != snapshot.data[:]
+    if snapshot is None:
+        return False
+    installed = _read_installed(snapshot.directory) or b""
+    return len(installed) != len(snapshot.data) or not installed.startswith(snapshot.data)  # `!=` would need a copy
 
 
 def _read_installed(directory: str) -> bytes | None:

@@ -28,7 +28,8 @@ are nanoseconds since the epoch, and 0 stands for none.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import cached_property
 from typing import Final, Generic, Literal, TypeVar, get_args
 
 import msgspec
@@ -517,7 +518,12 @@ class Reader(Generic[R]):
     """Decodes the records of one type."""
 
     def __init__(self, kind: type[R]) -> None:
-        self._decode = msgspec.msgpack.Decoder(kind).decode
+        self._kind = kind
+
+    @cached_property
+    def _decode(self) -> Callable[[bytes], R]:
+        """Making a decoder takes about a millisecond, and most programs read few types."""
+        return msgspec.msgpack.Decoder(self._kind).decode
 
     def read(self, key: str, value: bytes) -> R:
         """Decode the value of a key as a record.
