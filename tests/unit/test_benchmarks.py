@@ -24,6 +24,8 @@ from benchmarks.scorecard import (
     slower,
 )
 
+pytestmark = pytest.mark.medium
+
 RUN = Run("2031-01-02 03:04:05 UTC", "1234abcd", "tree", "2 cores of Abacus, Linux", "3.11.0", "etcd 3")
 PUTS, PUT_TIME = store.PUTS[256], store.PUT_TIME[1]
 
@@ -56,7 +58,6 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-@pytest.mark.medium
 def test_every_experiment_has_a_table_on_the_page() -> None:
     blocks = {match[2] for match in report.BLOCK.finditer(report.PAGE.read_text())}
     assert blocks == {"run", "grid", *report.TABLES}
@@ -113,7 +114,6 @@ def test_a_target_may_use_a_peer_of_an_earlier_experiment(capsys: pytest.Capture
     assert "2.00 x Celery, MISSED" in capsys.readouterr().out
 
 
-@pytest.mark.medium
 def test_a_run_publishes_its_worst_cell_and_its_plot(results: Results, pages: Path) -> None:
     ratios = {"slow": [2.0, 2.0, 3.0], "noisy": [1.0, 1.0, 9.0], "fast": [0.5] * 3}
     results[grid.NAME] = Outcome(RUN, {f"{name}: ratio": {OWN: rounds} for name, rounds in ratios.items()})
@@ -143,7 +143,6 @@ def test_targets_compare_medians_in_the_right_direction(results: Results, capsys
     ]
 
 
-@pytest.mark.medium
 def test_page_names_its_run_once_and_says_what_is_missing(results: Results, pages: Path) -> None:
     report.publish(results)
 
@@ -178,7 +177,6 @@ def test_a_table_of_two_runs_says_which_experiment_is_from_the_other(results: Re
     assert f"Experiment store.one was measured separately: {later.started}" in report.PAGE.read_text()
 
 
-@pytest.mark.medium
 def test_pages_show_the_stored_results() -> None:
     for path in (report.PAGE, report.README):
         assert path.read_text() == report.page(path.read_text(), report.load()), "run: python -m benchmarks.report"
@@ -260,7 +258,6 @@ def test_only_a_build_that_is_known_to_be_optimized_is_called_so(variables, sche
     assert python_build.describe().endswith(", optimized)") == is_optimized
 
 
-@pytest.mark.medium
 def test_skewed_calls_are_repeatable_and_have_the_stated_shape() -> None:
     calls = cached_reads.plan(seed=1, count=40_000)
     assert calls == cached_reads.plan(seed=1, count=40_000)

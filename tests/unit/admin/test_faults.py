@@ -20,6 +20,8 @@ from zcluster.status.plain import plain
 from zcluster.status.replies import FaultRule, SupervisorReply
 from zcluster.transport.faults import KINDS, Order, Rule, decode_order
 
+pytestmark = pytest.mark.medium
+
 FIVE = ["n1", "n2", "n3", "n4", "n5"]
 
 

@@ -22,6 +22,8 @@ from zcluster.status.plain import plain
 from zcluster.status.replies import SupervisorReply
 from zcluster.system import deployments
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture
 def spec(tmp_path: Path) -> ClusterSpec:

@@ -14,6 +14,8 @@ from zcluster.archive.pace import S3
 from zcluster.archive.reading import read_histories
 from zcluster.errors import StorageError
 
+pytestmark = pytest.mark.medium
+
 AUDITED_MS = 70_000
 PLACES = {"first log": ("/log/", 0), "middle log": ("/log/", 1), "last log": ("/log/", -1)}
 PLACES |= {"base": ("/base/", 0), "head": ("/head", 0)}
@@ -78,7 +80,6 @@ def test_a_stop_fails_if_it_cannot_check_or_heal(world, denied):
     assert not world.stop() and world.progress.error
 
 
-@pytest.mark.medium
 def test_a_stop_finds_a_change_beyond_what_it_reads_back(world):
     world.write(9 << 20)
     world.run(AUDITED_MS)
@@ -90,7 +91,6 @@ def test_a_stop_finds_a_change_beyond_what_it_reads_back(world):
 
 @pytest.mark.parametrize("fault", [Killed, StorageError])
 @pytest.mark.parametrize("place", ["middle log", "base", "head"])
-@pytest.mark.medium
 def test_a_fault_at_any_step_of_healing_is_harmless(fault, place):
     def heal(step):
         world = started_world()
@@ -106,7 +106,6 @@ def test_a_fault_at_any_step_of_healing_is_harmless(fault, place):
         heal(step + 1)
 
 
-@pytest.mark.medium
 def test_a_loss_before_the_newest_base_needs_no_base_and_expires(world):
     world.pass_days(1, world.write)
     world.damage(name_of(world, "middle log"), "delete")
@@ -163,7 +162,6 @@ def test_a_listing_alone_proves_no_loss(world, place, stops):
 @pytest.mark.parametrize("asks", [False, True])
 @pytest.mark.parametrize("how", ["delete", "truncate"])
 @pytest.mark.parametrize("place", ["first log", "middle log", "last log", "base"])
-@pytest.mark.medium
 def test_a_lost_object_is_kept_and_taken_back(world, place, how, asks):
     world.damage(name_of(world, place), how)
     world.run(AUDITED_MS)
@@ -179,7 +177,6 @@ def test_a_lost_object_is_kept_and_taken_back(world, place, how, asks):
     assert world.is_archived() and len(world.histories()) == 1
 
 
-@pytest.mark.medium
 def test_a_damaged_object_is_not_read_by_each_audit(world):
     name, reads = name_of(world, "base"), []
     world.damage(name, "flip")
@@ -233,7 +230,6 @@ def test_an_unreadable_base_beyond_the_allowance_is_replaced(world, stops, monke
     assert (world.bases_built, world.progress.gaps, world.progress.error) == (2, 0, "")
 
 
-@pytest.mark.medium
 def test_audits_cost_little(world):
     for _ in range(16):
         world.write(1 << 20)
@@ -261,7 +257,6 @@ def test_denied_requests_are_repeated_ever_more_rarely(world, denies):
     assert world.is_archived() and not world.progress.error and world.bases_built == 2
 
 
-@pytest.mark.medium
 def test_a_refused_base_is_built_once(world):
     uploads = []
     world.target.denies = lambda method, name: name.endswith(".zb") and method == "put" and not uploads.append(name)
@@ -317,7 +312,6 @@ def damage_something(world):
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))
-@pytest.mark.medium
 def test_damage_and_changing_credentials_never_give_false_comfort(seed):
     world = World(seed)
     chooser = world.random
@@ -352,7 +346,6 @@ def test_damage_and_changing_credentials_never_give_false_comfort(seed):
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))
-@pytest.mark.medium
 def test_damage_that_is_undone_costs_no_moment_within_the_retention(seed):
     world = World(seed)
     chooser, stored = world.random, world.target.stored

@@ -18,6 +18,8 @@ from zcluster.bench.report import table, to_json
 from zcluster.bench.workload import KvWork, run_kv, run_tasks
 from zcluster.errors import InvalidInput, Unknown
 
+pytestmark = pytest.mark.medium
+
 
 async def with_a_stall(load: Load, seconds: float, request: int = 1) -> Result:
     """Run the load on a client that stalls for `seconds` at the request with this number."""
@@ -179,7 +181,6 @@ def test_backlog_of_the_warm_up_is_dropped() -> None:
     assert result.throughput_per_s == 100, "never more than was offered"
 
 
-@pytest.mark.medium
 def test_huge_rate_takes_bounded_work() -> None:
     client = FakeClient()
     client.aio.kv.write_s = 5

@@ -19,6 +19,8 @@ from zcluster.bench.rounds import median_result
 from zcluster.bench.workload import KvWork
 from zcluster.errors import Timeout
 
+pytestmark = pytest.mark.medium
+
 CALL_S = 0.01
 FOREVER = 1e6
 
@@ -68,7 +70,6 @@ def measure(request: pytest.FixtureRequest, clock: Clock) -> Measure:
     [((0, 5), 4, 5), ((3, 6), 3, 3), ((8, 12), 4, 4), ((0, 12), 11, 12)],
     ids=["from the warm-up", "in the middle", "beyond the end", "the whole run"],
 )
-@pytest.mark.medium
 def test_stall_is_in_the_maximum_and_in_a_warning(
     clock: Clock, measure: Measure, pause: tuple[float, float], stall_s: float, longest_s: float
 ) -> None:
@@ -109,7 +110,6 @@ def test_low_rate_is_no_stall(clock: Clock) -> None:
     assert (found.operations, stall_warning(found)) == (5, None)
 
 
-@pytest.mark.medium
 def test_one_stalled_caller_among_others_gets_a_warning(clock: Clock) -> None:
     waits = iter([4.0])
     found = asyncio.run(drive("kv", Load(callers=2), lambda: asyncio.sleep(next(waits, CALL_S)), {}))

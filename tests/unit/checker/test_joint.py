@@ -18,6 +18,8 @@ from zcluster.checker.linearize import Search
 from zcluster.checker.revisions import find_contradiction
 from zcluster.checker.verdict import check_history, describe, explanation, new_search
 
+pytestmark = pytest.mark.medium
+
 
 def increment(by: int, call: int, returned: int | None, output: int | None = None) -> Operation:
     return operation("increment", (call, returned), None if output is None else str(output), value=str(by))
@@ -74,13 +76,11 @@ def check_a_small_history(seed: int) -> None:
         assert not expected or is_proof(history, found.order), f"seed {seed}"
 
 
-@pytest.mark.medium
 def test_small_histories_match_brute_force() -> None:
     for seed in range(600):
         check_a_small_history(seed)
 
 
-@pytest.mark.medium
 def test_many_small_histories_match_brute_force() -> None:
     for seed in range(600, 600 + deep(1_500)):
         check_a_small_history(seed)
@@ -93,7 +93,6 @@ def test_counters_are_judged_by_the_fast_search_where_it_can() -> None:
 
 
 @pytest.mark.parametrize("unknown", [0.0, 0.02])
-@pytest.mark.medium
 def test_long_counter_histories_are_decided(unknown: float) -> None:
     history = run_clients(1, operations=1500, clients=8, kinds=("get", "increment"), unknown=unknown)
     found = new_search(history).run(patience=2_000)
@@ -101,7 +100,6 @@ def test_long_counter_histories_are_decided(unknown: float) -> None:
 
 
 @pytest.mark.parametrize("unknown", [0.0, 0.02])
-@pytest.mark.medium
 def test_window_of_a_lost_increment_is_small(unknown: float) -> None:
     history = run_clients(2, operations=600, clients=6, kinds=("get", "increment"), unknown=unknown)
     late = next(i for i, o in enumerate(history) if i > 400 and o.kind == "increment" and o.status == "ok")
@@ -204,13 +202,11 @@ def check_small_transactions(seed: int) -> None:
         assert not expected or is_proof(history, found.order), f"seed {seed}"
 
 
-@pytest.mark.medium
 def test_small_transactions_match_brute_force() -> None:
     for seed in range(600):
         check_small_transactions(seed)
 
 
-@pytest.mark.medium
 def test_many_small_transactions_match_brute_force() -> None:
     for seed in range(600, 600 + deep(1_200)):
         check_small_transactions(seed)
@@ -222,7 +218,6 @@ def test_only_joined_keys_are_judged_together() -> None:
 
 
 @pytest.mark.parametrize("unknown", [0.0, 0.01])
-@pytest.mark.medium
 def test_window_of_a_stale_read_among_transactions_is_small(unknown: float) -> None:
     kinds: tuple[Kind, ...] = ("put", "get", "cas", "transact")
     history = run_clients(3, operations=600, clients=6, keys=3, kinds=kinds, unknown=unknown)

@@ -26,6 +26,8 @@ from zcluster.config import BALANCERS, Settings
 from zcluster.errors import Timeout
 from zcluster.status.records import Capacity
 
+pytestmark = pytest.mark.medium
+
 SETTINGS = {
     "engine": "raft",
     "nodes": 3,
@@ -159,7 +161,6 @@ def test_header_comes_first(run: Run, bench: FakeBench, kind: str) -> None:
     assert "CLOSED loop, 3 callers" in done.stdout
 
 
-@pytest.mark.medium
 def test_missed_objective_is_8(run: Run, bench: FakeBench) -> None:
     assert run("bench", "kv", "--slo", "p99=20ms").exit_code == 0
     done = run("bench", "kv", "--slo", "p99=20ms,p50=1ms")
@@ -352,7 +353,6 @@ def sweep(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeSweep:
     return fake
 
 
-@pytest.mark.medium
 def test_sweep_shows_writes_and_draws(run: Run, sweep: FakeSweep) -> None:
     done = run("bench", "sweep", "--value-size", "16", "--duration", "1s", "-o", "a.json", "--svg", "a.svg")
     assert done.exit_code == 0
@@ -431,7 +431,6 @@ def test_clusters_take_turns_and_share_one_plot(run: Run, monkeypatch: pytest.Mo
     assert len(json.loads(run("bench", "compare", "a.json", "a.json", "--json").stdout)["runs"]) == 8
 
 
-@pytest.mark.medium
 def test_compare_judges_with_tolerance(run: Run, sweep: FakeSweep) -> None:
     run("bench", "sweep", "-o", "a.json")
     sweep.steps = [step(each.callers, each.operations // 2, each.latency.p50) for each in CURVE]
@@ -462,7 +461,6 @@ def test_compare_refuses_other_files(run: Run) -> None:
     assert run("bench", "compare", "a.txt", "absent").exit_code == 2
 
 
-@pytest.mark.medium
 def test_policies_are_compared(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def mix(client: Any, load: Load, on_progress: Any) -> Result:
         settings = client.spec.settings
@@ -490,7 +488,6 @@ def test_policies_are_compared(run: Run, tmp_path: Path, monkeypatch: pytest.Mon
     assert run("bench", "tasks", "--balance", "random", "-w", "1").exit_code == 2
 
 
-@pytest.mark.medium
 def test_all_policies_with_shares_and_round_trips(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def round_trips(client: Any, load: Load) -> Result:
         return replace(step(1, 100), direct_tasks=100 if client.spec.settings.balance == "auto" else 0)
@@ -546,7 +543,6 @@ def test_stalls_of_rounds_and_kills_are_reported(run: Run, monkeypatch: pytest.M
     assert [warning.partition(":")[0] for warning in stalls] == ["raft, round 2", "raft, round 2, kill 1"]
 
 
-@pytest.mark.medium
 def test_plot_carries_the_warnings_of_its_run(run: Run, sweep: FakeSweep, monkeypatch: pytest.MonkeyPatch) -> None:
     run("bench", "sweep", "--svg", "clean.svg")
     assert "Warning" not in Path("clean.svg").read_text()
@@ -558,7 +554,6 @@ def test_plot_carries_the_warnings_of_its_run(run: Run, sweep: FakeSweep, monkey
         assert f"Warning: {beginning}" in Path("a.svg").read_text()
 
 
-@pytest.mark.medium
 def test_sweep_names_the_file_of_its_plot(run: Run, sweep: FakeSweep) -> None:
     assert "wrote the plot to a.svg\n" in run("bench", "sweep", "--svg", "a.svg").stderr
     assert "wrote" not in run("bench", "sweep", "--svg", "-").stderr
@@ -621,7 +616,6 @@ def test_ample_room_gets_fewer_keys_unless_they_are_given(run: Run, cluster: Fak
 
 
 @pytest.mark.parametrize("kind", ["kv", "sweep"])
-@pytest.mark.medium
 def test_caveats_reach_files_and_comparisons(
     run: Run, cluster: FakeCluster, bench: FakeBench, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:

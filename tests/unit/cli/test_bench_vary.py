@@ -24,6 +24,8 @@ from zcluster.bench.quota import fit_keys
 from zcluster.bench.workload import KvWork
 from zcluster.config import BALANCERS, Settings
 
+pytestmark = pytest.mark.medium
+
 BRIEFLY = "--callers 1 --duration 0.3 --warmup 0"
 
 
@@ -46,7 +48,6 @@ def column(found: dict[str, Any], name: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("kind", ["kv", "streams"])
-@pytest.mark.medium
 def test_each_variant_is_judged_against_the_first(run: Run, world: World, kind: str) -> None:
     found, text = bench(run, f"{kind} --vary nodes=3,2,5,3 {BRIEFLY} --svg a.svg")
     assert [each.settings.nodes for each in world.clusters] == [3, 2, 5, 3, 3, 5, 2, 3] * 4
@@ -59,7 +60,6 @@ def test_each_variant_is_judged_against_the_first(run: Run, world: World, kind: 
     assert sentence in text and sentence in Path("a.svg").read_text()
 
 
-@pytest.mark.medium
 def test_settings_and_options_are_combined(run: Run, world: World) -> None:
     found, text = bench(run, f"kv --vary engine=both --vary value-size=8,1K --vary nodes=5 --rounds 1 {BRIEFLY}")
     expected = [("raft", 8, 5), ("raft", 1024, 5), ("paxos", 8, 5), ("paxos", 1024, 5)]
@@ -71,7 +71,6 @@ def test_settings_and_options_are_combined(run: Run, world: World) -> None:
 
 
 @pytest.mark.parametrize("command", ["kv --vary nodes=3", "tasks --vary nodes=3", "sweep --engine raft -n 3"])
-@pytest.mark.medium
 def test_configured_settings_are_named_or_applied(
     run: Run, world: World, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
@@ -93,7 +92,6 @@ def test_broken_settings_fail_only_if_they_are_asked_for(run: Run) -> None:
     assert "not valid TOML" in bench(run, f"kv --engine raft {BRIEFLY} --use-settings", code=2)[1]
 
 
-@pytest.mark.medium
 def test_delay_holds_for_each_kill_and_is_compared(run: Run, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.bench.variants.delay_messages", lambda _, ms: world.story.append(f"{ms:g} ms"))
     assert "delay 5 ms" in bench(run, f"kv --vary delay=5ms --rounds 1 --failover 1 {BRIEFLY}")[1]
@@ -103,7 +101,6 @@ def test_delay_holds_for_each_kill_and_is_compared(run: Run, world: World, monke
     assert json.loads(run("bench", "compare", "a.json", "out.json", "--json").stdout)["compared"] == "delay_ms"
 
 
-@pytest.mark.medium
 def test_p99_and_failover_get_verdicts(run: Run) -> None:
     found, text = bench(run, f"kv --vary nodes=3,8,3 --rounds 2 --failover 1 {BRIEFLY}")
     assert [each.get("p99") for each in column(found, "verdicts")] == [None, "slower", "undecided"]
@@ -111,7 +108,6 @@ def test_p99_and_failover_get_verdicts(run: Run) -> None:
     assert "Its p99 is slower: 2.67 times as long" in text and "Its failover is slower" in text
 
 
-@pytest.mark.medium
 def test_failed_requests_do_not_win_a_verdict(run: Run, world: World) -> None:
     world.prepare = lambda cluster: setattr(cluster.client.aio.kv, "fail_every", 2 * (cluster.settings.nodes == 1))
     found, _ = bench(run, f"kv --vary nodes=3,1 --rounds 2 {BRIEFLY}")
@@ -119,7 +115,6 @@ def test_failed_requests_do_not_win_a_verdict(run: Run, world: World) -> None:
 
 
 @pytest.mark.parametrize("late_s", [0, 0.2])
-@pytest.mark.medium
 def test_failover_without_a_return_has_no_recovery_time(run: Run, world: World, late_s: float) -> None:
     def prepare(cluster: Temporary) -> None:
         fail = partial(setattr, cluster.client.aio.kv, "fail_every", 1)
@@ -138,14 +133,12 @@ def test_failover_without_a_return_has_no_recovery_time(run: Run, world: World, 
     assert run("bench", "compare", "a.json", "out.json", "--established").exit_code == 8
 
 
-@pytest.mark.medium
 def test_streams_are_judged_by_records_and_keep_within_their_limit(run: Run, world: World) -> None:
     found, _ = bench(run, f"streams --vary batch=1,10 --vary streams_bytes_max=64M --rounds 2 {BRIEFLY}")
     assert column(found, "ratio") == pytest.approx([1, 10])
     world.clusters[0].stream.configure.assert_any_call(max_bytes=16 << 20)
 
 
-@pytest.mark.medium
 def test_policies_are_varied_on_mixed_tasks(run: Run) -> None:
     found, _ = bench(run, f"tasks --vary balance=all --rounds 1 {BRIEFLY}")
     assert [(each["balance"], each["task"]) for each in column(found, "settings")] == [
@@ -153,7 +146,6 @@ def test_policies_are_varied_on_mixed_tasks(run: Run) -> None:
     ]
 
 
-@pytest.mark.medium
 def test_engines_alternate_and_the_time_left_is_shown(run: Run, world: World) -> None:
     world.prepare = lambda cluster: world.clock.sleep(19.7)
     found, text = bench(run, f"kv --engine both {BRIEFLY}")
@@ -162,7 +154,6 @@ def test_engines_alternate_and_the_time_left_is_shown(run: Run, world: World) ->
     assert re.findall(r"(\S+) left", text)[1:] == ["1:20", "1:00", "0:40", "0:20", "0:00"]
 
 
-@pytest.mark.medium
 def test_each_round_has_its_own_cluster_and_kills(run: Run, world: World) -> None:
     found, text = bench(run, f"kv --engine paxos -n 5 --transport tcp --rounds 2 --failover 2 {BRIEFLY}")
     assert world.story == (["paxos killed", "paxos started again", "paxos healthy"] * 2 + ["paxos gone"]) * 2
@@ -209,7 +200,6 @@ def test_each_round_has_its_own_cluster_and_kills(run: Run, world: World) -> Non
         ("streams --vary batch=1,0", "batch must be"),
     ],
 )
-@pytest.mark.medium
 def test_mistakes_are_refused_before_a_cluster_starts(run: Run, world: World, words: str, said: str) -> None:
     done = run("bench", *words.split())
     assert (done.exit_code, world.clusters) == (2, [])
@@ -222,7 +212,6 @@ def test_open_loop_has_as_many_under_way_as_needed(run: Run, world: World, words
     assert world.clusters[0].client.aio.kv.outstanding_max == under_way
 
 
-@pytest.mark.medium
 def test_open_loop_that_keeps_up_blames_nobody(run: Run) -> None:
     found, _ = bench(run, "kv --engine raft --rate 200 --duration 1 --warmup 0")
     assert (found["operations"], found["unsent"], found["latency_us"]["max"]) == (200, 0, pytest.approx(30_000))
@@ -239,7 +228,6 @@ def test_reads_and_writes_have_their_own_latencies(run: Run, loop: str) -> None:
     assert re.search(r"\nread +2.00 .*\nwrite +30.0 ", text)
 
 
-@pytest.mark.medium
 def test_timeline_has_the_events_of_the_measured_time(run: Run, world: World) -> None:
     def prepare(cluster: Temporary) -> None:
         cluster.log("leader", 0.5)
@@ -257,7 +245,6 @@ def test_timeline_has_the_events_of_the_measured_time(run: Run, world: World) ->
     assert "checkpoints of all nodes: 2" in text and ">election n1<" in Path("a.svg").read_text()
 
 
-@pytest.mark.medium
 def test_fault_is_named_with_its_variant(run: Run, world: World) -> None:
     world.prepare = lambda cluster: cluster.log("paused", 0.1 if cluster.settings.nodes == 5 else 9)
     found, _ = bench(run, f"kv --vary nodes=3,5 --rounds 2 {BRIEFLY}")
@@ -286,7 +273,6 @@ def work(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return sys.modules["work"]
 
 
-@pytest.mark.medium
 def test_function_is_measured_beside_a_plain_loop(run: Run, world: World, work: ModuleType) -> None:
     def nap(seconds: float, text: str) -> None:
         print(text)
@@ -333,7 +319,6 @@ def test_call_that_outlasts_the_run_is_measured_and_is_no_stall(run: Run, world:
     assert "raise --duration" in text
 
 
-@pytest.mark.medium
 def test_large_results_limit_an_open_loop(run: Run, world: World, work: ModuleType) -> None:
     work.large = lambda size: world.clock.sleep(0.01) or bytes(size[0])
     found, _ = bench(run, "tasks --function work:large --vary arg=[1000000,0] --rate 10 --rounds 1")
@@ -345,7 +330,6 @@ def test_unsent_requests_miss_an_objective(run: Run) -> None:
     assert "of 300 requests were never sent" in text
 
 
-@pytest.mark.medium
 def test_rates_that_both_variants_keep_give_no_verdict(run: Run) -> None:
     found, text = bench(run, "kv --vary rate=20,40 --rounds 3 --duration 1")
     assert column(found, "verdict") == [None, "undecided"] and "both kept up" in text
@@ -367,7 +351,6 @@ def test_weak_reads_do_not_hide_a_failover(run: Run, world: World) -> None:
     assert len(world.clusters[0].client.aio.kv.puts) == 50, "1.5 s of writes that take 30 ms"
 
 
-@pytest.mark.medium
 def test_backlog_of_long_calls_is_awaited(run: Run, world: World, work: ModuleType) -> None:
     work.slow = lambda: world.clock.sleep(40)
     found, text = bench(run, "tasks --function work:slow --vary workers=3 --rounds 1 --callers 2")
@@ -381,7 +364,6 @@ def test_kill_without_a_gap_does_not_hide_slower_failovers(run: Run) -> None:
     assert run("bench", "compare", "a", "b", "--established").exit_code == 8
 
 
-@pytest.mark.medium
 def test_saved_variants_are_paired_by_their_values(run: Run) -> None:
     found, _ = bench(run, f"kv --vary checkpoint_bytes=1M,2M --rounds 2 {BRIEFLY}")
     assert [each["checkpoint_bytes"] for each in column(found, "settings")] == [1 << 20, 2 << 20]
@@ -400,7 +382,6 @@ def test_saved_variants_are_paired_by_their_values(run: Run) -> None:
         ("policies", "tasks --balance random,round_robin -w 2", 2),
     ],
 )
-@pytest.mark.medium
 def test_files_of_0_7_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch, name: str, words: str, runs: int) -> None:
     """That release wrote the files with these words, on two cores."""
     monkeypatch.setattr("zcluster.bench.workload.allowed_processors", lambda: 2)

@@ -12,6 +12,8 @@ from zcluster.cli.status import status_text
 from zcluster.errors import Conflict
 from zcluster.status.network import Network
 
+pytestmark = pytest.mark.medium
+
 
 def test_partition(run: Run, cluster: FakeCluster) -> None:
     result = run("partition", "n1", "n2", "--bridge", "n3", "--for", "10s")

@@ -12,6 +12,8 @@ from tests.unit.cli.conftest import FakeCluster, Run
 from zcluster.cli.main import VERBS, root
 from zcluster.cli.shared.suggestions import READ_ONLY, suggest_command
 
+pytestmark = pytest.mark.medium
+
 
 def command_paths() -> Iterator[tuple[str, ...]]:
     ctx = click.Context(root)
@@ -22,7 +24,6 @@ def command_paths() -> Iterator[tuple[str, ...]]:
             yield from ((name, below) for below in command.list_commands(ctx))
 
 
-@pytest.mark.medium
 def test_every_command_refuses_an_unknown_option(run: Run, cluster: FakeCluster) -> None:
     for path in [(), *command_paths()]:
         done = run(*path, "--zzz=1")
@@ -90,7 +91,6 @@ def test_sub_commands_and_options_are_suggested_with_the_same_care(run: Run) -> 
     assert "--purge" not in run("down", "--pure-lookup").stderr + run("down", "--pause").stderr
 
 
-@pytest.mark.medium
 def test_help_is_what_the_option_shows(run: Run) -> None:
     for path in [(), *command_paths()]:
         done = run("help", *path)

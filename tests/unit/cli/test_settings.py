@@ -16,6 +16,8 @@ from zcluster.cli.shared.settings import Sourced, _files, gather, with_defaults
 from zcluster.config import Settings, home
 from zcluster.errors import InvalidInput
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture
 def here() -> Path:

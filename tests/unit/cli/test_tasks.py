@@ -14,6 +14,8 @@ from zcluster.cli.submit import load_function, parse_argument
 from zcluster.errors import Degraded, InvalidInput
 from zcluster.status.replies import RouterReply, Task
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture
 def module(monkeypatch: pytest.MonkeyPatch) -> str:

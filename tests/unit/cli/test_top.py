@@ -20,6 +20,8 @@ from zcluster.status.programs import program_name
 from zcluster.status.records import Status
 from zcluster.status.replies import BalancingPolicy, RouterReply
 
+pytestmark = pytest.mark.medium
+
 SHARING = {
     "queue_order": "turns",
     "programs": [{"pid": None, "waiting": 1200, "running": 1}],

@@ -21,6 +21,8 @@ from zcluster.coordination.services import Registration, Services
 from zcluster.errors import Conflict, InvalidInput, LeaseExpired, LimitReached, NoQuorum, Timeout, Unknown, WrongType
 from zcluster.transport import liveness
 
+pytestmark = pytest.mark.medium
+
 T = TypeVar("T")
 
 
@@ -73,7 +75,6 @@ def test_waiters_get_it_in_order_of_arrival_one_wake_each(store: Store, threads:
     assert store.wakes == 10
 
 
-@pytest.mark.medium
 def test_waiter_behind_one_that_gives_up_waits_for_the_holder(store: Store, threads: ThreadPoolExecutor) -> None:
     lock, impatient, patient = (Lock(Client(store), "l") for _ in range(3))
     lock.acquire()
@@ -274,7 +275,6 @@ def test_election(store: Store, threads: ThreadPoolExecutor) -> None:
 
 
 # -- a holder is never wrong ------------------------------------------------------------------------------------------
-@pytest.mark.medium
 def test_lock_without_a_variable_stays_held_and_can_be_released(store: Store) -> None:
     client = Client(store)
     Lock(client, "l").acquire()
@@ -406,7 +406,6 @@ def test_earlier_keys_count_wherever_they_sort(store: Store, name: str, count: i
         pass
 
 
-@pytest.mark.medium
 def test_order_of_arrival_does_not_depend_on_the_clock(
     store: Store, threads: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from zcluster.dashboard.server import WORK, WRITE, Dashboard
 from zcluster.dashboard.view import ACTIONS, Language
 from zcluster.errors import InvalidInput, NotRunning
 
+pytestmark = pytest.mark.medium
+
 Map = dict[str, Any]
 
 

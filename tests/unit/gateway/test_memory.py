@@ -11,6 +11,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+pytestmark = pytest.mark.medium
+
 pytest.importorskip("starlette")
 
 from starlette.requests import ClientDisconnect
@@ -58,7 +60,6 @@ async def stall(holding):
 
 
 @pytest.mark.parametrize("seed", range(5))
-@pytest.mark.medium
 def test_half_arrived_bodies_all_finish_within_the_budget(seed):
     chance = random.Random(seed)
 
@@ -226,7 +227,6 @@ def test_neither_a_small_body_nor_an_answer_waits_for_running_calls():
     run(scenario)
 
 
-@pytest.mark.medium
 def test_a_burst_waits_unread_and_only_an_upload_is_refused(monkeypatch):
     monkeypatch.setattr(uploads, "ROOM_S", 0)
 

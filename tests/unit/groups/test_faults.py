@@ -22,6 +22,8 @@ from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Member, Options
 from zcluster.streams.records import NewRecords
 
+pytestmark = pytest.mark.medium
+
 KEYS = Keys("orders", "billing")
 
 
@@ -284,7 +286,6 @@ def test_no_write_that_reaches_a_restored_cluster_passes_over_new_records(client
 
 # -- lost records -----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(20)))
-@pytest.mark.medium
 def test_skipping_lost_records_repeats_none_and_keeps_the_lag_exact(client, store, monkeypatch, seed):
     chance, stream, committed = random.Random(seed), client.stream("orders"), []
     stream.append_all([(chance.choice([None, *"aaabcd"]), b"") for _ in range(60)])

@@ -30,6 +30,8 @@ from zcluster.streams.groups import balance, member, membership, partition
 from zcluster.streams.groups.admin import all_groups
 from zcluster.streams.groups.info import Blocked
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
@@ -82,7 +84,6 @@ def test_lag_counts_records_and_not_the_distance_to_the_slowest_partition(orders
         assert (group.lag(), group.info().offset) == (7, 0)
 
 
-@pytest.mark.medium
 def test_the_partition_of_a_key_is_part_of_the_stored_format(client):
     client.stream("keyed").append(b"", key="äda")
     with client.stream("keyed").group("billing", partitions=251) as group:
@@ -310,7 +311,6 @@ def test_a_seek_from_elsewhere_moves_running_members_and_refuses_their_batches(o
     assert (orders.group("late").seek("end"), orders.group("late").lag()) == (10, 0)
 
 
-@pytest.mark.medium
 def test_only_a_stopped_group_gets_more_partitions_and_no_record_comes_twice(orders):
     with orders.group("billing", partitions=2) as group:
         (first := group.next()).commit()

@@ -21,6 +21,8 @@ from zcluster.jobs.retries import Retry
 from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.branches.loop import new_loop
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture
 def gate():

@@ -26,6 +26,8 @@ from zcluster.jobs import Retry
 from zcluster.jobs.model.definition import required_spec
 from zcluster.jobs.workflow import event_loop
 
+pytestmark = pytest.mark.medium
+
 DAY = 86_400
 effects: list[str] = []
 
@@ -449,7 +451,6 @@ def test_sleeps_with_jitter_do_not_stall_a_replay() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-@pytest.mark.medium
 def test_requests_outside_steps_do_not_make_a_finished_step_time_out(seed: int) -> None:
     chance = random.Random(seed)
 
@@ -554,7 +555,6 @@ def test_a_retry_keeps_a_fallback(is_in_step: bool, has_history: bool, monkeypat
     assert (retried(flow, 2), effects) == ("invoice", ["card", "invoice", "ship", "ship", "ship"])
 
 
-@pytest.mark.medium
 def test_a_retry_keeps_the_fallback_of_a_sleep() -> None:
     @job
     async def flow() -> None:

@@ -16,6 +16,8 @@ from tests.unit.jobs.flows import Flow, effects, fail_first, no_effects, note  #
 from zcluster import Conflict, InvalidInput, current_job
 from zcluster.jobs.workflow import digests
 
+pytestmark = pytest.mark.medium
+
 Visa, Amex = make_dataclass("Visa", ["number"]), make_dataclass("Amex", ["number"], slots=True)
 
 
@@ -43,7 +45,6 @@ def test_only_equal_calls_have_the_same_digest():
     assert digest([{0, 8}, {"a": 1, "b": 2}]) == digest([{8, 0}, {"b": 2, "a": 1}])
 
 
-@pytest.mark.medium
 def test_hidden_state_and_cycles_cannot_be_compared():
     cycle = []
     cycle.append(cycle)

@@ -12,6 +12,8 @@ import zcluster
 from tests.unit.jobs.flows import DAY, Flow, echo, effects, fail_first, no_effects, note, work  # noqa: F401
 from zcluster import current_job
 
+pytestmark = pytest.mark.medium
+
 
 async def first_of(**waits):
     tasks = {asyncio.ensure_future(wait): name for name, wait in waits.items()}
@@ -205,7 +207,6 @@ def test_children_are_awaited_beside_each_other_and_a_timeout():
 
 
 @pytest.mark.parametrize("form", ["blocking", "gather"])
-@pytest.mark.medium
 def test_a_parent_is_not_run_for_each_of_many_children(form):
     async def flow():
         run = current_job()

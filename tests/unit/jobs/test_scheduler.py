@@ -15,6 +15,8 @@ from zcluster.jobs.model.records import Parent, Wait
 from zcluster.jobs.model.schedule import Schedule, cron_schedule
 from zcluster.jobs.model.transitions import Lost, NotStarted, Raised, Returned, Suspended
 
+pytestmark = pytest.mark.medium
+
 RAISED = Raised("ValueError: no", "builtins.ValueError", "Traceback")
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -37,7 +39,6 @@ def test_higher_priorities_go_first_and_then_older_jobs() -> None:
     assert world.started == list("bdace")
 
 
-@pytest.mark.medium
 def test_an_urgent_job_behind_ten_thousand_is_claimed_next() -> None:
     world = started(workers=1)
     for number in range(10_000):
@@ -79,7 +80,6 @@ def test_a_job_that_runs_or_waits_for_many_leases_runs_once() -> None:
     assert world.started == ["long", "late"]
 
 
-@pytest.mark.medium
 def test_the_back_off_doubles_up_to_a_day() -> None:
     world = started(f=function(retries=80, backoff=2 * SECOND))
     world.enqueue("j")
@@ -323,7 +323,6 @@ def test_ended_jobs_expire_but_failed_ones_and_their_children_stay(monkeypatch: 
     assert sorted(world.jobs) == ["child", "failed"]
 
 
-@pytest.mark.medium
 def test_a_saturated_job_runner_still_deletes_expired_jobs() -> None:
     world = World({"f": function(keep=0)})
     for number in range(600):

@@ -18,6 +18,8 @@ from zcluster.jobs.model.schedule import Schedule
 from zcluster.jobs.model.transitions import Deferred, Lost, NotStarted, Raised, Returned, Suspended
 from zcluster.jobs.retries import outcome_of
 
+pytestmark = pytest.mark.medium
+
 RAISED = Raised("ValueError: no", "builtins.ValueError", "Traceback")
 MINUTE = 60 * SECOND
 

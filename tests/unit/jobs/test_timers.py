@@ -17,6 +17,8 @@ from tests.unit.jobs import timed_flows
 from tests.unit.jobs.timed_flows import DAY, LIMITS, echo, effects, limited, nap, step, timeout, wait_for
 from zcluster import Timeout, current_job
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture(autouse=True)
 def no_effects() -> None:
@@ -66,7 +68,6 @@ WAITS = (receive, bare_sleep, child, receive_in_a_step, sleep_in_a_step, receive
 
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize("limit", LIMITS)
-@pytest.mark.medium
 def test_a_wait_that_outlasts_a_timer_gives_it_its_whole_time_again(limit: Callable, wait: Callable) -> None:
     async def body() -> None:
         await step("ask", 60)
@@ -79,7 +80,6 @@ def test_a_wait_that_outlasts_a_timer_gives_it_its_whole_time_again(limit: Calla
 
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize("limit", LIMITS)
-@pytest.mark.medium
 def test_a_timer_that_has_counted_a_sleep_goes_on_with_the_rest(limit: Callable, wait: Callable) -> None:
     async def body() -> None:
         await nap("before", 60)
@@ -99,7 +99,6 @@ def test_a_timer_stands_still_during_a_short_wait() -> None:
     assert outcome(limited(timeout, body, 100)) == ("late", 120)
 
 
-@pytest.mark.medium
 def test_a_guard_outlasts_any_number_of_short_waits() -> None:
     async def body() -> None:
         for number in range(20):
@@ -116,19 +115,16 @@ async def reminders() -> None:
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-@pytest.mark.medium
 def test_short_receives_that_run_out_count_toward_a_timeout(limit: Callable) -> None:
     expected = ("in time", 620) if limit is timed_flows.call_later else ("late", 124)
     assert outcome(limited(limit, reminders, 100)) == expected
 
 
 @pytest.mark.parametrize("seconds", [29, 30])
-@pytest.mark.medium
 def test_a_receive_that_is_no_shorter_than_a_timeout_does_not_count(seconds: int) -> None:
     assert outcome(limited(timeout, reminders, seconds))[0] == "in time"
 
 
-@pytest.mark.medium
 def test_a_receive_that_gets_a_message_does_not_count() -> None:
     flow = limited(timeout, reminders, 100)
     life = enqueued(flow)

@@ -20,6 +20,8 @@ from zcluster.jobs import Abort
 from zcluster.jobs.calls import bulk
 from zcluster.jobs.workflow import restarting
 
+pytestmark = pytest.mark.medium
+
 
 def book(run, *names):
     for name in names:
@@ -247,7 +249,6 @@ def test_a_compensation_that_could_never_run_fails_the_job_at_once(arguments, er
     assert effects == ["car", "cancel car"]
 
 
-@pytest.mark.medium
 def test_a_restart_has_new_arguments_and_an_empty_history():
     def flow(day: date, padding: str = "") -> int:
         run = current_job()

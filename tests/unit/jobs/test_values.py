@@ -27,6 +27,8 @@ from zcluster.jobs.packing import MARK
 from zcluster.jobs.replay import dump_exception, load_exception
 from zcluster.jobs.values import DEPTH_MAX, NONE, UNTYPED, Converter, Signature, shown, shown_arguments, signature_of
 
+pytestmark = pytest.mark.medium
+
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
@@ -334,7 +336,6 @@ class Response(Exception):
         raise KeyError(name)
 
 
-@pytest.mark.medium
 def test_any_exception_can_be_described_and_replayed() -> None:
     assert "Response: no\n" in describe(Response("no"), skipped_frames=0).traceback  # Python 3.13 adds a remark
     assert describe(Unprintable()).error.startswith("Unprintable: <")

@@ -22,6 +22,8 @@ from zcluster.jobs.model.records import JobRecord, Routing, Wait
 from zcluster.jobs.model.transitions import Declined, Raised, Suspended
 from zcluster.jobs.runner.job_runner import Code
 
+pytestmark = pytest.mark.medium
+
 # -- runs -------------------------------------------------------------------------------------------------------------
 MIXED = Routing("old", may_decline=True, has_other_version=True)
 UNIFORM = Routing("old", may_decline=True)
@@ -323,7 +325,6 @@ def test_single_cluster_stores_no_routing() -> None:
 
 
 # -- the version of some code -----------------------------------------------------------------------------------------
-@pytest.mark.medium
 def test_version_follows_the_text_of_the_code_and_not_its_directory(tmp_path, monkeypatch) -> None:
     def version(directory: str, result: int) -> str:
         file = tmp_path / directory / "rolling.py"
@@ -338,7 +339,6 @@ def test_version_follows_the_text_of_the_code_and_not_its_directory(tmp_path, mo
     assert version("a", 1) == version("b", 1) != version("c", 2)
 
 
-@pytest.mark.medium
 def test_settings_of_a_host_are_no_part_of_the_version(tmp_path, monkeypatch) -> None:
     def load(name: str, text: str) -> Any:
         file = tmp_path / f"{name}.py"

@@ -10,6 +10,8 @@ from tests.unit.jobs.workflow_samples import load
 from zcluster.coordination import steps
 from zcluster.jobs.calls import single_job
 
+pytestmark = pytest.mark.medium
+
 
 def test_an_unfit_job_is_compensated_when_it_is_cancelled():
     life = load("unfit")
@@ -54,7 +56,6 @@ def test_an_ended_back_off_stays_ended():
 
 
 @pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
-@pytest.mark.medium
 def test_a_step_has_only_its_remaining_tries(release):
     life = load("eight tries", release)
     assert life.finish(samples.retrying) == "failed: ConnectionError: charge"

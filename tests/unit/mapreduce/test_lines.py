@@ -18,6 +18,8 @@ import zcluster
 from tests.depth import SEED, deep
 from zcluster.mapreduce import input_files
 
+pytestmark = pytest.mark.medium
+
 TEXT = "one\n\nnaïve \x0c form feed\u2028and\x85separators\n日本語 😀\n"
 LINES = TEXT.split("\n")[:-1]
 
@@ -74,7 +76,6 @@ def test_an_empty_file_has_no_lines(tmp_path, data):
     assert list(lines) == read(lines.splits(1)) == []
 
 
-@pytest.mark.medium
 def test_splits_agree_with_open_on_lines_and_their_numbers(tmp_path, monkeypatch):
     choices = random.Random(SEED)
     for _ in range(deep(60)):
@@ -155,7 +156,6 @@ def test_a_file_that_would_be_misread_is_an_error(tmp_path, name, data, message)
 
 
 @pytest.mark.parametrize("compress", [gzipped, bz2.compress, xz], ids=["gzip", "bzip2", "xz"])
-@pytest.mark.medium
 def test_no_damage_to_a_later_stream_loses_lines(tmp_path, monkeypatch, compress):
     monkeypatch.setattr(input_files, "CHUNK_BYTES", 16)
     first, second, third = (compress(word + b"\n") for word in (b"one", b"two", b"three"))

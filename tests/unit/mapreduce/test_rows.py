@@ -14,6 +14,8 @@ import zcluster
 from tests.depth import SEED, deep
 from zcluster.mapreduce import input_files
 
+pytestmark = pytest.mark.medium
+
 CLEAN = 'city,note,units\nOslo,"a, ""b""\nc",3\nZürich,,4\n'
 ROWS = [{"city": "Oslo", "note": 'a, "b"\nc', "units": "3"}, {"city": "Zürich", "note": "", "units": "4"}]
 JSON_LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
@@ -107,7 +109,6 @@ def test_every_form_of_a_file_gives_the_same_rows(rows_of, form):
     ],
     ids=range(30),
 )
-@pytest.mark.medium
 def test_unusual_files_are_read_as_written(rows_of, data, options, expected):
     assert read(rows_of(data, **options)) == expected
 
@@ -192,7 +193,6 @@ def test_many_files_with_the_same_fault_give_few_warnings(rows_of, tmp_path):
     assert "Further files are not reported" in str(caught[-1].message)
 
 
-@pytest.mark.medium
 def test_splits_agree_with_the_csv_module_on_records_and_their_lines(rows_of, monkeypatch):
     choices = random.Random(SEED)
 

@@ -19,6 +19,8 @@ from zcluster.mapreduce.streaming.properties import Properties, as_environment
 from zcluster.mapreduce.streaming.scripts import STDERR_BYTES_MAX, Messages, parse_command
 from zcluster.mapreduce.streaming.shipped import choose_shipped, stage
 
+pytestmark = pytest.mark.medium
+
 REFERENCE = (Path(__file__).parents[3] / "docs" / "reference" / "hadoop-streaming.md").read_text()
 
 

@@ -23,6 +23,8 @@ from zcluster.errors import Conflict, InvalidInput, NoQuorum, Unknown, Unpicklab
 from zcluster.objects import Diverged, Replicated, caller, reads, storage
 from zcluster.objects.formats import decode_record, encode_record
 
+pytestmark = pytest.mark.medium
+
 STREAM = "zcluster/objects/o"
 LARGE = 20_000
 """So many entries that no call is tried before it is appended."""
@@ -132,7 +134,6 @@ def test_an_exception_that_other_copies_would_not_have_skips_no_call(open_, acci
     assert_replay_is_repeated(open_, accident, error)
 
 
-@pytest.mark.medium
 def test_an_exception_at_any_line_leaves_a_call_whole_or_absent(open_, alarm, monkeypatch):
     monkeypatch.setattr(caller, "_interval", lambda head: 1)  # every call stores a snapshot
     mine, theirs = open_(), open_()
@@ -177,7 +178,6 @@ def test_a_signal_waits_while_the_client_has_a_request_half_queued(open_, alarm,
     assert steps == ["queued"]
 
 
-@pytest.mark.medium
 def test_a_program_with_little_stack_left_withdraws_nothing(open_):
     mine, limit = open_(), sys.getrecursionlimit()
     mine.deposit(1)
@@ -190,7 +190,6 @@ def test_a_program_with_little_stack_left_withdraws_nothing(open_):
     ("arguments", "error"),
     [((endless,), RecursionError), ((bytes, 1 << 60), MemoryError), ((__import__, "no_such_module"), ImportError)],
 )
-@pytest.mark.medium
 def test_a_call_that_no_program_can_finish_is_withdrawn(open_, arguments, error):
     mine, idle = open_(), open_()
     mine.run(int)
@@ -285,7 +284,6 @@ class Votes:
 
 
 @pytest.mark.parametrize("size", [2, 1_000, pytest.param(LARGE, marks=pytest.mark.medium)])
-@pytest.mark.medium
 def test_a_read_that_changes_the_state_is_refused_at_any_size(open_, size):
     votes = open_(Votes)
     votes.fill(size)
@@ -317,7 +315,6 @@ def test_a_read_cannot_hand_the_state_to_an_argument(open_):
     assert votes.vote(0) == (1, 0)
 
 
-@pytest.mark.medium
 def test_reads_of_a_large_state_follow_few_and_many_writes(open_):
     reader, writer = open_(Votes), open_(Votes)
     writer.fill(1_000)

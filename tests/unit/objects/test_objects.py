@@ -30,6 +30,8 @@ from zcluster.errors import (
 from zcluster.objects import Diverged, Replicated, caller, reads, storage
 from zcluster.objects.digest import digest_of
 
+pytestmark = pytest.mark.medium
+
 STREAM = "zcluster/objects/o"
 
 
@@ -89,7 +91,6 @@ def test_the_only_writer_reads_only_before_its_first_call(store, open_):
     assert ([tickets.take(name) for name in "abc"], store.fetches) == ([1, 2, 3], 1)
 
 
-@pytest.mark.medium
 def test_threads_of_several_programs_get_each_number_once_while_snapshots_are_stored(store, open_, monkeypatch):
     monkeypatch.setattr(caller, "SNAPSHOT_COST_MIN", 1_000)
     store.page_records = 3
@@ -148,7 +149,6 @@ def test_an_argument_that_would_not_come_back_is_refused_before_it_is_stored(sto
     assert store.logs[STREAM].records == []
 
 
-@pytest.mark.medium
 def test_a_call_that_is_too_large_is_refused(open_):
     with pytest.raises(TooLarge, match="record_bytes_max"):
         open_().take(bytes(2 << 20))
@@ -444,7 +444,6 @@ def test_the_digest_is_part_of_the_stored_format():
 
 
 # -- snapshots --------------------------------------------------------------------------------------------------------
-@pytest.mark.medium
 def test_a_large_snapshot_replaces_the_calls_once_they_are_old(store, open_, monkeypatch):
     tickets, idle = open_(), open_()
     for _ in range(5):
@@ -616,7 +615,6 @@ def test_a_changed_class_without_a_new_version_is_refused(open_):
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(10)))
-@pytest.mark.medium
 def test_programs_that_die_at_any_write_lose_no_call(store, open_, monkeypatch, seed):
     """Creation, snapshots and the upgrade are cut short at random writes."""
     chance = random.Random(seed)

@@ -14,6 +14,8 @@ from zcluster.actors.client import Actors
 from zcluster.services.batching import Batch, BatchedMethod, Batching, Result
 from zcluster.tasks.protocol import DEFAULT
 
+pytestmark = pytest.mark.medium
+
 
 def answers(method: BatchedMethod, items: list[Any], is_async: bool = False) -> list[Result]:
     """Run a batch, and return copies of the results as they were when they were given."""

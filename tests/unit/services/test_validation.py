@@ -32,6 +32,8 @@ from zcluster.services.definition import service_of
 from zcluster.services.http_calls import CallFailed, HttpCall, validate_other_call
 from zcluster.services.validation import RejectedCall, Validation
 
+pytestmark = pytest.mark.medium
+
 SECRET = "open-sesame"
 
 
@@ -199,7 +201,6 @@ def test_a_deploy_names_the_converted_parameters_until_the_option_is_set():
     assert warnings_of(None, plain=plain) == []
 
 
-@pytest.mark.medium
 def test_a_deploy_names_each_generated_parameter_that_is_converted():
     for seed in range(deep(200)):
         annotation, draw_value = draw(Random(f"{SEED} {seed}"))
@@ -351,7 +352,6 @@ def test_a_wrap_validator_gets_all_errors_and_a_caller_the_first():
 
 @pytest.mark.parametrize("nest", [nest for nest, _ in NESTINGS])
 @pytest.mark.parametrize("validate", [True, False, None])
-@pytest.mark.medium
 def test_a_deploy_warns_of_paths_and_of_classes_that_json_cannot_fill(nest, validate):
     def found(annotation):
         text = " ".join(warnings_of(validate, take=method_with(parameter("value", nest(annotation)))))

@@ -29,6 +29,8 @@ from zcluster.streams import Record, StreamInfo, fetches, operations
 from zcluster.streams.blocks import decode_lone_values, encode_payload
 from zcluster.streams.records import NewRecords, time_of
 
+pytestmark = pytest.mark.medium
+
 START = time_of(START_MS)
 
 
@@ -270,7 +272,6 @@ def test_batch_above_the_size_of_a_frame_is_refused_whole() -> None:
 
 
 @pytest.mark.parametrize("record", [bytes(1_000_000), ("ada", bytes(1_000_000)), ("ä" * 500_000, b"")], ids="vku")
-@pytest.mark.medium
 def test_batch_that_is_far_too_large_is_neither_read_nor_encoded(record, monkeypatch) -> None:
     stream = Leader().stream()
     monkeypatch.setattr("zcluster.streams.cluster.encode_payload", None)
@@ -318,7 +319,6 @@ def test_bad_argument_is_refused_before_anything_is_sent(call, error: type[Excep
 SCALARS = st.none() | st.booleans() | st.integers(-1, 3) | st.just(2**64 - 1) | st.sampled_from(["", "s", b"", b"x"])
 
 
-@pytest.mark.medium
 @given(st.lists(st.tuples(st.integers(120, 132), st.lists(SCALARS, max_size=6)), max_size=20))
 @settings(max_examples=deep(40))
 def test_no_operation_stops_a_replica(operations: list[tuple[int, list]]) -> None:
@@ -348,7 +348,6 @@ ACTIONS = st.one_of(
 )
 
 
-@pytest.mark.medium
 @given(st.lists(ACTIONS, min_size=25, max_size=60))
 @settings(max_examples=deep(25))
 def test_every_start_reads_the_same_from_tails_segments_and_checkpoints(actions) -> None:
