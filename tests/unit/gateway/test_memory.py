@@ -11,8 +11,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-pytestmark = pytest.mark.medium
-
 pytest.importorskip("starlette")
 
 from starlette.requests import ClientDisconnect
@@ -23,6 +21,8 @@ from zcluster.gateway import sending, uploads
 from zcluster.gateway.memory import Holding, Memory
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.values import decoded_bytes
+
+pytestmark = pytest.mark.medium
 
 MIB = 1 << 20
 BUDGET = 32 * MIB
