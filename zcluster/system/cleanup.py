@@ -93,7 +93,7 @@ def _take_lock(directory: Path) -> int:
         supervisor = system.Process.adopt(identity) if identity is not None else None
         if supervisor is not None:
             system.kill_pid(supervisor.pid)
-            supervisor.exited(None)  # it may be in a long sync, and nobody cleans up if this process gives up
+            supervisor.exited(None)  # it may be in a long sync, and no other process would clean up later
             supervisor.close()
         else:
             time.sleep(0.02)
