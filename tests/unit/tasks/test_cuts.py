@@ -192,6 +192,13 @@ def test_slow_calls_on_a_busy_worker_are_cut_ever_more_rarely():
     assert play([10] * 1000) == (195, 5)
 
 
+def test_quick_calls_before_the_slow_ones_do_not_keep_the_rest_in_one_part():
+    bench = bench_with(1)
+    bench.submit(1, flags=with_calls(p.CHUNK, 0, 100))
+    assert overdue(bench, 100 * MS) == [1]
+    assert cut(bench, 74).clients[0].cuts == [p.Cut(1, 74, [3] * 8 + [2])]
+
+
 def test_quick_calls_behind_a_slow_one_stay_together():
     assert play([500] + [0] * 1000) == (10, 1)
 
@@ -304,4 +311,4 @@ def test_only_a_flood_goes_to_few_of_many_workers():
         for share in shares:
             bench.done(share.worker, *(task.id.number for task in share.tasks), ns=1000)
     assert messages[0] == 128
-    assert messages[-1] <= 16
+    assert messages[-1] == 1

@@ -48,8 +48,6 @@ class Queue:
     BURST: Final = 16
     FLOOD: Final = 1024
     """A client floods once it has submitted this many tasks in messages of at least BURST."""
-    FLOOD_SHARES_MAX: Final = 8
-    """A flood is split into no more shares, since a message to each of many workers would cost more than its tasks."""
 
     def __init__(
         self,
@@ -174,7 +172,7 @@ class Queue:
         """Assign tasks until the one that has the turn must wait. Short tasks go in batches."""
         placement = self._placement
         cache = self._cache
-        while True:
+        while self.queued:
             line, rival_arrival = self._lines.next_turn(self._workers, placement.changed)
             if line is None:
                 return
@@ -218,10 +216,9 @@ class Queue:
 
     def _share(self, task: Task) -> int:
         """Return how many of the queued tasks one worker may get at once."""
-        shares = 2 * len(self._workers)
-        if shares > self.FLOOD_SHARES_MAX and task.client is not None and task.client.flood >= self.FLOOD:
-            return max(self.BURST, self.queued // self.FLOOD_SHARES_MAX)
-        return self.queued // shares
+        if task.client is not None and task.client.flood >= self.FLOOD:
+            return self.queued  # messages to further workers would cost more than a worker's room of tasks
+        return self.queued // (2 * len(self._workers))
 
     def _choose_worker(self, task: Task, expected_ns: Nanoseconds, overtakes: bool) -> Worker | None:
         """Return the worker for a task, if there is one. A busy worker takes only short tasks, and in order."""
