@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from zcluster import platform
-from zcluster.base.types import MS
+from zcluster.base.types import MS, Nanoseconds
 from zcluster.config import AUTO_BALANCE, BALANCERS, FALLBACK_BALANCE, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
 from zcluster.tasks import shared_files
@@ -83,6 +83,7 @@ class Router:
         self._spec = spec
         self._stopping = False
         self._next_tick = time.monotonic_ns() + TICK_NS
+        self._due: Nanoseconds = 0  # the dispatcher's next deadline, as of the last turn
         self._spare_memory = SpareMemory()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         security = Security.load(spec)
@@ -119,8 +120,7 @@ class Router:
     def _wait(self) -> None:
         """Wait for an event or the next deadline. With at most one busy worker, spin briefly to cut latency."""
         now, dispatcher = time.monotonic_ns(), self.dispatcher
-        until = min(self._next_tick, dispatcher.next_deadline(), dispatcher.next_poll(), self._workers.next_verdict())
-        until = min(until, self._actors.due)
+        until = min(self._next_tick, self._due, dispatcher.next_poll(), self._workers.next_verdict(), self._actors.due)
         if until > now:
             self._reactor.wait_until(until, spin=len(dispatcher.placement.occupied) <= 1)
 
@@ -147,7 +147,7 @@ class Router:
             workers.check_next(now)
         if dispatcher.next_poll() <= now:
             workers.poll_running(now)
-        if dispatcher.next_deadline() <= now:
+        if self._due <= now:
             dispatcher.deadline(now)
         actions = dispatcher.take_actions(now)
         for to_worker in actions.workers:
@@ -157,6 +157,7 @@ class Router:
         clients.report_workers()
         if now >= self._actors.due:  # last, so that an actor's output is on its way when its record says it has exited
             self._actors.turn(now)
+        self._due = dispatcher.next_deadline()
         workers.check_unread()
         clients.check_unread()
 

@@ -144,11 +144,14 @@ class Worker:
             self._reactor.wait_until(deadline)
         if self._stop_signals_handled != self._stop_signals:
             self._begin_stop()
-        runners = self._runners
         self._feed()
         if self._loans.requested is not None:
             self._loans.maybe_lend(self._loans.requested)
-        now = time.monotonic_ns()
+        if (now := time.monotonic_ns()) >= deadline:
+            self._run_timers(now)
+
+    def _run_timers(self, now: Nanoseconds) -> None:
+        runners = self._runners
         if now >= self._outbox.flush_at:
             self._outbox.flush()
         self._limits.check(now)

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
 PREPARE_NS: Final = 60_000_000_000
 """Time that imports and the initializer may take, in addition to the timeout of the task that needs them."""
 _COUNTED: Final = DIVISIBLE | PART
+_DONT_WAIT: Final = int(socket.MSG_DONTWAIT)  # operators on the enum run Python code
 
 inside = False
 """Whether this process is a runner. A task that waits for a subtask may have to run it; see `client.futures`."""
@@ -205,7 +206,7 @@ class Runner:
                     self._borrower = None
                 continue
             try:
-                kind, body, buffers = rp.receive(self._connection, socket.MSG_DONTWAIT if self._borrower else 0)
+                kind, body, buffers = rp.receive(self._connection, _DONT_WAIT if self._borrower else 0)
             except BlockingIOError:  # the worker has revoked its message; the loan must still be served
                 continue
             _end_waiting()
