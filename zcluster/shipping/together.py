@@ -81,18 +81,27 @@ def count_fitting(items: list[Any], bytes_max: int) -> int:
     return len(items)
 
 
-def copy_result(value: Any) -> Any | None:
-    """Return a copy that later calls cannot change, or None if only pickling can make one."""
+def copy_result(value: Any, records: set[type]) -> Any | None:
+    """Return a copy that later calls cannot change, or None if only pickling can make one.
+
+    Args:
+        records: collects the classes that have passed `_is_record`, so that a chunk checks each of them once.
+    """
     kind = type(value)
     if kind is dict or kind is list:
         return _copy_tree(value)
-    if _is_plain_array(value) and value.flags.forc:
-        return value.copy(order="A")
-    if _is_record(kind) and (fields := copy_result(vars(value))) is not None:
-        copy = object.__new__(kind)
-        vars(copy).update(fields)
-        return copy
-    return None
+    if kind not in records:
+        if _is_plain_array(value):
+            return value.copy(order="A") if value.flags.forc else None
+        if not _is_record(kind):
+            return None
+        records.add(kind)
+    fields = vars(value)
+    if type(fields) is not dict or (fields := _copy_tree(fields)) is None:
+        return None
+    copy = object.__new__(kind)
+    vars(copy).update(fields)
+    return copy
 
 
 def _copy_tree(container: Any, seen: set[int] | None = None) -> Any | None:

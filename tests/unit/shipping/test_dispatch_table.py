@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from zcluster.shipping.pickling.pickler import VALUE, Pickler
+from zcluster.shipping.pickling.placeholders import Unavailable
 
 
 class Record:
@@ -37,3 +38,18 @@ def test_a_reducer_that_is_registered_during_pickling_applies(monkeypatch: pytes
 
     monkeypatch.setitem(copyreg.dispatch_table, SimpleNamespace, register)
     assert pickle.loads(Pickler(VALUE).dumps([SimpleNamespace(), Record()])) == ["", 0]
+
+
+class Moody:
+    def __init__(self, refuses):
+        self.refuses = refuses
+
+    def __reduce__(self):
+        if self.refuses:
+            raise TypeError("not now")
+        return Moody, (False,)
+
+
+def test_lenient_pickler_judges_each_instance_of_a_class():
+    first, second = pickle.loads(Pickler(VALUE, lenient=True).dumps([Moody(False), Moody(True)]))
+    assert (type(first), type(second)) == (Moody, Unavailable)

@@ -315,6 +315,7 @@ class Pickler(pickle.Pickler):
         self._numbered: list[type] = []  # the classes that were written as numbers because of `receiver_has`
         self._inside: set[int] = set()  # the classes that were written by value
         self._hooked: dict[type, bool] = {}
+        self._ordinary: set[type] = set()  # no rule for a kind of object applies to their instances
         self._tagged: Any = None
         if find_name is not None:
             self.name_of = find_name  # type: ignore[method-assign, assignment]
@@ -368,6 +369,8 @@ class Pickler(pickle.Pickler):
             name = original_name(value)
             if name is not None and not is_importable(value):
                 return original, tuple(name)
+        if kind in self._ordinary:
+            return NotImplemented
         if kind is types.FunctionType:
             return self._function(value, UNNAMED, 0)
         if issubclass(kind, type):
@@ -390,6 +393,8 @@ class Pickler(pickle.Pickler):
             return reduce_future(value)
         if self._style.keeps_identity:
             return self._reduce_in_global(value)
+        if not self._lenient and kind not in (types.ModuleType, types.MethodType):
+            self._ordinary.add(kind)
         return NotImplemented
 
     reducer_override = reduce
