@@ -17,7 +17,7 @@
     variants      a temporary cluster with a load, of any kind of work
     rounds        variants measured in turns
     intervals     the ratio of two figures, with its confidence interval
-    verdicts      variants side by side; `engines` has the layout of `--engine both`
+    verdicts      variants side by side; `engines` has the JSON of `--engine both`
     caveats       the conditions that bend a result
     series        the requests of a run over time; `timeline` adds the cluster's events
     sweep         a throughput-latency curve, step by step, and its saturation

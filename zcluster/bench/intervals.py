@@ -31,6 +31,11 @@ class Ratio(NamedTuple):
     interval: tuple[float, float] | None
 
 
+def geometric_mean(values: Sequence[float]) -> float:
+    """Return the average that a `Ratio` divides, or 0 if a value is 0."""
+    return math.exp(fmean(map(math.log, values))) if min(values, default=0) > 0 else 0.0
+
+
 def verdict(ratio: Ratio | None, *, is_time: bool = False) -> str:
     """Say what B is, given the ratio of a throughput or of a time."""
     if ratio is None or ratio.interval is None or ratio.interval[0] <= 1 <= ratio.interval[1]:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from statistics import median
 from typing import Final
 
 from zcluster.bench.report import ms_text, rate_text
 from zcluster.bench.rounds import Measured
 from zcluster.bench.timeline import LASTING, Mark, Point, Timeline
-from zcluster.bench.verdicts import sentences, throughputs, unit_of
+from zcluster.bench.verdicts import mean_result, mean_throughput, sentences, throughputs, unit_of
 from zcluster.text.svg import FONTS, LEFT, LINE_HEIGHT, MARGIN, RIGHT, WIDTH, Picture, Place, Scale, linear_ticks
 
 COLOURS: Final = {
@@ -33,19 +32,20 @@ def variants_svg(measured: Sequence[Measured], conditions: str, warnings: Sequen
     x = Scale(0, marked[-1], MARGIN, RIGHT)
     for number, each in enumerate(measured):
         rates = throughputs(each)
-        latency = each.result().latency
-        figures = f"{rate_text(median(rates))}/s, p50 {ms_text(latency.p50)} ms, p99 {ms_text(latency.p99)} ms"
+        mean = mean_throughput(each)
+        latency = mean_result(each).latency
+        figures = f"{rate_text(mean)}/s, p50 {ms_text(latency.p50)} ms, p99 {ms_text(latency.p99)} ms"
         if errors := each.result().errors:
             figures += f", failed requests: {errors:,}"
         picture.baseline += 14
         picture.write(": ".join(filter(None, [each.label, figures])), "name", number)
         top = picture.baseline - 12
-        picture.band(number, (x(0), top), (x(median(rates)), top + 24))
+        picture.band(number, (x(0), top), (x(mean), top + 24))
         for index, rate in enumerate(rates, start=1):
             picture.marker(number, (x(rate), top + 12), f"round {index}: {rate_text(rate)}/s")
         picture.baseline += 20
     picture.axis(x, marked)
-    return picture.finish(f"{unit_of(measured[0])} · bar: the median · marks: the rounds")
+    return picture.finish(f"{unit_of(measured[0])} · bar: the geometric mean · marks: the rounds")
 
 
 def timeline_svg(measured: Sequence[Measured], conditions: str, warnings: Sequence[str]) -> str:

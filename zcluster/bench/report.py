@@ -277,6 +277,8 @@ def ms_text(us: float) -> str:
     ms = us / 1000
     if 0 < ms < 0.01:
         return f"{ms:.4f}"
+    if 0 < ms < 0.1:
+        return f"{ms:.3f}"
     if ms < 10:
         return f"{ms:.2f}"
     if ms < 100:

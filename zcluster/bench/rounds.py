@@ -4,13 +4,14 @@
     round 2    paxos   raft         the order is reversed in every round, so that a drifting machine favours neither
     round 3    raft    paxos
 
-A variant's figures are medians over its rounds: on a shared machine one round may be off by a third.
+A variant's figures are medians over its rounds: on a shared machine one round may be off by a third. Beside a ratio,
+they are shown as the geometric means that it divides (`verdicts`).
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -33,6 +34,7 @@ from zcluster.bench.workload import KvWork, run_kv_under
 from zcluster.errors import InvalidInput
 
 K = TypeVar("K")
+Average = Callable[[Sequence[float]], float]
 ROUNDS_TO_DECIDE: Final = 8
 ROUNDS_MAX: Final = 1000
 KILLS_MAX: Final = 1000
@@ -119,11 +121,12 @@ class Measured:
                 self.timeline = timeline_of([*self.results, *(outage.result for outage in self.outages)], logged)
 
 
-def median_result(results: Sequence[Result]) -> Result:
+def median_result(results: Sequence[Result], average: Average = median) -> Result:
     """Merge several runs of the same load into one result.
 
     Operations, errors, seconds and unsent requests are added up; `max` and the stall are the longest of all runs.
     Throughput, each percentile and the generator's processor share are medians over the runs that completed a request.
+    Another `average` replaces the median, except for the processor share.
     """
     assert results
     if len(results) == 1:
@@ -135,31 +138,32 @@ def median_result(results: Sequence[Result]) -> Result:
     for result in results:
         for name, summary in result.parts.items():
             parts.setdefault(name, []).append(summary)
-    latency = _median_summary([result.latency for result in measured])
+    latency = _merged_summary([result.latency for result in measured], average)
     return msgspec.structs.replace(
         results[0],
         seconds=sum(result.seconds for result in results),
         operations=sum(result.operations for result in results),
         errors=sum(result.errors for result in results),
         latency=msgspec.structs.replace(latency, max=max(result.latency.max for result in results)),
-        service=_median_summary(services) if services else None,
+        service=_merged_summary(services, average) if services else None,
         unsent=sum(result.unsent for result in results),
         generator_cpu=median(result.generator_cpu for result in results),
         errors_by_type=_added([result.errors_by_type for result in results]),
         histogram=_added([result.histogram for result in results]),
         tasks_by_worker=_added([result.tasks_by_worker for result in results]),
         direct_tasks=sum(direct) if direct else None,
-        parts={name: _median_summary(summaries) for name, summaries in parts.items()},
-        rates={name: median(result.rates[name] for result in results) for name in results[0].rates},
+        parts={name: _merged_summary(summaries, average) for name, summaries in parts.items()},
+        rates={name: average([result.rates[name] for result in results]) for name in results[0].rates},
         slices=(),
         gaps=(),
         stall_s=max(result.stall_s for result in results),
-        per_s=median(result.throughput_per_s for result in measured),
+        per_s=average([result.throughput_per_s for result in measured]),
     )
 
 
-def _median_summary(summaries: Sequence[Summary]) -> Summary:
-    values = {name: median(getattr(each, name) for each in summaries) for name in ("mean", "p50", "p90", "p99", "p999")}
+def _merged_summary(summaries: Sequence[Summary], average: Average) -> Summary:
+    names = ("mean", "p50", "p90", "p99", "p999")
+    values = {name: average([getattr(each, name) for each in summaries]) for name in names}
     return Summary(count=sum(each.count for each in summaries), max=max(each.max for each in summaries), **values)
 
 

@@ -1,10 +1,13 @@
-"""Variants side by side: each one's ratio to the first, and whether the rounds establish a difference."""
+"""Variants side by side: each one's ratio to the first, and whether the rounds establish a difference.
+
+Every figure that is shown is the geometric mean of its rounds, so dividing two of them gives their ratio.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from statistics import median
-from typing import Any
+from dataclasses import replace
+from typing import Any, Final
 
 from zcluster.bench.caveats import has_kept_up
 from zcluster.bench.comparison import FAILURES_ADDED_MAX, RECOVERY, THROUGHPUT, figure_text, figure_title, run_of
@@ -13,14 +16,28 @@ from zcluster.bench.intervals import (
     CONFIDENCE,
     Ratio,
     factor_text,
+    geometric_mean,
     interval_text,
     paired_ratio,
     unpaired_ratio,
     verdict,
 )
+from zcluster.bench.loops import Result
 from zcluster.bench.report import ms_text, rate_text
-from zcluster.bench.rounds import ROUNDS_TO_DECIDE, Measured, to_json_of
+from zcluster.bench.rounds import ROUNDS_TO_DECIDE, Measured, median_result, to_json_of
 from zcluster.text.formatting import plain_table
+
+_INTERVAL: Final = f"{CONFIDENCE:.0%} interval"
+
+
+def common_rounds(measured: Sequence[Measured]) -> list[Measured]:
+    """Leave out a round that only some variants have finished, so that all ratios have the same divisor."""
+    count = min(len(each.results) for each in measured)
+    return [replace(each, results=each.results[:count]) for each in measured]
+
+
+def mean_result(measured: Measured) -> Result:
+    return median_result(measured.results, geometric_mean)
 
 
 def unit_of(measured: Measured) -> str:
@@ -30,6 +47,15 @@ def unit_of(measured: Measured) -> str:
 
 def throughputs(measured: Measured) -> list[float]:
     return [result.throughput_per_s * result.settings.get("batch", 1) for result in measured.results]
+
+
+def mean_throughput(measured: Measured) -> float:
+    """Average the rounds that have completed a request."""
+    return _mean_of_measured(throughputs(measured))
+
+
+def _mean_of_measured(values: Sequence[float]) -> float:
+    return geometric_mean([value for value in values if value])
 
 
 def throughput_ratio(first: Measured, other: Measured) -> Ratio | None:
@@ -59,19 +85,38 @@ def _are_paced(*measured: Measured) -> bool:
     return all(2 * sum(map(has_kept_up, each.results)) > len(each.results) for each in measured)
 
 
+def _obstacle(first: Measured, other: Measured) -> str:
+    """Say why the ratio of the throughputs has no interval. The text is empty if it has one."""
+    ratio = throughput_ratio(first, other)
+    if ratio is None:
+        return "a round has completed no request"
+    if _are_paced(first, other):
+        return "both kept up with --rate, so compare the latencies"
+    return "" if ratio.interval else f"one round cannot tell; use --rounds {ROUNDS_TO_DECIDE}"
+
+
 def sentence(first: Measured, other: Measured) -> str:
     ratio = throughput_ratio(first, other)
     undecided = f"{other.label} against {first.label} is undecided"
-    if ratio is None:
-        return f"{undecided}: a round has completed no request."
-    if _are_paced(first, other):
-        return f"{undecided}: both kept up with --rate, so compare the latencies."
-    if ratio.interval is None:
-        return f"{undecided}: one round cannot tell; use --rounds {ROUNDS_TO_DECIDE}."
-    figures = f"{factor_text(ratio.value)} times the throughput ({CONFIDENCE:.0%} interval: {interval_text(ratio)})"
+    if ratio is None or ratio.interval is None:
+        return f"{undecided}: {_obstacle(first, other)}."
+    figures = f"{factor_text(ratio.value)} times the throughput ({_INTERVAL}: {interval_text(ratio)})"
     if verdict(ratio) != "undecided":
         return f"{other.label} is {verdict(ratio)} than {first.label}: {figures}."
     return f"{undecided}: {figures}; more --rounds narrow the interval."
+
+
+def conclusion(measured: Sequence[Measured]) -> str:
+    """Judge the throughput of all variants in one sentence."""
+    first, *others = measured
+    if not others:
+        return f"Only {first.label} was measured, so there is no verdict."
+    if len(others) == 1:
+        return sentence(first, others[0])
+    clauses = [f"{other.label} is {verdict(throughput_ratio(first, other))}" for other in others]
+    obstacles = dict.fromkeys(_obstacle(first, other) for other in others)
+    reasons = "".join(f" ({obstacle})" for obstacle in obstacles if obstacle)
+    return f"Against {first.label}: {'; '.join(clauses)}{reasons}."
 
 
 def _time_sentences(first: Measured, other: Measured) -> Iterator[str]:
@@ -80,11 +125,11 @@ def _time_sentences(first: Measured, other: Measured) -> Iterator[str]:
         if ratio is None:
             yield f"{judged}: some {'kills have no recovery time' if name == RECOVERY else 'requests have no answer'}."
         elif ratio.interval is not None:
-            interval = f"{CONFIDENCE:.0%} interval: {interval_text(ratio)}"
-            yield f"{judged}: {factor_text(ratio.value)} times as long ({interval})."
+            yield f"{judged}: {factor_text(ratio.value)} times as long ({_INTERVAL}: {interval_text(ratio)})."
 
 
 def sentences(measured: Sequence[Measured]) -> list[str]:
+    """Return every verdict as a sentence, for an output that has no column for them."""
     found = []
     for other in measured[1:]:
         found += [sentence(measured[0], other), *_time_sentences(measured[0], other)]
@@ -92,49 +137,65 @@ def sentences(measured: Sequence[Measured]) -> list[str]:
 
 
 def variants_table(measured: Sequence[Measured]) -> list[str]:
-    """Format a row for each variant, with the medians of its rounds."""
-    rows = [_cells(measured[0], each) for each in measured]
-    titles = list(dict.fromkeys(title for row in rows for title in row))
-    return plain_table(titles, [[row.get(title, "-") for title in titles] for row in rows])
+    """Format a table for each figure that is judged, with a row for each variant."""
+    first = measured[0]
+    rates, tails, recoveries = [], [], []
+    for each in measured:
+        result = mean_result(each)
+        times = time_ratios(first, each)
+        rate = _judged(each, unit_of(each), rate_text(mean_throughput(each)), throughput_ratio(first, each))
+        rates.append(rate | _details(result))
+        tails.append(_judged(each, "p99 ms", figure_text(run_of(result), "p99"), times["p99"]))
+        if each.outages:
+            recoveries.append(_judged(each, "recovery ms", recovery_text(each, _mean_of_measured), times.get(RECOVERY)))
+    lines = []
+    for rows in filter(None, [rates, tails, recoveries]):
+        rows[0] |= {"ratio": "-", _INTERVAL: "-", "verdict": "-"}
+        titles = list(dict.fromkeys(title for row in rows for title in row))
+        lines += [*plain_table(titles, [[row.get(title, "-") for title in titles] for row in rows]), ""]
+    return lines
 
 
-def _cells(first: Measured, each: Measured) -> dict[str, str]:
-    result = each.result()
-    ratio = throughput_ratio(first, each)
-    cells = {"variant": each.label}
+def _judged(each: Measured, title: str, figure: str, ratio: Ratio | None) -> dict[str, str]:
+    return {
+        "variant": each.label,
+        title: figure,
+        "ratio": factor_text(ratio.value) if ratio else "-",
+        _INTERVAL: interval_text(ratio),
+        "verdict": verdict(ratio, is_time=title.endswith(" ms")),
+    }
+
+
+def _details(result: Result) -> dict[str, str]:
+    cells = {figure_title(name): figure_text(run_of(result), name) for name in ("p50", "max")}
+    cells["errors"] = f"{result.errors:,}"
     if result.mode == "open":
         cells["offered/s"] = f"{result.settings['rate'] * result.settings.get('batch', 1):,.10g}"
-    cells[unit_of(each)] = rate_text(median(throughputs(each)))
-    cells["ratio"] = factor_text(ratio.value) if ratio else "-"
-    cells[f"{CONFIDENCE:.0%} interval"] = interval_text(ratio)
-    for name in ("p50", "p99", "max"):
-        cells[figure_title(name)] = figure_text(run_of(result), name)
-    cells["errors"] = f"{result.errors:,}"
     for name, part in result.parts.items():
         cells[f"{name} p50/p99"] = f"{ms_text(part.p50)}/{ms_text(part.p99)}"
     for name, title in (("plain_loop_per_s", "plain loop/s"), ("read_records_per_s", "read back/s")):
         if name in result.rates:
             cells[title] = rate_text(result.rates[name])
-    if each.outages:
-        cells["recovery ms"] = recovery_text(each)
     return cells
 
 
 def variants_to_json(measured: Sequence[Measured]) -> list[dict[str, Any]]:
     """Return each variant's result with its verdict. The first is the baseline, and has none."""
     encoded = []
-    for each in measured:
-        ratio = throughput_ratio(measured[0], each)
-        times = {} if each is measured[0] else time_ratios(measured[0], each)
+    compared = common_rounds(measured)
+    for whole, each in zip(measured, compared, strict=True):
+        ratio = throughput_ratio(compared[0], each)
+        times = {} if each is compared[0] else time_ratios(compared[0], each)
         judged = {
             "label": each.label,
             "values": each.values,
+            "geometric_mean_per_s": mean_throughput(each),
             "ratio": ratio and ratio.value,
             "interval": ratio and ratio.interval,
-            "verdict": None if each is measured[0] else verdict(ratio),
+            "verdict": None if each is compared[0] else verdict(ratio),
             "intervals": {name: found and found.interval for name, found in times.items()},
             "verdicts": {name: verdict(found, is_time=True) for name, found in times.items()},
             "policy_error": each.policy_error,
         }
-        encoded.append(judged | to_json_of(each))
+        encoded.append(judged | to_json_of(whole))
     return encoded

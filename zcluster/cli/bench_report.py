@@ -29,7 +29,6 @@ from zcluster.config import FALLBACK_BALANCE
 from zcluster.errors import Error, InvalidInput
 from zcluster.text.engine_words import leader_word
 from zcluster.text.escaping import escape, escape_lines
-from zcluster.text.formatting import plain_table
 
 
 class Layout(Enum):
@@ -103,30 +102,29 @@ class Report:
         """Print the figures, and return their JSON."""
         app, measured = self._app, self.measured
         by_label = {each.label: each for each in measured}
+        compared = verdicts.common_rounds(measured)
         encoded = to_json_of(measured[0])
+        ending = []
         if plan is None:
             lines = _single_lines(measured[0])
         elif len(plan.variants) == 1:
             lines = [_conditions(measured), *_single_lines(measured[0])]
-        elif layout is Layout.ENGINES:
-            titles, *rows = engines.engine_table(plan, by_label)
-            lines = [engines.conditions_line(plan, by_label), *plain_table(titles, rows)]
-            encoded = engines.both_to_json(by_label)
         elif layout is Layout.POLICIES:
-            trials = list(map(_trial, measured))
-            lines = [balancing.trials_text(trials)]
-            encoded = balancing.trials_to_json(trials)
+            lines = [balancing.trials_text([_trial(each, verdicts.mean_result(each)) for each in compared])]
+            encoded = balancing.trials_to_json([_trial(each, each.result()) for each in measured])
         else:
-            lines = [_conditions(measured), engines.rounds_line(plan, by_label), *verdicts.variants_table(measured)]
-            lines += verdicts.sentences(measured)
+            lines = [_conditions(measured), engines.rounds_line(plan, by_label), *verdicts.variants_table(compared)]
+            ending = [verdicts.conclusion(compared)]
         if "timeline" in self._options and encoded["kind"] != "tasks":
             lines += [
                 _named(each.label, checkpoint_sentence(each.timeline, each.results[0].seconds)) for each in measured
             ]
-        app.show(escape_lines("\n".join(lines)))
-        if layout in (Layout.ENGINES, Layout.POLICIES):  # scripts read the tables that these have always had
-            for sentence in verdicts.sentences(measured):
+        app.show(escape_lines("\n".join(lines + ending)))
+        if layout is Layout.POLICIES:  # scripts read the table that this has always had
+            for sentence in verdicts.sentences(compared):
                 app.say(escape(sentence))
+        if layout is Layout.ENGINES:
+            encoded = engines.both_to_json(by_label)
         if layout is not Layout.SINGLE:
             encoded["variants"] = verdicts.variants_to_json(measured)
         return encoded
@@ -149,9 +147,10 @@ class Report:
     def _draw(self, warnings: list[str]) -> None:
         if self._cut_short is not None:
             warnings.append(f"the result is partial: {reason(self._cut_short)['message']}")
+        compared = verdicts.common_rounds(self.measured)
         for name, draw in (("svg", pictures.variants_svg), ("timeline", pictures.timeline_svg)):
             if name in self._options:
-                write_picture(self._app, self._options[name], draw(self.measured, _conditions(self.measured), warnings))
+                write_picture(self._app, self._options[name], draw(compared, _conditions(compared), warnings))
 
 
 def _conditions(measured: Sequence[Measured]) -> str:
@@ -174,9 +173,9 @@ def _single_lines(measured: Measured) -> list[str]:
     return lines
 
 
-def _trial(measured: Measured) -> balancing.Trial:
+def _trial(measured: Measured, result: Result) -> balancing.Trial:
     round_trip = median_result(measured.round_trips) if measured.round_trips else None
-    return balancing.Trial(measured.label, measured.result(), measured.policy_error, round_trip)
+    return balancing.Trial(measured.label, result, measured.policy_error, round_trip)
 
 
 def _named(name: str, text: str) -> str:

@@ -61,7 +61,7 @@ def run(app: App, kind: str, parameters: Options) -> int:
 
 
 def _plan(kind: str, options: dict[str, Any]) -> tuple[Layout, Plan]:
-    """`--engine both` and `--balance` are spellings of --vary, with their own defaults and layouts."""
+    """`--engine both` and `--balance` are spellings of --vary, with their own defaults and JSON."""
     if "balance" in options and "vary" not in options:
         if not 2 <= options.get("workers", POLICY_WORKERS) <= WORKERS_MAX:
             raise click.UsageError(f"--workers must be from 2 to {WORKERS_MAX}, so that a policy has a choice")

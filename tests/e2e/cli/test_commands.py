@@ -183,7 +183,7 @@ def test_interrupted_bench_shows_complete_rounds(private_home: Path) -> None:
     terminal.press_ctrl_c()
     assert terminal.exit_code() == 130
     assert "complete rounds of 0.3s:" in terminal.output
-    assert "PAXOS/RAFT" in terminal.output
+    assert "paxos against raft is undecided" in terminal.output
     assert os.listdir(private_home) == []
 
 

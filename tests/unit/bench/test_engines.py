@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from tests.unit.bench.results import measured_as, result
-from zcluster.bench.engines import both_to_json, conditions_line, engine_table
+from zcluster.bench.engines import both_to_json, rounds_line
 from zcluster.bench.loops import Load
 from zcluster.bench.recorder import Summary
 from zcluster.bench.report import PROMISED
 from zcluster.bench.rounds import Measured, Plan, median_result, to_json_of
 from zcluster.bench.variants import Variant
+from zcluster.bench.verdicts import conclusion, variants_table
 from zcluster.bench.workload import KvWork
 from zcluster.config import Settings
 
@@ -39,23 +40,24 @@ BOTH = {
 
 
 def test_engine_table() -> None:
-    plan = a_plan(rounds=3)
-    assert engine_table(plan, BOTH) == [
-        ["", "RAFT", "PAXOS", "PAXOS/RAFT"],
-        ["operations/s", "1,000", "900", "0.90"],
-        ["  lowest to highest", "900 to 1,100", "810 to 990", ""],
-        ["p50 ms", "2.00", "3.00", "1.50"],
-        ["p90 ms", "4.00", "6.00", "1.50"],
-        ["p99 ms", "6.00", "9.00", "1.50"],
-        ["p99.9 ms", "8.00", "12.0", "1.50"],
-        ["max ms", "10.0", "15.0", "1.50"],
-        ["errors", "0", "0", ""],
-        ["load generator CPU", "38%", "38%", ""],
-        ["recovery ms", "5.00 (4.00 to 9.00)", "6.00 (4.00 to 7.00)", "1.20"],
+    assert variants_table(list(BOTH.values())) == [
+        "variant  operations/s  ratio  99% interval  verdict    p50 ms  max ms  errors",
+        "raft     997           -      -             -          2.00    10.0    0",
+        "paxos    897           0.90   0.62 to 1.31  undecided  3.00    15.0    0",
+        "",
+        "variant  p99 ms  ratio  99% interval  verdict",
+        "raft     6.00    -      -             -",
+        "paxos    9.00    1.50   1.49 to 1.52  slower",
+        "",
+        "variant  recovery ms          ratio  99% interval  verdict",
+        "raft     5.65 (4.00 to 9.00)  -      -             -",
+        "paxos    5.52 (4.00 to 7.00)  0.98   0.22 to 4.28  undecided",
+        "",
     ]
-    first, second = conditions_line(plan, BOTH).splitlines()
-    assert first.startswith("raft and paxos n=3 · durability fsync")
-    assert second == "3 rounds of 0.1s each; temporary clusters, taking turns; medians"
+    assert (
+        rounds_line(a_plan(rounds=3), BOTH)
+        == "3 rounds of 0.1s each; temporary clusters, taking turns; geometric means"
+    )
 
 
 def test_json_per_engine_and_round() -> None:
@@ -93,9 +95,9 @@ def test_json_has_promised_keys_on_top() -> None:
 def test_partial_measurement_has_no_ratio() -> None:
     plan, part = a_plan(rounds=4), {"raft": BOTH["raft"]}
     assert both_to_json(part)["ratio"]["throughput_per_s"] is None
-    assert engine_table(plan, part)[0] == ["", "RAFT", ""]
-    assert conditions_line(plan, part).splitlines()[1].startswith("complete rounds of 0.1s: 3 of raft;")
+    assert conclusion([BOTH["raft"]]) == "Only raft was measured, so there is no verdict."
+    assert rounds_line(plan, part).startswith("complete rounds of 0.1s: 3 of raft;")
     without_kills = Measured()
     without_kills.results = BOTH["raft"].results
     assert "failover" not in to_json_of(without_kills)
-    assert all(row[0] != "recovery ms" for row in engine_table(plan, {"raft": without_kills}))
+    assert all("recovery ms" not in line for line in variants_table([without_kills]))

@@ -283,7 +283,10 @@ def test_wrong_options_are_2_before_anything_runs_of_engines(run: Run, rounds: F
 
 def test_both_engines_side_by_side(run: Run, rounds: FakeRounds) -> None:
     done = run("bench", "kv", "--engine", "both", "--failover")
-    assert "PAXOS/RAFT" in done.stdout
+    assert (
+        done.stdout == run("bench", "kv", "--vary", "engine=both", "--failover", "--rounds=3", "--duration=10").stdout
+    )
+    assert done.stdout.splitlines()[-1].startswith("paxos against raft is undecided: 1.00 times the throughput")
     assert "recovery ms" in done.stdout
     assert "round 1/3 paxos" in done.stderr
     assert "5.0 ms without service (proposer killed)" in done.stderr
@@ -317,8 +320,8 @@ def test_interrupted_rounds_are_shown(
     rounds.ends_with, rounds.ends_after = ends_with, 1
     done = run("bench", "kv", "--engine", "both", "-o", "out.json")
     assert done.exit_code == code
-    assert "RAFT" in done.stdout
-    assert "PAXOS" not in done.stdout
+    assert "\nraft " in done.stdout
+    assert "paxos" not in done.stdout
     found = json.loads(run("bench", "kv", "--engine", "both", "--json").stdout)
     assert list(found["engines"]) == ["raft"]
     assert found["error"]["type"] == kind

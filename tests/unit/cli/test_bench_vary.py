@@ -57,7 +57,9 @@ def test_each_variant_is_judged_against_the_first(run: Run, world: World, kind: 
     assert found["throughput_per_s"] == 33.333 and "partial" not in found
     assert found["histogram"] == [{"up_to_us": (2**25 - 1) / 1000, "count": found["operations"]}]
     sentence = "5 nodes is slower than 3 nodes: 0.60 times the throughput (99% interval: 0.59 to 0.61)."
-    assert sentence in text and sentence in Path("a.svg").read_text()
+    assert sentence in Path("a.svg").read_text()
+    assert re.search(r"\n5 nodes +[\d,]+ +0.60 +0.59 to 0.61 +slower ", text)
+    assert "\nAgainst 3 nodes: 2 nodes is faster; 5 nodes is slower; 3 nodes (2) is undecided.\n" in text
 
 
 def test_settings_and_options_are_combined(run: Run, world: World) -> None:
@@ -67,7 +69,7 @@ def test_settings_and_options_are_combined(run: Run, world: World) -> None:
         (each.settings.engine, len(each.client.aio.kv.puts[0][1]), each.settings.nodes) for each in world.clusters
     ] == expected
     assert [tuple(values.values()) for values in column(found, "values")] == expected
-    assert "paxos, value_size 1K against raft, value_size 8 is undecided: one round cannot tell" in text
+    assert "; paxos, value_size 1K is undecided (one round cannot tell; use --rounds 8).\n" in text
 
 
 @pytest.mark.parametrize("command", ["kv --vary nodes=3", "tasks --vary nodes=3", "sweep --engine raft -n 3"])
@@ -105,7 +107,8 @@ def test_p99_and_failover_get_verdicts(run: Run) -> None:
     found, text = bench(run, f"kv --vary nodes=3,8,3 --rounds 2 --failover 1 {BRIEFLY}")
     assert [each.get("p99") for each in column(found, "verdicts")] == [None, "slower", "undecided"]
     assert [each.get("recovery_ms") for each in column(found, "verdicts")] == [None, "slower", "undecided"]
-    assert "Its p99 is slower: 2.67 times as long" in text and "Its failover is slower" in text
+    _, tails, recoveries, _ = text.split("\n\n")
+    assert re.search(r"\n8 nodes +80.0 +2.67 .* slower\n", tails) and re.search(r"\n8 nodes .* slower\n", recoveries)
 
 
 def test_failed_requests_do_not_win_a_verdict(run: Run, world: World) -> None:
