@@ -27,6 +27,8 @@ GENERATOR_FULL: Final = 0.9
 GENERATOR_BUSY: Final = 0.5
 """From this share of a core on, the generator's cost per request says how many it could send."""
 CALLS_MIN: Final = 10
+OWN_DELAY: Final = 0.25
+"""An open loop gets a warning if sending late accounts for more than this share of its p50 or p99."""
 
 
 def caveats_of(result: Result, directory: Path, events: Sequence[Event]) -> Iterator[str]:
@@ -40,7 +42,7 @@ def caveats_of(result: Result, directory: Path, events: Sequence[Event]) -> Iter
     ]
     if faults:
         yield f"during the measurement, {', '.join(dict.fromkeys(faults))}"
-    if limit := limit_of(result):
+    if limit := limit_of(result) or _own_delay(result):
         yield limit
     plain_per_s = result.rates.get("plain_loop_per_s")
     if (
@@ -53,6 +55,16 @@ def caveats_of(result: Result, directory: Path, events: Sequence[Event]) -> Iter
         yield f"a worker finishes fewer than {CALLS_MIN} calls in one run, so the figures are coarse; raise --duration"
     elif result.mode == "closed" and result.settings.get("warmup_s") and _has_few_bursts(result):
         yield "the answers came in a few bursts, so the throughput is coarse; raise --duration"
+
+
+def _own_delay(result: Result) -> str | None:
+    """Say that an open loop has sent late, unless it had to wait for the cluster's answers."""
+    if result.service is None or result.held_at or not result.operations:
+        return None
+    for name in ("p50", "p99"):
+        if getattr(result.service, name) < (1 - OWN_DELAY) * getattr(result.latency, name):
+            return f"the load generator's own delay is over {OWN_DELAY:.0%} of {name}; the service time leaves it out"
+    return None
 
 
 def _has_few_bursts(result: Result) -> bool:

@@ -47,6 +47,9 @@ STALL_NS: Final = 500_000_000
 _TICK_S: Final = 0.05
 _GRACE_NS: Final = 50_000_000
 """A request that is less late than this is still sent after the end of an open loop."""
+_EARLY_NS: Final = 500_000
+_EARLY_SHARE: Final = 0.1
+"""Timers fire late, so an open loop wakes up to _EARLY_NS early and polls, for at most this share of its time."""
 _IMMEDIATE_NS: Final = 50_000
 _BURST: Final = 256
 """A coroutine that has not had to wait lets the event loop run after this many requests."""
@@ -396,6 +399,7 @@ async def _open_loop(run: RunState, operation: Operation) -> None:
 async def _send_on_schedule(run: RunState, operation: Operation, requests: asyncio.TaskGroup) -> None:
     now = time.perf_counter_ns
     limit = max(run.load.callers, run.load.under_way_max)
+    early_ns = min(_EARLY_NS, int(_EARLY_SHARE * (run.slot_time(1) - run.started)))
     room = asyncio.Event()
 
     def ended(request: asyncio.Task[None]) -> None:
@@ -403,14 +407,14 @@ async def _send_on_schedule(run: RunState, operation: Operation, requests: async
         room.set()
 
     while (due := run.slot_time(run.next_slot)) < run.end and (moment := now()) < max(run.end, due + _GRACE_NS):
-        if moment < due:
-            await asyncio.sleep((due - moment) / 1e9)
+        if moment < due - early_ns:
+            await asyncio.sleep((due - early_ns - moment) / 1e9)
         elif due < run.begin <= moment:  # the warm-up's backlog could take up the whole run
             run.next_slot = max(run.next_slot + 1, run.first_slot_from(run.begin))
         elif len(run.under_way) >= limit:
             room.clear()
             await room.wait()
-            if now() >= run.begin:
+            if now() >= max(due, run.begin):
                 run.held_at = limit
         else:
             request = requests.create_task(_open_caller(run, operation, due))
@@ -423,9 +427,11 @@ async def _send_on_schedule(run: RunState, operation: Operation, requests: async
 
 
 async def _open_caller(run: RunState, operation: Operation, due: int) -> None:
-    """Send the request that was `due`, and then any that is overdue, which saves the cost of a new task."""
+    """Send a request when it is `due`, and then any that is overdue, which saves the cost of a new task."""
     now = time.perf_counter_ns
     assert run.service is not None
+    while now() < due:  # see _EARLY_NS
+        await asyncio.sleep(0)
     while True:
         start = now()
         try:

@@ -222,6 +222,8 @@ def table(result: Result) -> str:
     if rate := result.settings.get("rate"):
         offered = result.operations + result.errors + result.unsent
         lines.append(f"offered    {rate:,.10g}/s · completed {result.operations:,} of {offered:,} requests")
+    if result.service is not None:
+        lines.append("response counts from when a request was due, service from when it was sent")
     if plain_per_s := result.rates.get("plain_loop_per_s"):
         factor = factor_text(result.throughput_per_s / plain_per_s)
         lines.append(f"plain loop {rate_text(plain_per_s)}/s in one process · the workers do {factor} times that")

@@ -171,6 +171,8 @@ def _details(result: Result) -> dict[str, str]:
     cells["errors"] = f"{result.errors:,}"
     if result.mode == "open":
         cells["offered/s"] = f"{result.settings['rate'] * result.settings.get('batch', 1):,.10g}"
+    if result.service is not None:
+        cells["service p50/p99"] = f"{ms_text(result.service.p50)}/{ms_text(result.service.p99)}"
     for name, part in result.parts.items():
         cells[f"{name} p50/p99"] = f"{ms_text(part.p50)}/{ms_text(part.p99)}"
     for name, title in (("plain_loop_per_s", "plain loop/s"), ("read_records_per_s", "read back/s")):
