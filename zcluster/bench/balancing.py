@@ -17,7 +17,7 @@ from zcluster.bench.comparison import FIGURES, figure_text, run_of
 from zcluster.bench.loops import Load, OnProgress, Result
 from zcluster.bench.placement import Placement, path_of, report_placement, shares
 from zcluster.bench.report import PERCENTILES, TITLES, to_json
-from zcluster.bench.workload import run_async_tasks, run_settings, run_tasks
+from zcluster.bench.workload import run_async_tasks, run_settings, run_tasks, start_runners
 from zcluster.config import BALANCERS, make_settings
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table
@@ -96,7 +96,8 @@ def run_mix(client: Client, load: Load, on_progress: OnProgress | None = None) -
     settings = client.spec.settings
     workers = settings.workers * settings.nodes
     for future in [client.submit(task) for task in (long, medium, short) for _ in range(workers)]:
-        future.result(START_S)  # the start of the runners must not count, however short the warm-up is
+        future.result(START_S)  # the router learns the lengths, however short the warm-up is
+    start_runners(client)
     conditions = run_settings(client, load, task="mixed", mix=MIX_TEXT, seed=SEED)
     return run_async_tasks(client, load, conditions, on_progress, cycle(task_sequence()).__next__)
 

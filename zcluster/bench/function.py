@@ -18,7 +18,7 @@ import cloudpickle
 from msgspec.structs import replace
 
 from zcluster.bench.loops import UNDER_WAY_BYTES_MAX, Interrupted, Load, OnProgress, Result, drive, run_load
-from zcluster.bench.workload import run_settings
+from zcluster.bench.workload import run_settings, start_runners
 from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE
 from zcluster.errors import Error, InvalidInput
 from zcluster.guest.leaving import open_clients
@@ -134,7 +134,7 @@ def _plain_rate_or_first(work: FunctionWork, load: Load) -> float:
         return work.first_per_s
 
 
-def _start_runners(client: Any, work: FunctionWork, workers: int) -> int:
+def _try_on_workers(client: Any, work: FunctionWork, workers: int) -> int:
     """Let the workers import the function. Return the size of a call's arguments and result."""
     for _ in range(TRIES):
         futures = [client.submit(work.function, *work.arguments) for _ in range(workers)]
@@ -165,7 +165,8 @@ def run_function(client: Any, load: Load, work: FunctionWork, on_progress: OnPro
     workers = client.spec.settings.workers * client.spec.settings.nodes
     with _dropping_output(), connecting_to(client.address):
         plain_per_s = _plain_rate_or_first(work, load)
-        call_bytes = _start_runners(client, work, workers)
+        start_runners(client)
+        call_bytes = _try_on_workers(client, work, workers)
         load = load.limited_to(max(2 * workers, min(int(QUEUED_S * plain_per_s), UNDER_WAY_BYTES_MAX // call_bytes)))
         load = replace(load, backlog_s=max(load.callers, load.under_way_max) / plain_per_s)
         settings = function_settings(client, load, work)

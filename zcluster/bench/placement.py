@@ -5,6 +5,7 @@ Each task returns both facts itself. The router's counters would include the war
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -34,14 +35,27 @@ def placed_noop(report: Callable[[], Placement] = report_placement) -> Placement
     return report()
 
 
+def slow_placement(seconds: float) -> Callable[[], Placement]:
+    """Return a task that occupies its worker. It names no global, which workers of an earlier release might lack."""
+    sleep, report = time.sleep, report_placement
+
+    def occupy_worker() -> Placement:
+        sleep(seconds)
+        return report()
+
+    return occupy_worker
+
+
+def worker_names(client: Any) -> list[str]:
+    spec = getattr(client, "spec", None)
+    return [] if spec is None else [name for node in spec.nodes for name in spec.worker_names(node.name)]
+
+
 class Placements:
     """Counts the placements that the tasks of one run return."""
 
     def __init__(self, client: Any) -> None:
-        spec = getattr(client, "spec", None)
-        self._workers: list[str] = []
-        if spec is not None:
-            self._workers = [name for node in spec.nodes for name in spec.worker_names(node.name)]
+        self._workers = worker_names(client)
         self._counts: Counter[Placement] = Counter()
 
     def count(self, placement: Placement | None, latency_ns: int) -> None:

@@ -28,7 +28,7 @@ from zcluster.bench.placement import path_of
 from zcluster.bench.report import PROMISED, ms_text, stall_warning, to_json
 from zcluster.bench.timeline import read_events
 from zcluster.bench.variants import OwnTasks, Variant, Work
-from zcluster.bench.workload import run_async_tasks, task_settings
+from zcluster.bench.workload import run_async_tasks, start_runners, task_settings
 from zcluster.text.formatting import plural
 
 GROWTH_MIN: Final = 1.05
@@ -72,6 +72,8 @@ def run_sweep(
             return run_async_tasks(client, step, task_settings(client, load), on_progress)
         return variants.run_work(client, step, work, on_progress)
 
+    if work is OwnTasks.NOOP:
+        start_runners(client)
     return run_steps(measure, callers_max)
 
 

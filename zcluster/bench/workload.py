@@ -12,7 +12,7 @@ import platform
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from itertools import count, cycle, islice
 from pathlib import Path
@@ -33,17 +33,18 @@ from zcluster.bench.loops import (
     run_blocking,
     run_load,
 )
-from zcluster.bench.placement import Placement, Placements, placed_noop
+from zcluster.bench.placement import Placement, Placements, placed_noop, slow_placement, worker_names
 from zcluster.bench.processes import CLIENT_MODULES, Call, Caller, run_processes
 from zcluster.bench.recorder import EXACT_MAX, Recorder
-from zcluster.bench.scratch import KEY_BYTES, scratch_prefix
+from zcluster.bench.scratch import KEY_BYTES, LOGGER, scratch_prefix
 from zcluster.client.requests import Consistency
-from zcluster.config import Settings
+from zcluster.config import BALANCERS, Settings
 from zcluster.errors import Error, InvalidInput
 from zcluster.platform import allowed_processors
 
-FIRST_ANSWER_S: Final = 5.0
-"""How long a run of tasks waits for the first runner to start, which may take longer than a short warm-up."""
+FIRST_ANSWER_S: Final = 10.0
+"""How long a run of tasks waits for the runners to start, which may take longer than a short warm-up."""
+OCCUPY_S: Final = 0.01
 FILL_BYTES: Final = 1 << 20
 FILL_OVERHEAD_BYTES: Final = 1024
 """Counted for each put, so that one pipeline has at most 1,024."""
@@ -316,14 +317,32 @@ def run_async_tasks(
     return run_load("tasks", load, lambda: submit(next_task()), settings, on_progress, Placements(client))
 
 
-def _start_runner(client: Any) -> Task:
-    """Run a first no-op, and return the one to measure. Workers of 0.6.0 cannot report placements."""
-    try:
-        client.submit(placed_noop).result(FIRST_ANSWER_S)
-    except ModuleNotFoundError:
-        return noop
-    except (Error, TimeoutError):  # the measurement reports a cluster that does not answer
-        pass
+def start_runners(client: Any) -> Task:
+    """Run tasks until every worker has a runner, or warn after FIRST_ANSWER_S. Return the no-op to measure.
+
+    Each task occupies its worker, because `auto` prefers a free worker that has a runner already.
+    """
+    workers = worker_names(client)
+    missing = dict.fromkeys(workers)
+    if workers and client.spec.settings.balance not in BALANCERS:  # a user's policy need not use every worker
+        missing.clear()
+    task = slow_placement(OCCUPY_S)
+    deadline = time.monotonic() + FIRST_ANSWER_S
+    while True:
+        try:
+            for future in [client.submit(task) for _ in range(max(1, len(workers)))]:
+                with suppress(Error, TimeoutError):
+                    worker, _ = future.result(max(0, deadline - time.monotonic()))
+                    missing.pop(worker, None)
+        except ModuleNotFoundError:  # workers of 0.6.0 cannot report placements
+            return noop
+        except Error:  # the measurement reports a cluster that takes no tasks
+            return placed_noop
+        if not missing or time.monotonic() >= deadline:
+            break
+        time.sleep(OCCUPY_S)  # tasks may fail at once
+    if missing:
+        LOGGER.warning("warning: %s ran no task within %g s; measuring anyway", ", ".join(missing), FIRST_ANSWER_S)
     return placed_noop
 
 
@@ -342,7 +361,7 @@ def run_tasks(cluster: Any, load: Load, on_progress: OnProgress | None = None) -
     client, ours = _connect(cluster)
     try:
         settings = task_settings(client, load)
-        task = _start_runner(client)
+        task = start_runners(client)
         if load.callers == 1 and load.rate is None:
             return _run_blocking_tasks(client, load, settings, on_progress, task)
         return run_async_tasks(client, load, settings, on_progress, lambda: task)

@@ -10,6 +10,18 @@ from typing import Any
 
 import pytest
 
+TIMED_MODULES = (
+    "balancing",
+    "failover",
+    "function",
+    "loops",
+    "placement",
+    "processes",
+    "streams",
+    "timeline",
+    "workload",
+)
+
 
 class Clock:
     """Advances whenever the program would wait."""
@@ -35,7 +47,7 @@ class Clock:
             sleep=self.sleep,
             process_time=lambda: self.processor_s,
         )
-        for module in ("balancing", "failover", "function", "loops", "processes", "streams", "timeline", "workload"):
+        for module in TIMED_MODULES:
             monkeypatch.setattr(f"zcluster.bench.{module}.time", fake)
         monkeypatch.setattr("zcluster.cli.bench_run.time", fake)
         monkeypatch.setattr("zcluster.bench.loops._event_loop", self._event_loop)

@@ -107,7 +107,7 @@ def test_each_step_has_its_callers_under_way(work: Work, kind: str) -> None:
     client = FakeClient()
     steps = list(run_sweep(client, Load(duration_s=0.3, warmup_s=0.0), work, 2))
     assert [(each.kind, each.callers) for each in steps] == [(kind, 1), (kind, 2)]
-    assert client.submitted == 0, "one caller is measured by the same calls as many"
+    assert client.submitted == (work is OwnTasks.NOOP), "only the start of the runners uses the blocking call"
     assert client.aio.kv.outstanding_max == (2 if kind == "kv" else 0)
 
 
