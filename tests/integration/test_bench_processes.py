@@ -52,6 +52,14 @@ def test_result_has_the_calls_of_all_processes(tmp_path: Path) -> None:
     wait_for_exits(tmp_path)
 
 
+def test_processes_share_a_number_of_requests(tmp_path: Path) -> None:
+    result = run(tmp_path, Load(callers=3, requests=100, warmup_s=0), time_out)
+
+    calls = recorded_calls(tmp_path)
+    assert calls.count(".") + calls.count("f") == result.operations + result.errors == 100
+    wait_for_exits(tmp_path)
+
+
 @pytest.mark.parametrize(("fault", "reason"), [(die, "died"), (crash, "ValueError: a bug")])
 def test_a_lost_caller_ends_the_run(tmp_path: Path, fault: Callable[[], None], reason: str) -> None:
     with pytest.raises(Error, match=reason):

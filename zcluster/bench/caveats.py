@@ -51,10 +51,19 @@ def caveats_of(result: Result, directory: Path, events: Sequence[Event]) -> Iter
         and result.callers < result.settings["workers"] * result.settings["nodes"]
     ):
         yield "there are more workers than callers, so some were idle; raise --callers"
-    if plain_per_s and plain_per_s * result.settings["duration_s"] < CALLS_MIN:
+    if "requests" in result.settings:
+        yield from _of_requests(result, result.settings["requests"])
+    elif plain_per_s and plain_per_s * result.settings["duration_s"] < CALLS_MIN:
         yield f"a worker finishes fewer than {CALLS_MIN} calls in one run, so the figures are coarse; raise --duration"
     elif result.mode == "closed" and result.settings.get("warmup_s") and _has_few_bursts(result):
         yield "the answers came in a few bursts, so the throughput is coarse; raise --duration"
+
+
+def _of_requests(result: Result, requests: int) -> Iterator[str]:
+    if result.operations + result.errors < requests:
+        yield f"the run ended before all {requests:,} requests were sent"
+    elif result.mode == "closed" and requests < CALLS_MIN * result.callers:
+        yield f"a caller sends fewer than {CALLS_MIN} requests, so the figures are coarse; raise --requests"
 
 
 def _own_delay(result: Result) -> str | None:

@@ -27,8 +27,8 @@ from zcluster.text.formatting import plural
 
 VERSION: Final = 1
 RESULT_BYTES_MAX: Final = 64 << 20
-MAY_DIFFER: Final = frozenset(("zcluster", "python", "libzmq", "duration_s", "warmup_s", "under_way_max"))
-"""Settings that never prevent a comparison: versions are its usual subject, and the duration changes no figure.
+MAY_DIFFER: Final = frozenset(("zcluster", "python", "libzmq", "duration_s", "requests", "warmup_s", "under_way_max"))
+"""Settings that never prevent a comparison: versions are its usual subject, and a run's length changes no figure.
 `doubts` names the limit of an open loop."""
 CLUSTER_SETTINGS: Final = ("engine", "nodes", "durability", "transport", "balance", "workers")
 """A difference in one of these is the subject of a comparison. With two, a ratio has no single cause."""

@@ -42,12 +42,12 @@ def engine_ratios(engines: tuple[str, ...], measured: Mapping[str, Measured]) ->
 
 
 def rounds_line(plan: Plan, measured: Mapping[str, Measured]) -> str:
-    seconds = "/".join(dict.fromkeys(f"{variant.load.duration_s:g}s" for variant in plan.variants))
+    length = "/".join(dict.fromkeys(variant.load.length_text for variant in plan.variants))
     if all(each.complete_rounds == plan.rounds for each in measured.values()) and len(measured) == len(plan.variants):
-        rounds = f"{plan.rounds} round{'s' * (plan.rounds != 1)} of {seconds} each"
+        rounds = f"{plan.rounds} round{'s' * (plan.rounds != 1)} of {length} each"
     else:
         done = [f"{each.complete_rounds} of {engine}" for engine, each in measured.items()]
-        rounds = f"complete rounds of {seconds}: {', '.join(done)}"
+        rounds = f"complete rounds of {length}: {', '.join(done)}"
     return f"{rounds}; temporary clusters, taking turns; geometric means"
 
 

@@ -88,7 +88,7 @@ def kill_leader(cluster: Any, client: Any, load: Load, work: KvWork, delay_ms: f
     if work.consistency != "linearizable":  # such reads can succeed without a leader, and would hide the outage
         work = msgspec.structs.replace(work, read_ratio=0.0)
     load = msgspec.structs.replace(
-        load, duration_s=BEFORE_S + AFTER_S, warmup_s=min(load.warmup_s, WARMUP_S), gap_ms=GAP_MS
+        load, duration_s=BEFORE_S + AFTER_S, warmup_s=min(load.warmup_s, WARMUP_S), gap_ms=GAP_MS, requests=None
     )
     outage = asyncio.run(strike_under_load(client, load, work, BEFORE_S, leader.kill))
     if delay_ms:  # a cluster with a delay does not count as healthy, and the node would start without one

@@ -171,7 +171,9 @@ def run_function(client: Any, load: Load, work: FunctionWork, on_progress: OnPro
         load = replace(load, backlog_s=max(load.callers, load.under_way_max) / plain_per_s)
         settings = function_settings(client, load, work)
         if load.warmup_s * plain_per_s > 1:  # a run of its own, or long calls would reach into the measured one
-            asyncio.run(drive("tasks", replace(load, duration_s=load.warmup_s, warmup_s=0), call, settings))
+            asyncio.run(
+                drive("tasks", replace(load, duration_s=load.warmup_s, warmup_s=0, requests=None), call, settings)
+            )
         try:
             result = run_load("tasks", replace(load, warmup_s=0), call, settings, on_progress)
         except Interrupted as interrupt:

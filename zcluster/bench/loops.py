@@ -5,7 +5,7 @@
 
 A run is warm-up, then the measured window. A request belongs to the window if it was sent (open loop: was due)
 within it; the run waits for the last of these, so one that hangs at the end is measured and not dropped (or counted as
-failed, if it hangs for ANSWER_S).
+failed, if it hangs for ANSWER_S). With `Load.requests`, the window ends with the last of that many requests.
 
 Throughput counts the requests that have *ended* in the window, whenever they were sent (`RunState._throughput`).
 
@@ -19,9 +19,9 @@ Does not live here: what is asked for (`workload`).
 from __future__ import annotations
 
 import asyncio
-import math
 import selectors
 import time
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -32,9 +32,11 @@ import msgspec
 from zcluster.bench.recorder import Recorder, Summary
 from zcluster.bench.series import Series, Slice, rate_of
 from zcluster.errors import Error, InvalidInput
+from zcluster.text.formatting import plural
 
 CALLERS_MAX: Final = 100_000
 PROCESSES_MAX: Final = 256
+REQUESTS_MAX: Final = 1_000_000_000
 UNDER_WAY_MAX: Final = 4096
 UNDER_WAY_BYTES_MAX: Final = 32 << 20
 PAUSE_AFTER_ERROR_S: Final = 0.01
@@ -44,6 +46,7 @@ DRAIN_S: Final = 5.0
 """An interrupted run waits this long for requests in flight, so that none is applied after the clean-up."""
 STALL_NS: Final = 500_000_000
 """This much of the window without a success, while requests are due, is a stall."""
+_NEVER_NS: Final = 1 << 62
 _TICK_S: Final = 0.05
 _GRACE_NS: Final = 50_000_000
 """A request that is less late than this is still sent after the end of an open loop."""
@@ -175,6 +178,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     this long; 0 reports none. With `in_processes`, `run_kv` gives each caller a process and a blocking client.
     An open loop has at most `callers` requests under way, or `under_way_max` if that is more.
     The last answers may take `backlog_s` longer than ANSWER_S.
+    `requests` replaces `duration_s`: after the warm-up, all callers together send exactly that many.
     """
 
     callers: int = 16
@@ -185,17 +189,26 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     in_processes: bool = False
     under_way_max: int = 0
     backlog_s: float = 0.0
+    requests: int | None = None
+
+    @property
+    def length_text(self) -> str:
+        return f"{self.duration_s:g}s" if self.requests is None else plural(self.requests, "request")
 
     def limited_to(self, under_way_max: int) -> Load:
         return msgspec.structs.replace(self, under_way_max=min(self.under_way_max, max(1, under_way_max)))
 
     def check(self) -> Load:
+        if self.requests is not None and not (isinstance(self.requests, int) and 1 <= self.requests <= REQUESTS_MAX):
+            raise InvalidInput(f"requests must be a whole number from 1 to {REQUESTS_MAX:,}, not {self.requests!r}")
         if self.in_processes and not 1 <= self.callers <= PROCESSES_MAX:
             raise InvalidInput(f"processes must be from 1 to {PROCESSES_MAX}, not {self.callers}")
         if self.in_processes and self.rate is not None:
             raise InvalidInput("processes run a closed loop, which has no rate; use --rate with --callers")
         if not 1 <= self.callers <= CALLERS_MAX:
             raise InvalidInput(f"callers must be from 1 to {CALLERS_MAX}, not {self.callers}")
+        if self.requests and self.rate is None and self.requests < self.callers:
+            raise InvalidInput(f"{self.callers} callers need at least as many requests, not {self.requests}")
         if self.rate is not None and not 1e-6 <= self.rate <= 10_000_000:
             raise InvalidInput(f"rate must be above 0 and at most 10,000,000 requests per second, not {self.rate}")
         if not 0 < self.duration_s <= 86_400 or not 0 <= self.warmup_s <= 86_400:
@@ -212,15 +225,21 @@ class RunState:
         self.started = time.perf_counter_ns()
         self.begin = self.started + int(load.warmup_s * 1e9)
         self.end = self.begin + int(load.duration_s * 1e9)
-        self.latency = Recorder()
+        self.next_slot = 0
+        self.grace_ns = _NEVER_NS if load.requests else _GRACE_NS
+        self.requests_left = load.requests or 0  # of a closed loop
+        if load.requests and load.rate is not None:
+            self.end = self.slot_time(self.first_slot_from(self.begin) + load.requests)
         self.series = Series(self.begin, self.end)
+        if load.requests and load.rate is None:
+            self.end = _NEVER_NS  # until `count_sent` has seen the last one
+        self.latency = Recorder()
         self.service = Recorder() if load.rate is not None else None
         self.errors: Counter[str] = Counter()
-        self.gap_ns = int(load.gap_ms * 1e6) or 1 << 62
+        self.gap_ns = int(load.gap_ms * 1e6) or _NEVER_NS
         self.gaps: list[tuple[int, int]] = []
         self.last_success = self.started
         self.stall_ns = 0
-        self.next_slot = 0
         self.held_at = 0
         self.under_way: set[asyncio.Task[None]] = set()  # the callers, each with one request
         self.processor_s = time.process_time()
@@ -230,6 +249,20 @@ class RunState:
         self._notable_gap_ns = min(self.gap_ns, STALL_NS)
         self._longest_wait_ns = 0  # of the requests that `latency` does not have
         self._unreported_wait_ns = 0
+
+    def count_sent(self, start: int) -> None:
+        """Count a request of a closed loop toward `Load.requests`. The last one ends the window."""
+        if start >= self.begin:
+            self.requests_left -= 1
+            if not self.requests_left:
+                self.end = start
+
+    def deadline(self) -> float:
+        """Return when the run gives up. One with a number of requests goes on for as long as they succeed."""
+        since = self.end
+        if self.load.requests:
+            since = max(self.last_success, self.begin if self.load.rate is None else self.end)
+        return since + (ANSWER_S + self.load.backlog_s) * 1e9
 
     def waited(self, start: int, now: int) -> None:
         """Note the wait of a request that has no place in the percentiles, unless it has ended in the warm-up."""
@@ -329,6 +362,8 @@ class RunState:
         That misses work which was half done at its end, such as one long task on each worker. So the rate up to the
         last answer is a lower bound. An open loop gets no more than it has offered.
         """
+        if self.load.requests and self.load.rate is None:  # the window may be too short for a rate
+            return result.operations / result.seconds
         in_window = rate_of([each for each in result.slices if each.end_ns <= self.end])
         if self.load.rate is None:
             return max(in_window, result.operations / result.seconds)
@@ -342,8 +377,7 @@ class RunState:
 
     def first_slot_from(self, moment: int) -> int:
         """Return the number of the first request that is not yet sent, and is due at `moment` or later."""
-        assert self.load.rate is not None
-        return max(self.next_slot, math.ceil((moment - self.started) * self.load.rate / 1e9))
+        return bisect_left(range(_NEVER_NS), moment, lo=self.next_slot, key=self.slot_time)
 
     def _count_unsent(self, now: int) -> int:
         """Count the requests that were due but never sent, and record their waits until now as latencies."""
@@ -365,6 +399,8 @@ async def _closed_caller(run: RunState, operation: Operation) -> None:
     answers = run.answers
     immediate = 0
     while (start := now()) < run.end:
+        if run.requests_left:
+            run.count_sent(start)
         try:
             answer = await operation()
         except Error as error:
@@ -406,11 +442,11 @@ async def _send_on_schedule(run: RunState, operation: Operation, requests: async
         run.under_way.remove(request)
         room.set()
 
-    while (due := run.slot_time(run.next_slot)) < run.end and (moment := now()) < max(run.end, due + _GRACE_NS):
+    while (due := run.slot_time(run.next_slot)) < run.end and (moment := now()) < max(run.end, due + run.grace_ns):
         if moment < due - early_ns:
             await asyncio.sleep((due - early_ns - moment) / 1e9)
         elif due < run.begin <= moment:  # the warm-up's backlog could take up the whole run
-            run.next_slot = max(run.next_slot + 1, run.first_slot_from(run.begin))
+            run.next_slot = run.first_slot_from(run.begin)
         elif len(run.under_way) >= limit:
             room.clear()
             await room.wait()
@@ -498,30 +534,29 @@ async def _send_all(run: RunState, operation: Operation, on_progress: OnProgress
     work = asyncio.ensure_future(asyncio.wait(callers, return_when=asyncio.FIRST_EXCEPTION))
     observer.add_done_callback(lambda _: work.cancel())  # the observer ends only if `on_progress` raises
     try:
-        limit = asyncio.timeout((run.end - run.started) / 1e9 + ANSWER_S + run.load.backlog_s)
-        try:
-            async with limit:
-                ended, _ = await work
+        while not work.done() and (left_ns := run.deadline() - time.perf_counter_ns()) >= 1:
+            await asyncio.wait([work], timeout=left_ns / 1e9)
+        if work.done():
+            ended, _ = work.result()
             for each in ended:
                 each.result()
-        except asyncio.CancelledError:
-            await _drain(run)
-            if observer.done() and not observer.cancelled():
-                await observer  # raises what it has raised
-            raise
-        except TimeoutError:
-            if not limit.expired():
-                raise
+        else:
             run.errors["Timeout"] += sum(not each.done() for each in run.under_way)
+    except asyncio.CancelledError:
+        await _drain(run)
+        if observer.done() and not observer.cancelled():
+            await observer  # raises what it has raised
+        raise
     finally:
-        for task in (observer, *callers):
+        for task in (observer, work, *callers):
             task.cancel()
-        await asyncio.gather(observer, *callers, return_exceptions=True)  # each notes how long it has waited
+        await asyncio.gather(observer, work, *callers, return_exceptions=True)  # each notes how long it has waited
 
 
 async def _drain(run: RunState) -> None:
     """Send no more requests, and wait for the answers to those that were sent."""
     run.end = min(run.end, time.perf_counter_ns())
+    run.grace_ns = _GRACE_NS
     deadline = time.perf_counter_ns() + DRAIN_S * 1e9
     while not all(each.done() for each in run.under_way) and (left_ns := deadline - time.perf_counter_ns()) > 0:
         await asyncio.wait(run.under_way, timeout=left_ns / 1e9)
@@ -545,7 +580,9 @@ def run_blocking(
 def _call_all(run: RunState, operation: Callable[[], object], on_progress: OnProgress | None) -> None:
     now = time.perf_counter_ns
     processor_started = False
-    while (start := now()) < run.end:
+    while (start := now()) < run.end and start < run.deadline():
+        if run.requests_left:
+            run.count_sent(start)
         if not processor_started and start >= run.begin:
             processor_started = True
             run.processor_s = time.process_time()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import math
 import os
 import pickle
 import signal
@@ -68,6 +69,11 @@ class _Schedule(NamedTuple):
     begin: int
     end: int
     sends_answers: bool
+    load: Load
+
+    def share(self, number: int) -> float:
+        """Return how many requests a caller may send after the warm-up."""
+        return len(range(number, self.load.requests, self.load.callers)) if self.load.requests else math.inf
 
     def interval_ends(self) -> Iterator[int]:
         for first, last in ((self.started, self.begin), (self.begin, self.end)):
@@ -88,6 +94,7 @@ class _Interval(NamedTuple):
     Attributes:
         longest_wait_ns: of the requests that have failed, or have begun in the warm-up.
         gaps: those of at least STALL_NS that a success has ended.
+        requests_left: of the caller's share. At 0, this is its last interval.
     """
 
     latencies_ns: array[int]
@@ -99,6 +106,7 @@ class _Interval(NamedTuple):
     finished_ns: int
     series: Series
     answers: list[object]
+    requests_left: float
 
 
 class _Failure(NamedTuple):
@@ -122,14 +130,18 @@ def run_processes(
         for pipe in pipes:
             _receive(pipe)
         run = RunState(load, answers)
-        schedule = _Schedule(run.started, run.begin, run.end, answers is not None)
+        schedule = _Schedule(run.started, run.begin, run.end, answers is not None, load)
         for pipe in pipes:
             with suppress(ConnectionError):  # `_receive` reports it
                 pipe.send(schedule)
         totals = _Totals(run)
         with keeping_result(lambda: totals.result(kind, settings)):
             for interval_end in schedule.interval_ends():
-                totals.add([_receive(pipe) for pipe in pipes], interval_end)
+                intervals = {pipe: _receive(pipe) for pipe in pipes}
+                totals.add(intervals, interval_end)
+                pipes = [pipe for pipe in pipes if intervals[pipe].requests_left]
+                if not pipes or interval_end > run.deadline():
+                    break
                 if on_progress is not None and interval_end > run.begin:
                     on_progress(run.progress(interval_end))
                 run.latency.bound(len(run.latency))
@@ -143,12 +155,12 @@ class _Totals:
         self._run = run
         self._processor_s = 0.0
         self._gaps: list[Gap] = []
-        self._latest: list[_Interval] = []
+        self._latest: dict[Connection, _Interval] = {}
 
-    def add(self, intervals: list[_Interval], interval_end: int) -> None:
+    def add(self, intervals: dict[Connection, _Interval], interval_end: int) -> None:
         run = self._run
-        self._latest = intervals
-        for interval in intervals:
+        self._latest |= intervals
+        for interval in intervals.values():
             run.latency.samples.extend(interval.latencies_ns)
             run.errors.update(interval.errors)
             run.series.include(interval.series)
@@ -163,8 +175,8 @@ class _Totals:
 
     def result(self, kind: str, settings: dict[str, Any]) -> Result:
         run = self._run
-        finished_ns = max((interval.finished_ns for interval in self._latest), default=run.begin)
-        open_gaps = [Gap(interval.last_success_ns, finished_ns) for interval in self._latest]
+        finished_ns = max((interval.finished_ns for interval in self._latest.values()), default=run.begin)
+        open_gaps = [Gap(interval.last_success_ns, finished_ns) for interval in self._latest.values()]
         for gap in common_gaps(self._gaps + open_gaps, run.load.callers):
             run.record_gap(*gap)
         result = run.result(kind, settings, finished_ns)
@@ -270,17 +282,21 @@ def _run_caller(caller: Caller, number: int, pipe: Connection) -> None:
         pipe.send("ready")
         schedule: _Schedule = pipe.recv()
         last_success_ns = schedule.started
+        requests_left = schedule.share(number)
         for interval_end in schedule.interval_ends():
-            interval = _call_until(call, interval_end, schedule, last_success_ns)
+            interval = _call_until(call, interval_end, schedule, last_success_ns, requests_left)
             last_success_ns = interval.last_success_ns
+            requests_left = interval.requests_left
             pipe.send(interval)
+            if not requests_left:
+                break
         pipe.poll(None)  # exiting now would take the processor from the last requests of the others
 
 
-def _call_until(call: Call, end_ns: int, schedule: _Schedule, last_success_ns: int) -> _Interval:
-    """Repeat the call until `end_ns`."""
+def _call_until(call: Call, end_ns: int, schedule: _Schedule, last_success_ns: int, requests_left: float) -> _Interval:
+    """Repeat the call until `end_ns`, or until no request is left."""
     begin_ns = schedule.begin
-    series = Series(begin_ns, schedule.end)
+    series = Series(begin_ns, begin_ns + int(schedule.load.duration_s * 1e9))
     answers = []
     now = time.perf_counter_ns
     latencies_ns = array("q")
@@ -288,7 +304,9 @@ def _call_until(call: Call, end_ns: int, schedule: _Schedule, last_success_ns: i
     longest_wait_ns = 0
     gaps = []
     processor_before_s = time.process_time()
-    while (start := now()) < end_ns:
+    while (start := now()) < end_ns and requests_left:
+        if start >= begin_ns:
+            requests_left -= 1
         try:
             answer = call()
         except Error as error:
@@ -310,4 +328,6 @@ def _call_until(call: Call, end_ns: int, schedule: _Schedule, last_success_ns: i
         elif done >= begin_ns:
             longest_wait_ns = max(longest_wait_ns, done - start)
     processor_s = time.process_time() - processor_before_s
-    return _Interval(latencies_ns, errors, longest_wait_ns, gaps, last_success_ns, processor_s, now(), series, answers)
+    return _Interval(
+        latencies_ns, errors, longest_wait_ns, gaps, last_success_ns, processor_s, now(), series, answers, requests_left
+    )

@@ -25,7 +25,7 @@ def fit_keys(work: KvWork, load: Load, free_bytes: int, *, may_use_fewer: bool) 
     """Return the work, if need be with fewer keys and a warning. Raise InvalidInput if it does not fit."""
     keys = work.key_space
     if load.rate is not None and not work.is_filled:
-        keys = min(keys, math.ceil(load.rate * (load.warmup_s + load.duration_s)))
+        keys = min(keys, math.ceil(load.rate * load.warmup_s + (load.requests or load.rate * load.duration_s)))
     key_bytes = KEY_BYTES + quota.KEY_BYTES + work.value_size
     fitting = int(SHARE * free_bytes / key_bytes)
     if keys <= fitting:

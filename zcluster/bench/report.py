@@ -184,6 +184,8 @@ def header(callers: int | str, known: Mapping[str, Any], engine: str = "") -> st
         loop += f", {callers} caller{'s' if callers != 1 else ''}"
     if "processes" in known:
         loop += ", each in its own process"
+    if "requests" in known:
+        loop += f" · {_formatted(known['requests'], ',')} request{'s' * (known['requests'] != 1)}"
     return " · ".join(
         (
             subject(known, engine),
@@ -219,6 +221,8 @@ def table(result: Result) -> str:
         f"throughput {rate_text(result.throughput_per_s)}/s · errors {result.errors:,}"
         f" · load generator CPU {result.generator_cpu:.0%}"
     )
+    if "requests" in result.settings:
+        lines.append(f"completed  {plural(result.operations, 'request')} in {result.seconds:,.3f} s")
     if rate := result.settings.get("rate"):
         offered = result.operations + result.errors + result.unsent
         lines.append(f"offered    {rate:,.10g}/s · completed {result.operations:,} of {offered:,} requests")

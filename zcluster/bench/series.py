@@ -9,6 +9,8 @@ from typing import Final
 import msgspec
 
 SLICES: Final = 200
+SLICES_MAX: Final = 2000
+"""A run may last far longer than was foreseen. Then adjacent slices are merged."""
 SLICE_NS_MIN: Final = 20_000_000
 
 
@@ -71,10 +73,12 @@ class Series:
 
     def until(self, end_ns: int) -> tuple[Slice, ...]:
         """Return every slice, empty ones too. The last takes in the remainder, which alone would be too short."""
-        count = max(1, (end_ns - self._begin_ns) // self._width_ns)
-        begins = (self._begin_ns + index * self._width_ns for index in range(count))
-        slices = tuple(Slice(begin, begin + self._width_ns) for begin in begins)
+        merged = max(0, end_ns - self._begin_ns) // (self._width_ns * SLICES_MAX) + 1
+        width_ns = merged * self._width_ns
+        count = max(1, (end_ns - self._begin_ns) // width_ns)
+        begins = (self._begin_ns + index * width_ns for index in range(count))
+        slices = tuple(Slice(begin, begin + width_ns) for begin in begins)
         slices[-1].end_ns = max(end_ns, self._begin_ns + 1)
         for index, part in self._slices.items():
-            slices[min(index, count - 1)].include(part)
+            slices[min(index // merged, count - 1)].include(part)
         return slices

@@ -225,6 +225,7 @@ def run_settings(client: Any, load: Load, **work: Any) -> dict[str, Any]:
     return (
         {name: known[name] for name in names if name in known}
         | {"rate": load.rate, "duration_s": load.duration_s, "warmup_s": load.warmup_s}
+        | ({"duration_s": None, "requests": load.requests} if load.requests else {})
         | ({"under_way_max": max(load.callers, load.under_way_max)} if load.under_way_max else {})
         | work
         | conditions()

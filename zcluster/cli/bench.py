@@ -52,6 +52,7 @@ load_options = together(
     click.option(
         "--duration", type=DURATION, metavar="TIME", help="How long to measure (default 10s; 2s with --vary)."
     ),
+    click.option("--requests", type=int, metavar="N", help="Instead of --duration: measure N requests in total."),
     click.option("--warmup", type=DURATION, metavar="TIME", help="Unmeasured start (default 1s; 500ms with --vary)."),
     click.option(
         "--slo",

@@ -38,7 +38,7 @@ from zcluster.system.setting_changes import check_preferred
 SETTINGS: Final = Settings.__struct_fields__
 LOAD_OPTIONS: Final = (
     *("callers", "processes", "rate", "duration", "warmup", "read_ratio", "value_size", "keys", "distribution"),
-    *("consistency", "batch", "function", "arg"),
+    *("requests", "consistency", "batch", "function", "arg"),
 )
 VARIANTS_MAX: Final = 32
 VARIED_LOAD: Final = Load(duration_s=2.0, warmup_s=0.5)
@@ -183,12 +183,16 @@ def _checked_settings(kind: str, values: Options) -> Settings:
 def load_and_work(kind: str, options: Options) -> tuple[Load, Work]:
     if "processes" in options and "callers" in options:
         raise click.UsageError("each of --processes has one caller; use either --processes or --callers")
+    if "requests" in options and "duration" in options:
+        raise click.UsageError("--requests and --duration both set the length of a run; use only one of them")
     work = _work(kind, options)
     usual = VARIED_LOAD if "vary" in options else Load()
+    usual_callers = min(usual.callers, options.get("requests", usual.callers))
     load = Load(
-        callers=options.get("processes", options.get("callers", usual.callers)),
+        callers=options.get("processes", options.get("callers", usual_callers)),
         rate=options.get("rate"),
         duration_s=options.get("duration", usual.duration_s),
+        requests=options.get("requests"),
         warmup_s=options.get("warmup", usual.warmup_s),
         in_processes="processes" in options,
         under_way_max=UNDER_WAY_MAX if "rate" in options and "callers" not in options else 0,

@@ -99,7 +99,7 @@ def _policies_header(variant: Variant) -> str:
     if load.rate is not None:
         loop += f" at {load.rate:,.10g}/s"
     workers = variant.settings.workers * variant.settings.nodes
-    return f"mixed tasks ({balancing.MIX_TEXT}) · {workers} workers · {loop} · {load.duration_s:g}s per policy"
+    return f"mixed tasks ({balancing.MIX_TEXT}) · {workers} workers · {loop} · {load.length_text} per policy"
 
 
 def examine_running(app: App, client: Client, options: Options, load: Load, work: Work) -> tuple[Work, list[str]]:
@@ -152,11 +152,14 @@ class Teller:
         self._planned_s = plan.rounds * sum(map(self._expected_s, plan.variants))
         self._begun_s = 0.0  # of the planned time
         self._pace = 1.0
+        self._runs_left = plan.rounds * len(plan.variants)
 
     def _expected_s(self, variant: Variant) -> float:
         return variant.load.warmup_s + variant.load.duration_s + START_S + KILL_S * self._plan.kills
 
     def _time_left(self) -> str:
+        if self._plan.variants[0].load.requests:  # their time is not known
+            return f"{plural(self._runs_left, 'run')} left"
         left_s = max(0, round(self._began + self._pace * self._planned_s - time.monotonic()))
         return f"{left_s // 60}:{left_s % 60:02} left"
 
@@ -174,6 +177,7 @@ class Teller:
         self._app.transient(f"   {self._title} · {self._time_left()} · {progress_line(progress)}")
 
     def measured(self, result: Result) -> None:
+        self._runs_left -= 1
         latency = result.latency
         figures = f"{rate_text(result.throughput_per_s):>9}/s  p50 {ms_text(latency.p50)}  p99 {ms_text(latency.p99)}"
         figures += f"  max {ms_text(latency.max)} ms"

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 CURVES_MAX: Final = 6
+STEP_S: Final = 2.0
 CALLERS: Final = "1, 2, 4, …"
 
 
@@ -56,9 +57,8 @@ def _setting(*flags: str, kind: click.ParamType[Any] = click.STRING, metavar: st
 @verb("sweep")
 @click.argument("what", type=click.Choice(["kv", "tasks"]), default="kv", metavar="[kv|tasks]")
 @click.option("--callers-max", type=int, default=4096, metavar="N", help="Maximum number of callers (default 4096).")
-@click.option(
-    "--duration", type=DURATION, default=2.0, metavar="TIME", help="How long to measure each step (default 2s)."
-)
+@click.option("--duration", type=DURATION, metavar="TIME", help="How long to measure each step (default 2s).")
+@click.option("--requests", type=int, metavar="N", help="Instead of --duration: N requests a step, at most N callers.")
 @click.option(
     "--warmup",
     type=DURATION,
@@ -103,6 +103,10 @@ def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
     from zcluster.errors import Error
 
     options = given_options(given) | {"callers": given["callers_max"]}
+    if "requests" in options:
+        options["callers"] = min(options["callers"], options["requests"])
+    else:
+        options.setdefault("duration", STEP_S)
     variants = _variants(app, what, options)
     curves: list[Curve] = []
     cut_short: BaseException | None = None

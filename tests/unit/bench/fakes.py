@@ -98,7 +98,7 @@ def as_processes(clock: Clock, load: Load, calls: list[processes.Call], answers:
     """Do `run_processes` without processes: the callers run one after the other, each from the same time."""
     caller = processes.Caller(lambda number: nullcontext(calls[number]))
 
-    def pipe_to(number: int) -> SimpleNamespace:
+    def pipe_to(number: int) -> Mock:
         messages = ["ready"]
 
         def start(schedule: Any) -> None:
@@ -106,7 +106,7 @@ def as_processes(clock: Clock, load: Load, calls: list[processes.Call], answers:
             processes._run_caller(caller, number, Mock(send=messages.append, recv=lambda: schedule))
             assert messages.pop(0) == "ready"
 
-        return SimpleNamespace(send=start, poll=lambda _: True, recv=lambda: messages.pop(0))
+        return Mock(send=start, poll=lambda _: True, recv=lambda: messages.pop(0))
 
     with patch.object(processes, "_launched", return_value=nullcontext(list(map(pipe_to, range(len(calls)))))):
         return processes.run_processes("kv", load, caller, {}, answers=answers)

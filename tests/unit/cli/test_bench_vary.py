@@ -201,6 +201,14 @@ def test_each_round_has_its_own_cluster_and_kills(run: Run, world: World) -> Non
         ("tasks --vary arg=1,2", "needs --function"),
         ("tasks --vary delay=0,5ms --function os:getpid", "--vary nodes=3"),
         ("streams --vary batch=1,0", "batch must be"),
+        ("kv --engine both --requests 0", "requests must be"),
+        ("kv --engine both --requests -5", "requests must be"),
+        ("kv --engine both --requests 1.5", "not a whole number"),
+        ("kv --vary requests=10,10000000000", "requests must be"),
+        ("sweep --engine raft --requests 10 --duration 1", "only one of them"),
+        ("sweep --engine raft --requests 0", "requests must be"),
+        ("kv --vary duration=1,2 --requests 10", "only one of them"),
+        ("kv --vary callers=1,11 --requests 10", "11 callers need at least as many requests"),
     ],
 )
 def test_mistakes_are_refused_before_a_cluster_starts(run: Run, world: World, words: str, said: str) -> None:
@@ -213,6 +221,49 @@ def test_mistakes_are_refused_before_a_cluster_starts(run: Run, world: World, wo
 def test_open_loop_has_as_many_under_way_as_needed(run: Run, world: World, words: str, under_way: int) -> None:
     bench(run, f"kv --engine raft --rate 1990 --duration 0.1 --warmup 0 {words}")
     assert world.clusters[0].client.aio.kv.outstanding_max == under_way
+
+
+@pytest.mark.parametrize(
+    ("words", "sent"),
+    [
+        ("kv --engine both --rounds 2 --requests 37", [37] * 4),
+        ("kv --vary requests=1,200 --rounds 1", [1, 200]),
+        ("kv --vary rate=30,9000 --callers 2 --rounds 1 --requests 37", [37, 37]),
+        ("streams --vary batch=1,5 --rounds 1 --requests 37", [37, 37]),
+        ("tasks --balance random,auto --requests 37", [37, 37]),
+    ],
+)
+def test_each_run_has_the_number_of_requests(run: Run, world: World, words: str, sent: list[int]) -> None:
+    found, text = bench(run, f"{words} --warmup 0")
+    assert [len(each.client.aio.kv.puts) + each.client.aio.submitted for each in world.clusters] == sent
+    assert sum(column(found, "operations")) == sum(sent)
+    assert (found["settings"]["requests"], found["settings"]["duration_s"]) == (sent[0], None)
+    assert f"{sent[-1]} requests" in text and "0 runs left" in text
+
+
+def test_each_step_of_a_sweep_has_the_number_of_requests(run: Run, world: World) -> None:
+    found, _ = bench(run, "sweep --engine raft --requests 8 --warmup 0")
+    assert [(step["callers"], step["operations"]) for step in found["steps"]] == [(1, 8), (2, 8), (4, 8), (8, 8)]
+    assert len(world.clusters[0].client.aio.kv.puts) == 32
+
+
+def test_failover_keeps_its_own_length(run: Run, world: World) -> None:
+    found, text = bench(run, "kv --engine raft --requests 5 --callers 1 --warmup 0 --failover 1")
+    assert (found["operations"], len(world.clusters[0].client.aio.kv.puts)) == (5, 5 + 50)
+    assert "completed  5 requests in 0.150 s" in text and "coarse; raise --requests" in text
+
+
+def test_warm_up_of_a_function_keeps_its_own_length(run: Run, world: World, work: ModuleType) -> None:
+    work.nap = lambda: world.clock.sleep(0.01)
+    found, _ = bench(run, "tasks --function work:nap --vary workers=1 --rounds 1 --callers 1 --requests 7")
+    assert (found["operations"], world.clusters[0].client.aio.submitted) == (7, 25 + 7)
+
+
+def test_saved_runs_of_any_length_compare(run: Run) -> None:
+    bench(run, f"kv --engine raft {BRIEFLY}")
+    Path("out.json").rename("a.json")
+    bench(run, "kv --engine raft --callers 1 --requests 20")
+    assert run("bench", "compare", "a.json", "out.json", "--tolerance", "10%").exit_code == 0
 
 
 def test_open_loop_that_keeps_up_blames_nobody(run: Run) -> None:
