@@ -41,14 +41,16 @@ def actors(ctx: click.Context, app: App, ended: bool) -> None:
     for record in control.list_dormant(cluster.spec):
         app.say(escape(f"warning: {control.explain_dormant(cluster.spec, record)}"))
     if not described:
-        app.show('No actors. A program creates one with: client.options(name="model").actor(Model)')
+        app.explain('No actors. A program creates one with: client.options(name="model").actor(Model)')
         return
     notes = [
         escape(f"{_label(actor)}: {shorten(actor.cause, CAUSE_CHARACTERS_MAX)}") for actor in described if actor.cause
     ]
     if cluster.spec.settings.workers == 0 and any(actor.state != "dead" for actor in described):
         notes.append(f"Actors need a worker, and the cluster has none; add some: {app.command} scale --workers 1")
-    app.show("\n".join([*plain_table(HEADER, [_row(actor) for actor in described]), *([""] if notes else []), *notes]))
+    app.explain(
+        "\n".join([*plain_table(HEADER, [_row(actor) for actor in described]), *([""] if notes else []), *notes])
+    )
 
 
 def _label(actor: ActorStatus) -> str:

@@ -29,7 +29,7 @@ def apps(app: App) -> None:
     described = describe_apps(cluster)
     app.emit({"cluster": cluster.name, "apps": plain(described)})
     sections = ("\n".join(map(escape, _lines(one, app.command))) for one in described)
-    app.show("\n\n".join(sections) or f"Nothing is deployed. To deploy a module: {app.command} deploy MODULE")
+    app.explain("\n\n".join(sections) or f"Nothing is deployed. To deploy a module: {app.command} deploy MODULE")
 
 
 def _lines(deployed: AppInfo, command: str) -> Iterator[str]:

@@ -78,7 +78,7 @@ def _take_base(app: App) -> None:
 
     base = take_base(app.cluster(), progress=progress_lines(app))
     app.emit({"archive": base.target, "history": base.history, "index": base.entry})
-    app.show(escape(f"Stored a base at entry {base.entry:,} in {base.target}."))
+    app.explain(escape(f"Stored a base at entry {base.entry:,} in {base.target}."))
 
 
 def _report_damage(app: App, writers: list[Writer], history: History, problem: str) -> None:
@@ -151,7 +151,7 @@ def _describe(app: App, target: Target, replays: bool) -> None:
     if problems:
         raise DamagedBackup("\n".join(problems))
     if verified:
-        app.show("Verified: each of these times can be restored.")
+        app.explain("Verified: each of these times can be restored.")
     else:
         app.say("The logs were not read; --verify replays them.")
 
@@ -160,7 +160,7 @@ def _show(app: App, history: History) -> None:
     from zcluster.archive.history import time_text
 
     objects = f"{plural(len(history.head.bases), 'base')}, {plural(len(history.logs), 'log')}"
-    app.show(escape(f"{history.title}: {objects}"))
+    app.explain(escape(f"{history.title}: {objects}"))
     chain = None
     for span in history.ranges():
         if chain is not None:
@@ -168,7 +168,7 @@ def _show(app: App, history: History) -> None:
         app.show(f"  {span}")
         chain = span.chain
     for loss in history.head.losses:
-        app.show(escape(f"  a known loss, found at {time_text(loss.found_ms)}: {loss.reason}"))
+        app.explain(escape(f"  a known loss, found at {time_text(loss.found_ms)}: {loss.reason}"))
     if unusable := history.without_base():
         app.warn(unusable)
 

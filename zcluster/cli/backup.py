@@ -84,7 +84,7 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
         manifest = check_backup(backup_source(file), partial(show_copying, app))
         app.clear_transient()
         app.emit(manifest_fields(file, manifest))
-        app.show(f"{'the backup' if file == STDIO else file} is intact: {manifest_text(manifest)}")
+        app.explain(f"{'the backup' if file == STDIO else file} is intact: {manifest_text(manifest)}")
         return
     target = _target(app, file)
     began = time.monotonic()
@@ -94,9 +94,9 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
     app.emit({**manifest_fields(file, manifest), "seconds": round(seconds, 3)})
     saved = f"{manifest_text(manifest)}, from {manifest.node} in {seconds:.1f}s"
     if app.output_taken:
-        app.show(f"backed up: {saved}")
+        app.explain(f"backed up: {saved}")
         return
-    app.show(f"{file}: {saved}")
+    app.explain(f"{file}: {saved}")
     app.say(f"restore: {app.program} -c NEW_NAME restore {shlex.quote(file)}")
 
 

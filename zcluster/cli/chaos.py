@@ -114,7 +114,7 @@ def chaos(
     )
     if dry_run:
         for fault in planned.schedule:
-            app.show(f"{fault.number:4d} {fault.at_s:8.1f}s  {fault} for {seconds_text(fault.lasts_s)}")
+            app.explain(f"{fault.number:4d} {fault.at_s:8.1f}s  {fault} for {seconds_text(fault.lasts_s)}")
         app.emit({"cluster": cluster.name, "seed": seed, "schedule": [_fault_fields(f) for f in planned.schedule]})
         return
     app.say(
@@ -131,8 +131,9 @@ def chaos(
             app.show_bytes(Path(passing.name).read_bytes())
             outcome.history = None
     app.emit({"cluster": cluster.name, **outcome_fields(outcome)})
+    show = app.explain if outcome.verdict.window is None else app.show  # a window is a diagram
     for line in outcome_lines(outcome):
-        app.show(line)
+        show(line)
     ctx.exit(app.outcome)
 
 

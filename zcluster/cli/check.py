@@ -64,8 +64,9 @@ def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Pat
         fields["drawing"] = str(draw)
     app.outcome = VERDICT_CODES[verdict.result]
     app.emit(fields)
+    show = app.explain if verdict.window is None else app.show  # a window is a diagram
     for line in verdict_lines(verdict):
-        app.show(line)
+        show(line)
     if draw is not None:
         app.say(f"\ndrawn in {draw}" if verdict.window is not None else "nothing to draw")
     ctx.exit(app.outcome)

@@ -304,7 +304,7 @@ def _kill_job(app: App, client: Client, story: Story) -> None:
 def _summary(app: App, story: Story) -> None:
     total = story.keys_written + story.acknowledged
     if not story.lost and story.job_survived:
-        app.show(
+        app.explain(
             f"\nSurvived: all {total:,} acknowledged writes, {story.acknowledged:,} of them made around the crash,"
             " and the job.\n"
             f"Without service: {story.without_service_ms:.0f} ms.  The whole demo: {story.seconds:.1f}s.\n"

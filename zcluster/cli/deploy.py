@@ -327,7 +327,7 @@ def _run_in_foreground(
                 if isinstance(error, InvalidInput):
                     raise InvalidInput(text) from error.__cause__
                 raise error from error.__cause__
-            app.say(f"{escape_lines(text)}\nWaiting for a source file to change")
+            app.say(f"{escape_lines(text)}\nWaiting for a source file to change", verbatim=True)
             reloader.add_error(error)
             reloader.restart(reloader.wait())
         for warning in warnings:

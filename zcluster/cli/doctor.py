@@ -395,5 +395,5 @@ def doctor(ctx: click.Context, app: App) -> None:
     app.emit({"ok": not failed, "checks": fields})
     for finding in findings:
         mark, color = _MARKS[finding.verdict]
-        app.show(" " + styled(mark, color) + f" {finding.name:<10} {finding.text}")
+        app.explain(" " + styled(mark, color) + f" {finding.name:<10} {finding.text}")
     ctx.exit(app.outcome)

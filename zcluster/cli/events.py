@@ -70,7 +70,7 @@ def _show_event(app: App, found: list[Event], teller: Teller) -> None:
     from zcluster.events import encode
 
     for event in found:
-        click.echo(encode(event).decode().rstrip("\n") if app.json else teller.line(event))
+        click.echo(encode(event).decode().rstrip("\n") if app.json else app.fit(teller.line(event), sys.stdout))
     sys.stdout.flush()
 
 

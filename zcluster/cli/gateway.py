@@ -105,7 +105,7 @@ def list_tokens(app: App) -> None:
     if rows:
         app.show("\n".join(plain_table(("NAME", "READ", "WRITE"), rows)))
     else:
-        app.show(f"No tokens. To create one: {app.program} tokens add NAME --write kv/PREFIX")
+        app.explain(f"No tokens. To create one: {app.program} tokens add NAME --write kv/PREFIX")
 
 
 @tokens.command("remove")

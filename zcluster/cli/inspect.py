@@ -63,8 +63,9 @@ def inspect(app: App, node: str, count: int) -> None:
     app.emit({"cluster": cluster.name, **plain(inspection), "events": events, "lines": plain(lines)})
     if not app.json:
         shown = [*describe(inspection), *_event_lines(inspection.engine, events)]
-        shown += _with_label("Logs", [f"{line.process} | {line.text}" for line in lines])
-        app.show("\n".join(escape(line, keep="\t") for line in shown))
+        app.explain("\n".join(escape(line, keep="\t") for line in shown))
+        for logged in _with_label("Logs", [f"{line.process} | {line.text}" for line in lines]):
+            app.show(escape(logged, keep="\t"))
 
 
 def show_reading(app: App, done: int, size: int) -> None:

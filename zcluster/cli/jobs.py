@@ -102,7 +102,7 @@ def jobs(ctx: click.Context, app: App) -> None:
         [escape(line) for line in job_lines(status) + advice],
     ]
     nothing = f"No jobs. Mark functions with @zcluster.job, then: {app.command} deploy MODULE"
-    app.show("\n\n".join("\n".join(lines) for lines in sections if lines) or nothing)
+    app.explain("\n\n".join("\n".join(lines) for lines in sections if lines) or nothing)
 
 
 def _show_queues(app: App) -> None:
@@ -112,7 +112,7 @@ def _show_queues(app: App) -> None:
     problems = [problem for queue in queues for problem in queue.problems]
     app.emit(plain({"cluster": app.shown_name, "queues": queues, "problems": problems}))
     sections = [_queue_table(queues), _schedule_table(queues), [escape(f"Jobs: {problem}") for problem in problems]]
-    app.show("\n\n".join("\n".join(lines) for lines in sections if lines) or "No jobs")
+    app.explain("\n\n".join("\n".join(lines) for lines in sections if lines) or "No jobs")
 
 
 def _queue_table(queues: Sequence[QueueInfo]) -> list[str]:
@@ -346,9 +346,9 @@ def enqueue(
         with warnings.catch_warnings(record=True, action="always", category=IdTaken) as caught:
             job = client.jobs.options(**chosen).enqueue(function, *args, **kwargs)
         if any(warning.category is IdTaken for warning in caught):
-            app.tell(
+            app.warn(
                 escape(
-                    f"warning: nothing was enqueued, because a cancelled or failed job has the id {job.id}. "
+                    f"nothing was enqueued, because a cancelled or failed job has the id {job.id}. "
                     f"Use --unique for --id, or run that job again: {app.command} jobs retry {shlex.quote(job.id)}"
                 )
             )
@@ -514,7 +514,7 @@ def _change_each(app: App, chosen: Iterable[Job[Any]], change: Callable[[Job[Any
     for job in chosen:
         if change(job):
             changed.append(job.id)
-            app.show(escape(f"{done.capitalize()} {job.id}{_undoing_note(job) if done == 'cancelled' else ''}"))
+            app.explain(escape(f"{done.capitalize()} {job.id}{_undoing_note(job) if done == 'cancelled' else ''}"))
             continue
         info = job.info()
         state = info.state

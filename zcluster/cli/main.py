@@ -308,6 +308,7 @@ class Root(_Suggesting):
     ) -> Any:
         """Run one call and exit with its code (return it if not `standalone_mode`). Never a traceback but with -v."""
         app = extra.pop("obj", None) or App()
+        app.verbs = VERBS
         arguments = app.arguments = list(sys.argv[1:] if args is None else args)
         code = _close_streams(self._run(app, arguments, extra))
         if standalone_mode:
@@ -389,7 +390,7 @@ def report_error(app: App, error: BaseException) -> int:
     if text:
         app.error(text)
     if advice:
-        app.tell(f"{advice}\n")
+        app.tell(app.fit(f"{advice}\n", sys.stderr))
     return code
 
 

@@ -156,7 +156,7 @@ def mapreduce(
 
     def show_stderr(task: str, text: str) -> None:
         app.transient("")  # erases the progress bar, which is drawn again below
-        app.say("\n".join(f"{task}: {line}" for line in text.split("\n")))
+        app.say("\n".join(f"{task}: {line}" for line in text.split("\n")), verbatim=True)
 
     with on_termination(), _connect(app) as client:
         app.clear_transient()
@@ -194,7 +194,7 @@ def _report(app: App, summary: Summary, seconds: float) -> None:
     for role, count in summary.stopped_early.items():
         app.say(f"warning: in {plural(count, 'task')}, the {role} exited before it had read all its input")
     parts = plural(summary.partitions or summary.map_tasks, "part file")
-    app.show(f"Wrote {plural(summary.output_records, 'line')} in {parts} to {escape(str(summary.output))}")
+    app.explain(f"Wrote {plural(summary.output_records, 'line')} in {parts} to {escape(str(summary.output))}")
     if counters:
         rows = [[group, name, f"{amount:,}"] for group, named in counters.items() for name, amount in named.items()]
         app.show("\n".join(plain_table(["GROUP", "COUNTER", "VALUE"], rows)))

@@ -71,7 +71,7 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
             details = f": {' '.join(lines[1:])}" if app.json else "; nothing was changed."
             effect = "replaces the cluster" if recover.is_lossless(findings, node) else "may lose acknowledged writes"
             raise InvalidInput(f"this {effect}{details} To confirm, add --yes")
-        click.confirm(f"Create a new cluster from {node} alone?", abort=True, err=True)
+        app.confirm(f"Create a new cluster from {node} alone?")
     began = time.monotonic()
     recovered, report, kept = recover.force_new(cluster, node, wait_s, StepReporter(app), partial(show_copying, app))
     commands = redeploy.commands(recovered.directory, app.command)

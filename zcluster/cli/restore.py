@@ -150,7 +150,7 @@ def _restore_whole(app: App, file: str, source: Path | BinaryIO | Moment, given:
     commands = redeploy.commands(cluster.directory, app.command)
     fields = notes.fields(file, source, manifest)
     if isinstance(source, Moment):
-        app.show(f"Restored the state after entry {manifest.index}, written at {fields['restored']['time']}")
+        app.explain(f"Restored the state after entry {manifest.index}, written at {fields['restored']['time']}")
     app.emit({**report, **fields, "revived_tokens": notes.revived_tokens, "deploy_commands": commands})
     show_ending(app, cluster, report, time.monotonic() - began)
     show_inactive_deployments(app, cluster.directory)
@@ -257,4 +257,4 @@ def show_inactive_deployments(app: App, directory: Path) -> None:
     from zcluster.admin import redeploy
 
     for line in redeploy.advice(directory, app.command):
-        app.show(escape(line))
+        app.explain(escape(line))

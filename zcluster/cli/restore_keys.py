@@ -44,7 +44,7 @@ def restore_keys(
     with app.connect() as client:
         restore = KeyRestore(client.kv, cluster.spec.settings.transaction_ops_max, timeout, progress_lines(app))
         differences = restore.compare(saved, max(0.0, time.time() - manifest.created_ms / 1000), only_missing)
-        app.show(escape(f"From {state}:"))
+        app.explain(escape(f"From {state}:"))
         _show_differences(app, saved, differences)
         if differences.writes:
             _ask(app, cluster.name, differences)
@@ -118,7 +118,7 @@ def _show_differences(app: App, saved: SavedKeys, differences: Differences) -> N
     _show_keys(app, "Created later, and kept", differences.newer)
     _show_keys(app, "Held by a lease, and not restored", saved.leased)
     if saved.internal:
-        app.show(f"Below {RESERVED}, and not restored: {plural(saved.internal, 'key')}")
+        app.explain(f"Below {RESERVED}, and not restored: {plural(saved.internal, 'key')}")
 
 
 def _show_keys(app: App, heading: str, keys: Sequence[str], ttls: Mapping[str, float] | None = None) -> None:

@@ -30,9 +30,9 @@ def move(app: App, file: str, streams: str | None, timeout: float) -> None:
         raise
     fields = _fields(file, restored, began)
     app.emit(fields)
-    app.show(f"Restored and verified {_amounts(restored)} ({fields['seconds']:.1f}s). What changes:")
+    app.explain(f"Restored and verified {_amounts(restored)} ({fields['seconds']:.1f}s). What changes:")
     for change in restored.changes:
-        app.show(f"  * {change}")
+        app.explain(f"  * {change}")
     up = ["up", "--kv", hide_secrets(app.name)]
     if streams is not None:
         up += ["--streams", hide_secrets(streams)]
@@ -50,15 +50,15 @@ def check_move(app: App, file: str, streams: str | None, timeout: float) -> None
     outcome, refusals = moving.check(backup_source(file), app.name, streams=streams, timeout=timeout, progress=progress)
     reasons = [app.without_secrets(str(refusal)) for refusal in refusals]
     app.emit({**_fields(file, outcome, began), "refusals": reasons})
-    app.show(f"Nothing was changed. The backup has {_amounts(outcome)}. After the move:")
+    app.explain(f"Nothing was changed. The backup has {_amounts(outcome)}. After the move:")
     for change in outcome.changes:
-        app.show(f"  * {change}")
+        app.explain(f"  * {change}")
     if not refusals:
-        app.show("The check found nothing that the restore would refuse.")
+        app.explain("The check found nothing that the restore would refuse.")
         return
-    app.show("The restore would be refused:")
+    app.explain("The restore would be refused:")
     for reason in reasons:
-        app.show(f"  * {reason}")
+        app.explain(f"  * {reason}")
     raise click.exceptions.Exit(refusals[0].exit_code)
 
 

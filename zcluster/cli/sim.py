@@ -163,18 +163,18 @@ def _figures(report: Report) -> str:
 
 def _show_outcome(app: App, report: Report) -> None:
     wall = max(report.wall_seconds, 1e-9)
-    app.show(
+    app.explain(
         f"{report.seeds:,} seeds · {report.events:,} events · {report.elections:,} elections · {report.changes:,} "
         f"membership changes · {report.restores:,} restores · {report.operations:,} operations · "
         f"{report.cached_hits:,} cached hits · "
         f"{seconds_text(report.simulated_seconds)} simulated in {seconds_text(wall)}"
     )
-    app.show(
+    app.explain(
         f"{report.events / wall:,.0f} events/s · {report.simulated_seconds / wall:,.0f} s simulated/s · "
         f"trace {report.trace_hash}"
     )
     for found in report.violations:
-        app.show(styled("✗", "red", bold=True) + f" seed {found.seed}: {found.property}: {found.detail}")
+        app.explain(styled("✗", "red", bold=True) + f" seed {found.seed}: {found.property}: {found.detail}")
     if not report.violations:
         app.show(styled("✓", "green") + " no violation")
 
@@ -204,7 +204,7 @@ def _explain(app: App, case: Case, found: FailedSeed, faults: str) -> dict[str, 
 
 
 def _show_trace(app: App, outcome: Outcome, command: str) -> None:
-    app.show(f"\nThe shortest failing run found, seed {outcome.seed}: {outcome.property}: {outcome.detail}")
+    app.explain(f"\nThe shortest failing run found, seed {outcome.seed}: {outcome.property}: {outcome.detail}")
     app.show(f"Faults ({len(outcome.schedule)}):")
     for fault in outcome.schedule:
         app.show(f"  {fault}")

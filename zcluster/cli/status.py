@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zcluster.base.problems import NAMED_WORKERS_MAX, PROBLEMS, Problem, text
-from zcluster.cli.main import verb
-from zcluster.cli.shared.app import App, pass_app, pause
+from zcluster.cli.main import VERBS, verb
+from zcluster.cli.shared.app import App, pass_app, pause, styled
 from zcluster.cli.shared.arguments import DURATION
 from zcluster.cli.shared.environments import warn_of_deleted_environment, warn_of_temporary_environment
 from zcluster.platform.clock import monotonic
@@ -42,6 +42,7 @@ from zcluster.text.formatting import (
     size_text,
     width,
 )
+from zcluster.text.wrapping import wrap
 
 if TYPE_CHECKING:
     from rich.console import Console, Group
@@ -93,7 +94,7 @@ def status(
     if not app.json:
         if sys.stdout.isatty() or app.color:
             console = make_console(app)
-            console.print(colored(current, console.width, app.command))
+            console.print(colored(current, console.width, app.command), soft_wrap=True)
         else:
             app.show(status_text(current, app.command))
     ctx.exit(app.outcome)
@@ -556,9 +557,11 @@ def colored(status: Status, columns: int, command: str = "zcluster") -> Group:
 
     cluster, state, rest = headline(status)
     color = _COLORS[status.state]
-    parts: list[Any] = [Text.assemble((escape(cluster), "bold"), "   ", (state, f"bold {color}"), " ", rest)]
+    title = styled(cluster, bold=True) + "   " + styled(state, color, bold=True) + f" {rest}"
+    parts: list[Any] = [Text.from_ansi(wrap(title, columns, VERBS))]
     if problems := problem_lines(status):
-        parts += [Text(problems[0], style="bold red"), *map(labelled, problems[1:])]
+        parts += [Text(wrap(problems[0], columns, VERBS), style="bold red")]
+        parts += [labelled(line, columns) for line in problems[1:]]
     rows = table_rows(status)
     if rows:
         table = Table(box=None, show_edge=False, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
@@ -569,14 +572,13 @@ def colored(status: Status, columns: int, command: str = "zcluster") -> Group:
             style = _ROLE_COLORS.get(node.role, "") if node.state == "up" else "red"
             table.add_row(*[Text(cells[i], style=style if HEADER[i] == "ROLE" else "") for i in chosen])
         parts.append(table)
-    return Group(*parts, *map(labelled, footer(status, command)))
+    return Group(*parts, *(labelled(line, columns) for line in footer(status, command)))
 
 
-def labelled(line: str) -> Text:
-    """Show the label of a line such as `Label: text` in bold. A line without a label stays plain."""
+def labelled(line: str, columns: int) -> Text:
+    """Wrap a line, and show the label of one such as `Label: text` in bold. A line without a label stays plain."""
     from rich.text import Text
 
-    label, colon, text = escape(line).partition(": ")
-    if label.isalpha():
-        return Text.assemble((label + colon, "bold"), text)
-    return Text(escape(line))
+    text = Text(wrap(escape(line), columns, VERBS))
+    text.highlight_regex(r"^[^\W\d_]+:\s", "bold")
+    return text

@@ -114,7 +114,7 @@ def streams(ctx: click.Context, app: App) -> None:
         described = overview.streams(client, timeout=10)
     app.emit({"streams": plain(described)})
     if not described:
-        app.show(f"No streams. The first append creates one: {app.command} streams append STREAM VALUE")
+        app.explain(f"No streams. The first append creates one: {app.command} streams append STREAM VALUE")
         return
     groups = [group for stream in described for group in stream.groups]
     sections = [
@@ -124,7 +124,7 @@ def streams(ctx: click.Context, app: App) -> None:
         else [],
         [escape(line) for group in groups for line in _group_problems(group, app.command)],
     ]
-    app.show("\n\n".join("\n".join(lines) for lines in sections if lines))
+    app.explain("\n\n".join("\n".join(lines) for lines in sections if lines))
 
 
 streams.add_command(group_trends)
@@ -215,7 +215,7 @@ def append(
             progress = appender.progress_text()
             if progress:
                 app.clear_transient()
-                app.tell(progress)
+                app.tell(app.fit(progress, sys.stderr))
             raise
     app.emit({"stream": name, "count": appender.count, "first": appender.first, "last": appender.last})
     message = f"appended {plural(appender.count, 'record')}"
@@ -479,7 +479,7 @@ def configure(app: App, name: str, max_age: str | None, max_bytes: str | None, u
     with app.connect() as client:
         described = client.stream(name).configure(**change)
     app.emit(described._asdict())
-    app.show(escape(f"Retention of {name}: {overview.retention_text(described)}"))
+    app.explain(escape(f"Retention of {name}: {overview.retention_text(described)}"))
 
 
 @streams.command("trim", context_settings=LITERAL)
@@ -505,7 +505,7 @@ def trim(app: App, name: str, position: Position) -> None:
             app.confirm(f"This removes {plural(before - info.first, 'record')} of {name!r}.{warning} Go on?")
         first = stream.trim(before)
     app.emit({"stream": name, "first": first, "removed": first - info.first})
-    app.show(escape(f"Removed {plural(first - info.first, 'record')}; {name} starts at offset {first}"))
+    app.explain(escape(f"Removed {plural(first - info.first, 'record')}; {name} starts at offset {first}"))
 
 
 def _offset_of(stream: Stream, info: StreamInfo, position: Position) -> int:
@@ -540,7 +540,7 @@ def seek(app: App, name: str, group: str, position: Position) -> None:
         previous = stream.group(group).info().offset
         offset = stream.group(group).seek(position)
     app.emit({"stream": name, "group": group, "offset": offset, "previous": previous})
-    app.show(escape(f"Group {group} of {name} moved from offset {previous} to {offset}"))
+    app.explain(escape(f"Group {group} of {name} moved from offset {previous} to {offset}"))
 
 
 @streams.command("skip-lost", context_settings=LITERAL)
@@ -556,7 +556,7 @@ def skip_lost(app: App, name: str, group: str) -> None:
         skipped = stream.group(group).skip_lost()
     app.clear_transient()
     app.emit({"stream": name, "group": group, "skipped": skipped})
-    app.show(escape(f"Group {group} of {name} has skipped {plural(skipped, 'lost record')}"))
+    app.explain(escape(f"Group {group} of {name} has skipped {plural(skipped, 'lost record')}"))
 
 
 @streams.command("replay-dead", context_settings=LITERAL)
@@ -579,14 +579,14 @@ def replay_dead(app: App, name: str, group: str, source: str | None) -> None:
     app.emit({"stream": name, "group": group, "replayed": replayed.letters, "unknown": replayed.unknown})
     command = f"{app.command} streams replay-dead {shlex.join([name, group])} --from"
     if replayed.letters:
-        app.show(escape(f"Group {group} of {name} gets {plural(replayed.letters, 'dead letter')} again"))
+        app.explain(escape(f"Group {group} of {name} gets {plural(replayed.letters, 'dead letter')} again"))
     else:
-        app.show(escape(f"No dead letters of group {group} of {name} are known"))
+        app.explain(escape(f"No dead letters of group {group} of {name} are known"))
         if not replayed.unknown and source is None:
-            app.show(escape(f"If an earlier zcluster has written some, name their stream: {command} STREAM"))
+            app.explain(escape(f"If an earlier zcluster has written some, name their stream: {command} STREAM"))
     for other, count in replayed.unknown.items():
-        app.show(escape(f"{other} keeps {plural(count, 'letter')} whose group is unknown"))
-        app.show(escape(f"To give those to this group: {command} {shlex.quote(other)}"))
+        app.explain(escape(f"{other} keeps {plural(count, 'letter')} whose group is unknown"))
+        app.explain(escape(f"To give those to this group: {command} {shlex.quote(other)}"))
 
 
 @streams.command("delete", context_settings=LITERAL)
@@ -610,4 +610,4 @@ def delete(app: App, name: str, group: str | None) -> None:
             app.confirm(f"Delete group {group!r} of {name!r} with its offsets?")
             stream.group(group).delete()
     app.emit({"stream": name, "group": group, "deleted": True})
-    app.show(escape(f"Deleted stream {name}" if group is None else f"Deleted group {group} of {name}"))
+    app.explain(escape(f"Deleted stream {name}" if group is None else f"Deleted group {group} of {name}"))

@@ -60,7 +60,7 @@ def tasks(ctx: click.Context, app: App, count: int) -> None:
     fields = {name: value for name, value in router.sent.items() if name not in ("tasks", "name")}
     workers = [plain(worker) | {"task": router.tasks.get(worker.name)} for worker in router.workers]
     app.emit(plain({"cluster": cluster.name, **fields, "workers": workers, "job_functions": job_functions}))
-    app.show("\n".join(_describe_tasks(router)))
+    app.explain("\n".join(_describe_tasks(router)))
     if job_functions:
         app.show("\n".join(["", *job_table(job_functions)]))
 
@@ -81,7 +81,7 @@ def cancel(app: App, ids: tuple[int, ...]) -> None:
     cancelled = [task for task in found.values() if task is not None]
     app.emit({"cluster": cluster.name, "cancelled": plain(cancelled)})
     for task in cancelled:
-        app.show(f"Cancelled {task.id}: {escape(task.function or UNKNOWN)}")
+        app.explain(f"Cancelled {task.id}: {escape(task.function or UNKNOWN)}")
     missing = [str(task_id) for task_id, task in found.items() if task is None]
     if missing:
         raise InvalidInput(f"no task {' or '.join(missing)} is queued or running; see: {app.command} tasks")

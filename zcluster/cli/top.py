@@ -104,7 +104,7 @@ def top(app: App) -> None:
     app.emit(plain(current))
     if app.color:
         console = make_console(app)
-        console.print(colored(current.status, console.width, app.command))
+        console.print(colored(current.status, console.width, app.command), soft_wrap=True)
     else:
         app.show(status_text(current.status, app.command))
     app.show("\n".join(activity(current)))
@@ -194,7 +194,8 @@ def frame(current: Activity, console: Console, command: str) -> Group:
     """Return as much of the activity as fits on the terminal."""
     from rich.console import Group
 
-    above = Group(colored(current.status, console.width, command), *map(labelled, summary(current)))
+    lines = [labelled(line, console.width) for line in summary(current)]
+    above = Group(colored(current.status, console.width, command), *lines)
     left = console.height - len(console.render_lines(above, pad=False))
     return Group(above, *(_line(text, is_head) for text, is_head in fill(tables(current), event_lines(current), left)))
 

@@ -52,7 +52,7 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     rows += [[name, "-", "not compared"] for name in missing if name not in verification.digests]
     app.show("\n".join(plain_table(("NODE", f"STATE AT ENTRY {verification.index:,}", ""), rows)))
     for name, check in verification.files.items():
-        app.show(f"{name}: {_check_text(check)}")
+        app.explain(f"{name}: {_check_text(check)}")
     if verification.odd:
         app.error(f"the states differ: {' '.join(verification.odd)}; see: {app.command} verify --help")
         ctx.exit(app.outcome)

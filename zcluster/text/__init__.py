@@ -3,6 +3,7 @@
 escaping      users' text, made safe for terminals and pages
 log_records   the same for the messages and tracebacks in a log
 formatting    tables, sizes, counts and durations
+wrapping      prose, broken between words to fit a terminal
 engine_words  Raft's and Paxos's own terms
 notebook      HTML views for notebooks
 svg, labels   the parts of a picture, and the room that its text takes

@@ -1,7 +1,8 @@
 """`App`: the state that every command receives: the global options, the chosen cluster, and the output methods.
 
 Invariant: with --json exactly one object reaches standard output, through `emit`; `main` uses it for errors too. All
-human-readable text is escaped on output (`zcluster.text.escaping`); only `styled` can add colours.
+human-readable text is escaped on output (`zcluster.text.escaping`); only `styled` can add colours. On a terminal,
+prose is wrapped: that of `say`, `warn`, `error`, `confirm` and `explain`. `show` and `tell` keep their lines.
 """
 
 from __future__ import annotations
@@ -10,9 +11,9 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import click
 
@@ -82,6 +83,7 @@ class App:
         self.cluster_given: str | None = None
         self.streams_given: str | None = None
         self.arguments: list[str] = []
+        self.verbs: Collection[str] = ()
         self.json = False
         self.quiet = False
         self.verbose = 0
@@ -257,21 +259,36 @@ class App:
         """Whether a line on standard error may be drawn over."""
         return sys.stderr.isatty() and not self.quiet and os.environ.get("TERM") != "dumb"
 
-    def say(self, text: str = "", *, end: str = "\n") -> None:
-        """Print a message on standard error, unless -q was given."""
+    def fit(self, text: str, stream: TextIO, *, margin: int = 0) -> Styled:
+        """Escape prose, and wrap it if `stream` is a terminal. `margin` columns stay free at the right."""
+        text = _printable(text)
+        if columns := _columns(stream):
+            from zcluster.text.wrapping import wrap
+
+            text = wrap(text, columns - margin, self.verbs)
+        return Styled(text)
+
+    def say(self, text: str = "", *, verbatim: bool = False) -> None:
+        """Print a message on standard error, unless -q was given. `verbatim` text, such as users', is not wrapped."""
         if not self.quiet:
             self.clear_transient()
-            self.tell(text + end, color=self.color)
+            shown = text if verbatim else self.fit(text, sys.stderr)
+            self.tell(shown + "\n", color=self.color)
 
     def warn(self, text: str) -> None:
         """Print `warning: text` on standard error, even with -q."""
         self.clear_transient()
-        self.tell(f"warning: {text}\n")
+        self.tell(self.fit(f"warning: {text}\n", sys.stderr))
 
     def error(self, text: str) -> None:
-        """Print `error: text` on standard error, even with -q. This neither raises nor exits."""
+        """Print `error: text` on standard error, even with -q. This neither raises nor exits.
+
+        Only the first line is wrapped: the others hold commands, tracebacks or a program's output.
+        """
         self.clear_transient()
-        self.tell(styled("error:", "red", bold=True) + f" {text}\n", color=self.color)
+        first, newline, rest = text.partition("\n")
+        headline = self.fit(styled("error:", "red", bold=True) + f" {first}", sys.stderr)
+        self.tell(headline + f"{newline}{rest}\n", color=self.color)
 
     def tell(self, text: str, *, color: bool | None = None) -> None:
         """Write to standard error, ignoring failures: a closed stream must not interrupt the command's work."""
@@ -282,10 +299,14 @@ class App:
         """Print a result on standard output, or with `say` if that carries data. With --json, print nothing."""
         if self.output_taken:
             if not self.json:
-                self.say(text)
+                self.say(text, verbatim=True)
         elif not self.json:
             self.clear_transient()
             click.echo(_printable(text), color=self.color)
+
+    def explain(self, text: str) -> None:
+        """Like `show`, for a result in prose, which is wrapped on a terminal. It may include tables, but no data."""
+        self.show(self.fit(text, sys.stderr if self.output_taken else sys.stdout))
 
     def show_bytes(self, data: bytes) -> None:
         """Exactly these bytes on standard output."""
@@ -341,7 +362,8 @@ class App:
 
     def _draw(self, text: str) -> None:
         self._drawn = True
-        self.tell(_ERASE_LINE + escape(text)[: _columns() - 1])
+        columns = _columns(sys.stderr) or 80
+        self.tell(_ERASE_LINE + escape(text)[: columns - 1])
 
     def step(self, text: str, detail: str = "", seconds: float | None = None) -> None:
         """A step done: ` ✓ 3 nodes started          n1 n2 n3               0.4s`."""
@@ -361,14 +383,16 @@ class App:
         """
         if self.can_ask:
             self.clear_transient()
-            click.confirm(escape(question), abort=True, err=True)
+            prompt = self.fit(escape(question), sys.stderr, margin=len(" [y/N]: "))
+            click.confirm(prompt, abort=True, err=True)
 
 
-def _columns() -> int:
+def _columns(stream: TextIO) -> int:
+    """Return the width of the stream's terminal; 0 if it is none, or does not tell."""
     try:
-        return max(20, os.get_terminal_size(sys.stderr.fileno()).columns)
-    except (OSError, ValueError):
-        return 80
+        return os.get_terminal_size(stream.fileno()).columns
+    except (OSError, ValueError, AttributeError):
+        return 0
 
 
 pass_app = click.make_pass_decorator(App)

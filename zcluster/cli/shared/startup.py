@@ -79,15 +79,15 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
         if report["archive_changed"]:
             changes.append("its archive was changed")
         what = f"was running; {', '.join(changes)}" if changes else "is already running; nothing changed"
-        app.show(f'Cluster "{cluster.name}" {what}   {engine}')
+        app.explain(f'Cluster "{cluster.name}" {what}   {engine}')
     elif not report["ready"]:
-        app.show(f'Cluster "{cluster.name}" has started, and is loading its store   {engine}')
+        app.explain(f'Cluster "{cluster.name}" has started, and is loading its store   {engine}')
     else:
-        app.show(f'Cluster "{cluster.name}" is ready in {seconds:.1f}s   {engine}')
+        app.explain(f'Cluster "{cluster.name}" is ready in {seconds:.1f}s   {engine}')
     argument = "" if app.name == "default" else f'"{app.name}"'
     app.show(f"\n  Python     from zcluster import connect; client = connect({argument})")
     if report.get("gateway") is not None:
-        app.show(f"  HTTP       {report['gateway']['error'] or report['gateway']['url']}")
+        app.explain(f"  HTTP       {report['gateway']['error'] or report['gateway']['url']}")
     if cluster.spec.shares_data:
         from zcluster.system.shared_data import read_addresses
 
