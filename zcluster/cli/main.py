@@ -20,7 +20,7 @@ import click
 import zcluster
 from zcluster.cli.shared.app import INTERRUPTED, App, pass_app
 from zcluster.cli.shared.completion import offer
-from zcluster.cli.shared.suggestions import check_options, unknown_command
+from zcluster.cli.shared.suggestions import callers_hint, check_options, unknown_command
 
 
 class Place(NamedTuple):
@@ -212,6 +212,7 @@ class _TakesGlobals(click.Command):
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command. One with a --streams of its own also gets the global one."""
         app = ctx.ensure_object(App)
+        app.hint = callers_hint(self, app.cluster_given)
         if "streams" in ctx.params:
             if ctx.params["streams"] is None:
                 ctx.params["streams"] = app.streams
@@ -376,6 +377,8 @@ def report_error(app: App, error: BaseException) -> int:
     app.clear_transient()
     kind, text, code, advice = _judge(app, error)
     text = app.without_secrets(text)
+    if app.hint and code != INTERRUPTED:
+        text = f"{text.removesuffix('.')}. {app.hint}"
     if app.verbose or os.environ.get("ZCLUSTER_DEBUG"):
         import traceback
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
+from zcluster.admin import directory
 from zcluster.cli.main import VERBS, root
 from zcluster.cli.shared.suggestions import READ_ONLY, suggest_command
+from zcluster.config import make_settings
 
 pytestmark = pytest.mark.medium
 
@@ -97,3 +100,31 @@ def test_help_is_what_the_option_shows(run: Run) -> None:
         assert (done.exit_code, done.stdout) == (0, run(*path, "--help").stdout), path
     assert json.loads(run("help", "put", "--json").stdout)["help"].startswith("Usage: zcluster put")
     assert run("help", "statsu").exit_code == run("help", "put", "more").exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "option"),
+    [
+        ("bench kv -c 64", 3, "--callers"),
+        ("bench -c 64 tasks", 3, "--callers"),
+        ("-c 64 bench streams", 3, "--callers"),
+        ("bench kv -c64 --engine raft", 2, "--callers"),
+        ("bench kv --vary nodes=1,3 -c 64", 2, "--callers"),
+        ("bench sweep -c 64", 3, "--callers-max"),
+        ("chaos -c 64", 3, "--callers"),
+    ],
+)
+def test_number_after_c_may_mean_callers(run: Run, home: Path, line: str, code: int, option: str) -> None:
+    done = run(*line.split())
+    assert done.exit_code == code
+    assert done.stderr.splitlines()[0].endswith(f"use `{option} 64`")
+    assert f"{option} 64" in run(*line.split(), "--json").stdout
+    assert not (home / "64").exists()
+
+
+@pytest.mark.parametrize("line", ["bench kv -c 7", "bench kv -c blue", "bench kv", "get k -c 64"])
+def test_name_after_c_does_not_mean_callers(run: Run, line: str) -> None:
+    directory.create("7", make_settings())
+    done = run(*line.split())
+    assert done.exit_code == 3
+    assert "--callers" not in done.stderr

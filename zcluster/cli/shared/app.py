@@ -91,6 +91,8 @@ class App:
         self.yes = False
         self.owns_process = False
         """Whether the command is this process's program, and was not called by another one."""
+        self.hint = ""
+        """A likely mistake in the arguments, which is added to the message of an error."""
         self.emitted = False
         self.output_taken = False
         """Whether standard output carries data: then what is said of them goes to standard error, --json included."""

@@ -5,6 +5,7 @@ A word that begins with a dash is an option, unless it is `-`, a negative number
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection, Sequence
 from itertools import groupby, pairwise
@@ -119,6 +120,18 @@ def check_options(ctx: click.Context, words: Sequence[str]) -> None:
                 raise click.UsageError(
                     f"{name} needs a value, but an option follows; if that is the value, write: {joined}", ctx
                 )
+
+
+def callers_hint(command: click.Command, cluster: str | None) -> str:
+    """Return advice for `-c 64`, which means 64 connections to wrk; "" if a cluster has that name."""
+    flags = [flag for parameter in command.params for flag in parameter.opts if flag in ("--callers", "--callers-max")]
+    if not flags or cluster is None or not cluster.isdecimal():
+        return ""
+    from zcluster.config import home
+
+    if os.path.exists(home() / cluster / "cluster.json"):
+        return ""
+    return f"The option -c names a cluster; for that many callers, use `{flags[0]} {cluster}`"
 
 
 def _probe(word: str, options: Collection[str], takes_numbers: bool) -> str:
