@@ -197,8 +197,10 @@ def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple
     return {name: (current, wanted) for name, (current, wanted) in pairs.items() if current != wanted}
 
 
-def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any]], *, running: bool) -> None:
-    """Raise a Conflict that lists the differing settings and says what to do."""
+def refuse_differences(
+    spec: ClusterSpec, different: Mapping[str, tuple[Any, Any]], *, running: bool, offers_new: bool = True
+) -> None:
+    """Raise a Conflict that lists the differing settings and says what to do. `offers_new`: such as starting anew."""
     listed = ", ".join(
         f"{name} is {_said(name, now)}, not {_said(name, asked)}" for name, (now, asked) in sorted(different.items())
     )
@@ -215,7 +217,7 @@ def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any
         flags = " ".join(f"--{name.replace('_', '-')} {asked}" for name, asked in fixed.items())
         up = "" if running else f"{command} up, then "
         advice = (
-            f"use another name, or move its data to a new cluster: {up}{command} backup FILE, then "
+            f"to change that, move its data to a new cluster: {up}{command} backup FILE, then "
             f"{config.program()} -c NEW_NAME restore FILE {flags} ({reasons})"
         )
     else:
@@ -225,6 +227,10 @@ def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any
         reasons = " and ".join(WHILE_STOPPED[name] for name in sorted(different) if name in WHILE_STOPPED)
         if reasons:
             advice = f"{reasons}, so stop it first: {command} down; {'; '.join(steps)}; {command} up"
+    if offers_new:
+        advice += ". To start a second cluster, give `up` another name with `-c NEW_NAME`"
+    if offers_new and spec.path.parent == config.home():  # `up` creates no cluster elsewhere
+        advice += f". To start over, first delete this one with its data: {command} down --purge"
     raise Conflict(
         f"cluster {spec.name!r} {'is running' if running else 'exists'} with different settings: {listed}; {advice}"
     )

@@ -90,7 +90,7 @@ def change_setting(
     with_changes(spec, given)
     previous = getattr(spec.settings, setting)
     if setting in NEVER and value != previous:
-        directory.refuse_differences(spec, {setting: (previous, value)}, running=cluster.running)
+        directory.refuse_differences(spec, {setting: (previous, value)}, running=cluster.running, offers_new=False)
     directory.check_balance(given, spec)
     if setting == "archive" and not cluster.running:
         change_access(cluster, given, warn, may_move=True)
@@ -102,7 +102,7 @@ def change_setting(
         return Change(previous, "scale")
     if setting in NEVER or setting in WHILE_STOPPED:
         if value != previous:
-            directory.refuse_differences(spec, {setting: (previous, value)}, running=True)
+            directory.refuse_differences(spec, {setting: (previous, value)}, running=True, offers_new=False)
         return Change(previous, "at_once")
 
     if ARCHIVER in BY_RESTART.get(setting, ()):

@@ -15,6 +15,8 @@ import pytest
 
 from zcluster import config, platform
 from zcluster.admin import directory, lifecycle
+from zcluster.admin.cluster import Cluster
+from zcluster.admin.settings import change_setting
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, NodeSpec, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NotRunning, PathTooLong
@@ -142,7 +144,7 @@ def test_accept_quorum_bounds() -> None:
     assert not directory.config.cluster_directory("one").exists()
     spec = directory.create("one", make_settings(engine="paxos", nodes=5, accept_quorum=2))
     for given, said in (
-        ({"accept_quorum": 4}, "accept_quorum is 2, not 4; use another name"),
+        ({"accept_quorum": 4}, "accept_quorum is 2, not 4; to change that, move its data"),
         ({"accept_quorum": 0}, "accept_quorum is 2, not a majority; .* restore FILE --accept-quorum 0"),
     ):
         with pytest.raises(Conflict, match=said):
@@ -247,7 +249,7 @@ def test_only_safe_settings_of_a_stopped_cluster_change() -> None:
     with pytest.raises(Conflict, match=r"nodes is 3, not 5; to change that: .* up, then .* scale 5"):
         directory.prepare_start(spec, {"nodes": 5, "balance": "random"})
     with pytest.raises(
-        Conflict, match=r"engine is 'raft', not 'paxos'; use another name, .* restore FILE --engine paxos"
+        Conflict, match=r"engine is 'raft', not 'paxos'; to change that, move .* restore FILE --engine paxos"
     ):
         directory.prepare_start(spec, {"engine": "paxos"})
     with pytest.raises(Conflict, match=r"key_bytes_max is 4096, not 64, and can only be raised"):
@@ -261,12 +263,32 @@ def test_running_cluster_is_compared_by_what_was_given() -> None:
     assert directory.differences(settings, {"nodes": 5}) == {}
     assert directory.differences(settings, {"workers": 2}) == {"workers": (1, 2)}
     spec = directory.create("one", settings)
-    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* scale --workers 2$"):
+    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* scale --workers 2\. To"):
         directory.refuse_differences(spec, {"workers": (1, 2)}, running=True)
     with pytest.raises(
         Conflict, match=r"is running.*workers is 1, not 2; to change that: .* config set durability none"
     ):
         directory.refuse_differences(spec, {"workers": (1, 2), "durability": ("fsync", "none")}, running=True)
+
+
+@pytest.mark.parametrize("running", [True, False])
+@pytest.mark.parametrize("given", [{"engine": "paxos"}, {"nodes": 5}, {"durability": "none"}, {"transport": "tcp"}])
+def test_conflict_offers_another_name_and_a_purge(given: dict[str, object], running: bool) -> None:
+    spec = directory.create("one", make_settings())
+    with pytest.raises(Conflict, match=r"`-c NEW_NAME`.* with its data: zcluster -c one down --purge$"):
+        directory.refuse_differences(spec, directory.differences(spec.settings, given), running=running)
+
+
+def test_conflict_offers_no_purge_where_up_cannot_follow(tmp_path: Path) -> None:
+    spec = directory.create("one", make_settings(), directory=tmp_path / "elsewhere" / "one")
+    with pytest.raises(Conflict, match=r"`-c NEW_NAME`$"):
+        directory.prepare_start(spec, {"engine": "paxos"})
+
+
+def test_change_of_a_setting_offers_no_purge() -> None:
+    spec = directory.create("one", make_settings())
+    with pytest.raises(Conflict, match=r"restore FILE --engine paxos \([^.]*\)$"):
+        change_setting(Cluster(spec.path), "engine", "paxos", lambda name, seconds: None)
 
 
 def test_private_directories_are_never_in_shared_memory(monkeypatch: pytest.MonkeyPatch) -> None:
