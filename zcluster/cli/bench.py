@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Final
 
 import click
@@ -97,9 +98,14 @@ def bench(ctx: click.Context) -> None:
     from zcluster.bench.other_work import OtherWork
     from zcluster.bench.scratch import LOGGER
 
+    class Fitting(logging.Formatter):
+        def format(self, record: logging.LogRecord) -> str:
+            return ctx.ensure_object(App).fit(record.getMessage(), sys.stderr)
+
     ctx.meta[OTHER_WORK] = OtherWork()
     ctx.with_resource(on_termination())
     to_stderr = logging.StreamHandler()
+    to_stderr.setFormatter(Fitting())
     LOGGER.addHandler(to_stderr)
     ctx.call_on_close(lambda: LOGGER.removeHandler(to_stderr))
 

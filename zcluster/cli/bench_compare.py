@@ -56,7 +56,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
             title += f"   {len(pairs)} of its {len(runs)} runs"
         app.show(title)
         if saved[name].error:
-            app.show(escape(f"   incomplete: {saved[name].error}"))
+            app.explain(escape(f"   incomplete: {saved[name].error}"))
     busy = [name for name, each in saved.items() if each.machine_busy]
     for name in busy:
         app.warn(f"{name} was measured while the machine was busy with other work; measure it again")
@@ -64,7 +64,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
         for warning in each.warnings:
             app.warn(escape(f"{name}: {warning}"))
     for line in [*comparison.difference_lines(comparison.differences(pairs)), *comparison.path_lines(pairs)]:
-        app.show(escape(line))
+        app.explain(escape(line))
     header, *rows = comparison.comparison_table(pairs)
     worse = []
     if tolerance is not None:
@@ -78,7 +78,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
         app.show("\n".join(["", *plain_table(header, rows)]))
     doubts = comparison.doubts(pairs, tolerance, established=established)
     for doubt in doubts:
-        (app.warn if established else app.show)(escape(doubt))
+        (app.warn if established else app.explain)(escape(doubt))
     verdict = {"doubts": doubts, "tolerance": tolerance, "worse": worse, "machine_busy": bool(busy)}
     app.emit({"a": str(a), "b": str(b), **comparison.comparison_to_json(pairs), **verdict})
     if not app.json:

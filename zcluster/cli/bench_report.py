@@ -119,7 +119,7 @@ class Report:
             lines += [
                 _named(each.label, checkpoint_sentence(each.timeline, each.results[0].seconds)) for each in measured
             ]
-        app.show(escape_lines("\n".join(lines + ending)))
+        app.explain(escape_lines("\n".join(lines + ending)))
         if layout is Layout.POLICIES:  # scripts read the table that this has always had
             for sentence in verdicts.sentences(compared):
                 app.say(escape(sentence))

@@ -51,10 +51,12 @@ def run(app: App, kind: str, parameters: Options) -> int:
         sys.path += spec.balance_paths  # the temporary cluster must find the module where this one does
         directory = next((path for path in spec.balance_paths if Path(path).is_dir()), ".")
         options["balance"] = (spec.settings.balance,)
+    elif app.hint:  # --balance ignores -c, so no error would bring the hint
+        app.warn(app.hint)
     with chdir(directory):
         layout, plan = _plan(kind, options)
         if layout is Layout.POLICIES:
-            app.show(_policies_header(plan.variants[0]))
+            app.explain(_policies_header(plan.variants[0]))
         with report.keeping_results():
             rounds.run_rounds(plan, report.measured, Teller(app, plan))
     return report.conclude(layout, plan)
@@ -128,7 +130,7 @@ def _run_on_running(app: App, kind: str, options: Options, load: Load, work: Wor
         work, caveats = examine_running(app, client, options, load, work)
         measured = Measured(caveats=caveats)
         report.measured.append(measured)
-        app.show(escape(header(load.callers, settings_of(client, load, work))))
+        app.explain(escape(header(load.callers, settings_of(client, load, work))))
         app.transient("   warming up …" if load.warmup_s else "   measuring …")
         with measured.observing(app.cluster().directory):
             measured.results.append(run_work(client, load, work, on_progress))
@@ -136,7 +138,7 @@ def _run_on_running(app: App, kind: str, options: Options, load: Load, work: Wor
                 await_checkpoints(app.cluster())
     code = report.conclude(Layout.SINGLE, None)
     if work is OwnTasks.NOOP:
-        app.show(f"To compare the balancing policies: {app.program} bench tasks --balance all")
+        app.explain(f"To compare the balancing policies: {app.program} bench tasks --balance all")
     return code
 
 

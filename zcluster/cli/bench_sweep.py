@@ -184,7 +184,7 @@ def _measure_running(app: App, what: str, options: dict[str, Any], curves: list[
     curves.append(curve)
     with app.connect(workers=what == "tasks") as client:
         work, curve.caveats = examine_running(app, client, options, load, work)
-        app.show(header(CALLERS, settings_of(client, load, work)))
+        app.explain(header(CALLERS, settings_of(client, load, work)))
         app.show(STEP_TITLES)
         app.transient("   warming up …")
         for step in run_sweep(client, load, work, load.callers, _progress_of(app, "")):
@@ -210,7 +210,7 @@ def _measure_temporary(app: App, variants: list[Variant], curves: list[Curve]) -
                 step.settings | {name: getattr(variant.settings, name) for name in SETTING_OPTIONS}
                 for variant in variants
             ]
-            app.show(header(CALLERS, shared_settings(of_variants)))
+            app.explain(header(CALLERS, shared_settings(of_variants)))
             app.show(STEP_TITLES)
         app.show(step_line(step, curve.label))
         app.transient("   next step …")
@@ -266,5 +266,6 @@ def _report(
             write_picture(
                 app, given["svg"], to_svg(curves, f"Throughput and latency: zcluster {what}", conditions, warnings)
             )
-        app.show("\n".join(["", *to_text(curves), "", *summary_lines(curves)]))
+        app.show("\n".join(["", *to_text(curves), ""]))
+        app.explain("\n".join(summary_lines(curves)))
     app.emit(encoded)

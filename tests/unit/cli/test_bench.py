@@ -499,6 +499,7 @@ def test_all_policies_with_shares_and_round_trips(run: Run, tmp_path: Path, monk
     of_mix = replace(step(16, 100), tasks_by_worker={"n1.w1": 75, "n1.w2": 25}, direct_tasks=0)
     monkeypatch.setattr("zcluster.bench.balancing.run_mix", lambda *_: of_mix)
     monkeypatch.setattr("zcluster.bench.balancing.run_round_trips", round_trips)
+    assert "`--callers 64`" in run("bench", "tasks", "--balance", "all", "-c", "64").stderr
     lines = run("bench", "tasks", "--balance", "all").stdout.splitlines()
     for policy in BALANCERS:
         mixed, round_trip = (line for line in lines if line.startswith(f"{policy} "))
