@@ -172,7 +172,7 @@ class Queue:
         """Assign tasks until the one that has the turn must wait. Short tasks go in batches."""
         placement = self._placement
         cache = self._cache
-        while self.queued:
+        while True:
             line, rival_arrival = self._lines.next_turn(self._workers, placement.changed)
             if line is None:
                 return
