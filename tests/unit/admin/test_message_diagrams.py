@@ -6,7 +6,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from zcluster.admin.messages.diagram import ROWS_MAX, Diagram
+from zcluster.admin.messages.diagram import Diagram
+from zcluster.admin.messages.folding import ROWS_MAX
 from zcluster.admin.messages.matching import find_marks, find_messages
 from zcluster.admin.messages.records import Mark, Message
 from zcluster.base.types import MS
@@ -50,7 +51,7 @@ def test_the_text_shows_losses_and_folds_heartbeats() -> None:
     ]
     marks = [Mark("killed", "n1", 10, detail="n1 is killed")]
     roles = dict.fromkeys(["n1", "n2", "n3"], "follower")
-    assert Diagram(Settings(), roles, messages, marks, [], False).text().splitlines()[2:7] == [
+    assert Diagram(Settings(), roles, messages, marks, [], False).drawing().text().splitlines()[2:7] == [
         "      ms clients n1    n2    n3",
         "    0.00   │     !     │     │  n1 is killed",
         "    1.00   │           │     │  (2 heartbeat messages, 2 lost)",
@@ -64,7 +65,7 @@ def test_the_text_shows_losses_and_folds_heartbeats() -> None:
 def test_a_long_diagram_says_what_it_leaves_out(nodes: int) -> None:
     roles = {f"n{number + 1}": "follower" for number in range(nodes)}
     messages = [Message("Read", "clients", f"n{nodes}", None, 1, "arrived")] * (ROWS_MAX + 3)
-    diagram = Diagram(Settings(), roles, messages, [], [], False)
+    diagram = Diagram(Settings(), roles, messages, [], [], False).drawing()
     for text in (diagram.text(), "".join(ElementTree.fromstring(diagram.svg()).itertext())):
         assert "3 more rows are not drawn" in text
 
@@ -73,7 +74,9 @@ def test_repeats_share_a_row_until_the_network_changes() -> None:
     messages = [Message("Prepare", "n1", "n2", time, time + 1, "arrived") for time in (1, 2, 3, 5)]
     messages.append(Message("Prepare", "n1", "n2", None, 0, "arrived"))
     roles = {"n1": "pre_candidate", "n2": "follower"}
-    diagram = Diagram(Settings(engine="paxos"), roles, messages, [Mark("heal", None, 4, detail="healed")], [], False)
+    diagram = Diagram(
+        Settings(engine="paxos"), roles, messages, [Mark("heal", None, 4, detail="healed")], [], False
+    ).drawing()
     assert [line.rpartition("  ")[2] for line in diagram.text().split("\n\n")[1].splitlines()[1:]] == [
         "Prepare: read now, sent before n1 recorded",
         "Prepare (3 times in 2 ms)",

@@ -1,9 +1,11 @@
 """Record the messages of a running cluster, and draw them: `zcluster messages` and `Cluster.messages`.
 
-node.tap --notes, through a pipe--> recording --> matching --> records --> diagram
+node.tap --notes, through a pipe--> recording --> matching --> records --> diagram --> drawing
 
 recording   `Messages`: begins a recording, reads the pipe, and decides when it ends
 matching    pure: joins the notes of all nodes and the cluster's events into messages and marks
 records     `Message` and `Mark`
-diagram     pure: the sequence diagram, as text and as SVG
+diagram     pure: chooses and words the rows of consensus
+folding     pure: keeps the rare rows of any diagram, and folds the routine ones
+drawing     pure: draws any rows, as text and as SVG
 """

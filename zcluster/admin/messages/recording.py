@@ -18,6 +18,7 @@ from zcluster import config, events, platform
 from zcluster.admin.access import ANSWER_S, Access
 from zcluster.admin.messages import matching
 from zcluster.admin.messages.diagram import Diagram
+from zcluster.admin.messages.drawing import Drawing
 from zcluster.admin.messages.records import HEARTBEATS, Mark, Message
 from zcluster.base import problems, wire
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
@@ -119,7 +120,7 @@ class Messages:
 
     def svg(self) -> str:
         """Return the sequence diagram as the text of an SVG file."""
-        return self._diagram().svg()
+        return self._drawing().svg()
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields that `zcluster messages --json` prints."""
@@ -135,15 +136,15 @@ class Messages:
         }
 
     def __str__(self) -> str:
-        return self._diagram().text()
+        return self._drawing().text()
 
     def _repr_svg_(self) -> str:
         return self.svg()
 
-    def _diagram(self) -> Diagram:
+    def _drawing(self) -> Drawing:
         return Diagram(
             self._settings, self._roles, self._all, self.marks, self.warnings, self._heartbeats, self._faults
-        )
+        ).drawing()
 
     # -- the pipe -----------------------------------------------------------------------------------------------------
     def _open(self) -> None:
