@@ -181,11 +181,12 @@ class RequestHandlers:
         from zcluster.tasks.running import signal_runner
 
         children = [c for c in self.fleet.resolve(targets) if c.process is not None]
-        frozen = set()
         for child in children:
             assert child.process is not None
-            if (stat := child.process.stat()) is not None and stat.paused:
-                frozen.add(child.name)
+            if not paused and (stat := child.process.stat()) is not None and stat.paused:
+                since = child.paused_at
+                span_ms = None if since is None else round((time.monotonic_ns() - since) / MS, 1)
+                self.note("resumed", child, paused_ms=span_ms)  # first, so that the event comes before its consequences
             number = signal.SIGSTOP if paused else signal.SIGCONT
             child.process.signal(number)
             if child.kind == "worker":  # its tasks and actors run in process groups of their own
@@ -201,11 +202,8 @@ class RequestHandlers:
             if paused:
                 child.paused_at = child.paused_at or time.monotonic_ns()
                 self.note("paused", child)
-                continue
-            since, child.paused_at = child.paused_at, None
-            if child.name in frozen:
-                span_ms = None if since is None else round((time.monotonic_ns() - since) / MS, 1)
-                self.note("resumed", child, paused_ms=span_ms)
+            else:
+                child.paused_at = None
 
     def stop(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
         """Send SIGTERM to the named processes, and SIGKILL after `timeout_s`. Reply once they have exited.
