@@ -422,4 +422,7 @@ class Consensus(Protocol):
         """Return the outputs that are due, or None. Call until None after each batch of inputs. Without `may_apply`
         the Ready has no committed entries: the driver still has enough to apply."""
 
+    def uncommitted(self) -> list[Entry]:
+        """Return the entries in memory that are not known to be committed, ascending."""
+
     def status(self) -> Status: ...

@@ -466,6 +466,9 @@ class Core(ABC):
         """Return the highest index that may be passed to the state machine."""
         return self.commit_index
 
+    def uncommitted(self) -> list[Entry]:
+        return self.log.held_after(max(self.commit_index, self.log.stored_index))
+
     def status(self) -> Status:
         current = self.membership.current
         leadership = self.leadership

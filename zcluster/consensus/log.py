@@ -156,6 +156,10 @@ class Log:
         assert first > self.stored_index, "tail outside the log in memory"
         return tuple(self._entries[first - self.stored_index - 1 :])
 
+    def held_after(self, index: Index) -> list[Entry]:
+        """Everything above `index` >= stored_index, ascending."""
+        return list(self.tail(index + 1))
+
     def bytes_after(self, index: Index) -> int:
         """Return the size of the entries after `index`, which is at least base_index."""
         return (self._ends[-1] if self._ends else self._base_end) - self._end(index)

@@ -12,15 +12,16 @@ import os
 import stat
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from zcluster.base import wire
-from zcluster.base.types import KIND_NOOP, Entry, ReplicaId, WriteBatch
+from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Entry, Index, ReplicaId, SnapshotMeta, WriteBatch
 from zcluster.consensus import api
 from zcluster.node.effects import Addressed, NameOf
 from zcluster.node.loop import Inputs
@@ -42,12 +43,23 @@ REQUESTS: Final = {
 REPLIES: Final = {wire.RESULT: "Result", wire.NOT_LEADER: "NotLeader", wire.BUSY: "Busy", wire.FAILED: "Failed"}
 REGISTRATION_BYTES_MAX: Final = 32
 
+# `wire.Payload` and `wire.Frame`, without copying or decoding what they carry
+_decode_payload = msgspec.msgpack.Decoder(tuple[int, int, list[memoryview]]).decode
+_decode_frame = msgspec.msgpack.Decoder(tuple[int, int, int, list[msgspec.Raw]]).decode
+
 
 class Tap:
     """One replica's end of all recordings of its cluster."""
 
     def __init__(
-        self, directory: Path, node: str, incarnation: int, core: api.Consensus, writer: Writer, name_of: NameOf
+        self,
+        directory: Path,
+        node: str,
+        incarnation: int,
+        core: api.Consensus,
+        writer: Writer,
+        name_of: NameOf,
+        size_of: Callable[[SnapshotMeta], int | None],
     ) -> None:
         self.is_on = False
         self._directory = directory
@@ -56,17 +68,20 @@ class Tap:
         self._core = core
         self._writer = writer
         self._name_of = name_of
+        self._size_of = size_of
         self._pipes: dict[Path, int] = {}
         self._lock = threading.Lock()  # no thread may write to a descriptor that another has closed
         self._must_look = False
         self._state = core.status()
         self._completion = writer.completed()
         self._durable = 0
+        self._uncommitted: dict[Index, Entry] = {}  # what a later batch may discard; empty while nobody records
 
     def look(self) -> None:
         """Join the recordings that have begun, and leave those that have ended."""
         self._must_look = False
-        if not self._pipes:
+        was_off = not self._pipes
+        if was_off:
             self._state = self._core.status()
             self._completion = self._writer.completed()
         with self._lock, suppress(OSError):
@@ -75,6 +90,8 @@ class Tap:
                 self._end(path)
             for path in paths - self._pipes.keys():
                 self._join(path)
+        if was_off and self._pipes:
+            self._uncommitted = {entry.index: entry for entry in self._core.uncommitted()}
         self._switch()
         self._note("present", self._state.role, term=self._state.term, number=self._incarnation)
 
@@ -100,6 +117,8 @@ class Tap:
     def _switch(self) -> None:
         self.is_on = bool(self._pipes) or self._must_look
         self._writer.watch(self._log_advanced if self._pipes else None)
+        if not self._pipes:
+            self._uncommitted = {}
 
     def _note(self, what: str, kind: str = "", **fields: Any) -> None:
         line = msgspec.json.encode(Note(self._node, time.monotonic_ns(), what, kind, **fields)) + b"\n"
@@ -118,11 +137,13 @@ class Tap:
         for client, kind, number, body in inputs.requests:
             if kind in REQUESTS:
                 detail = "opens a session" if kind == wire.WRITE and _is_registration(body) else ""
-                self._note("request", REQUESTS[kind], number=hash((client, number)), detail=detail)
+                writes = _writes_in([body]) if kind == wire.WRITE else None
+                self._note("request", REQUESTS[kind], number=hash((client, number)), detail=detail, writes=writes)
 
     def message(self, what: str, peer: ReplicaId, message: api.AnyMessage) -> None:
         name = self._name_of(peer) or f"replica {peer}"
-        self._note(what, type(message).__name__, term=message.term, peer=name, **_facts_of(message))
+        size = self._size_of(message.meta) if isinstance(message, api.InstallSnapshot) else None
+        self._note(what, type(message).__name__, term=message.term, peer=name, size_bytes=size, **_facts_of(message))
 
     def messages(self, messages: Iterable[Addressed]) -> None:
         self.state()
@@ -136,21 +157,43 @@ class Tap:
             if kind in REPLIES:
                 self._note("reply", REPLIES[kind], number=hash((client, number)))
 
-    def batches(self, batches: Iterable[WriteBatch]) -> None:
-        self.state()
+    def batches(self, batches: Sequence[WriteBatch]) -> None:
+        """Note what leaves the log and what enters it. A commit of the same turn is about the new entries."""
+        self._note_role(self._core.status())
         for batch in batches:
+            self._note_removals(batch)
             kind = "" if batch.hard_state is None else "vote"
             term = batch.entries[-1].epoch if batch.entries else self._core.term
             self._note("batch", kind, term=term, number=batch.seq, **_span_of(batch.entries))
+        self.state()
+        if batches:
+            committed = self._state.commit_index
+            self._uncommitted = {index: entry for index, entry in self._uncommitted.items() if index > committed}
+
+    def _note_removals(self, batch: WriteBatch) -> None:
+        held = self._uncommitted
+        for run in find_discarded(held, batch):
+            self._note("discard", term=run[0].epoch, **_span_of(run))
+            for entry in run:
+                del held[entry.index]
+        held.update((entry.index, entry) for entry in batch.entries)
+        if meta := batch.snapshot:
+            self._note("install", term=meta.epoch, last=meta.index, size_bytes=self._size_of(meta))
 
     def state(self) -> None:
         """Note a change of role, and new commits."""
-        before, state = self._state, self._core.status()
+        state = self._core.status()
+        self._note_role(state)
+        first = self._state.commit_index + 1
+        if state.commit_index >= first:
+            self._note("commit", state.role, term=state.term, first=first, last=state.commit_index)
         self._state = state
+
+    def _note_role(self, state: api.Status) -> None:
+        before = self._state
         if state.role != before.role or (state.role == "candidate" and state.term != before.term):
             self._note("role", state.role, term=state.term)
-        if state.commit_index > before.commit_index:
-            self._note("commit", state.role, term=state.term, first=before.commit_index + 1, last=state.commit_index)
+            self._state = msgspec.structs.replace(state, commit_index=before.commit_index)
 
     def _log_advanced(self, completion: Completion, durable: int) -> None:
         before, self._completion = self._completion, completion
@@ -163,6 +206,28 @@ class Tap:
             self._note("written", number=completion.seq)
 
 
+def find_discarded(held: Mapping[Index, Entry], batch: WriteBatch) -> list[list[Entry]]:
+    """Return those of the `held` entries that a batch removes, in runs of consecutive indexes and one term.
+
+    Raft truncates its log. Paxos overwrites single slots, and loses nothing if only a value's ballot changes.
+    """
+    new = {entry.index: entry for entry in batch.entries}
+    if batch.truncate_after is not None:
+        gone = [old for index, old in held.items() if index > batch.truncate_after and new.get(index) != old]
+    else:
+        gone = [held[index] for index, entry in new.items() if index in held and held[index].data != entry.data]
+    gone.sort(key=lambda entry: entry.index)
+    runs = groupby(enumerate(gone), lambda pair: (pair[1].index - pair[0], pair[1].epoch))
+    return [[entry for _, entry in run] for _, run in runs]
+
+
+def _writes_in(frames: Iterable[bytes | memoryview]) -> int | None:
+    try:
+        return sum(len(_decode_frame(frame)[3]) for frame in frames)
+    except wire.DecodeError:
+        return None
+
+
 def _is_registration(frame: bytes) -> bool:
     try:
         return len(frame) <= REGISTRATION_BYTES_MAX and wire.decode_frame(frame).ops == [[wire.OP_REGISTER]]
@@ -170,11 +235,13 @@ def _is_registration(frame: bytes) -> bool:
         return False
 
 
-def _span_of(entries: tuple[Entry, ...]) -> dict[str, Any]:
+def _span_of(entries: Sequence[Entry]) -> dict[str, Any]:
     if not entries:
         return {}
     detail = "no-op" if len(entries) == 1 and entries[0].kind == KIND_NOOP else ""
-    return {"first": entries[0].index, "last": entries[-1].index, "detail": detail}
+    payloads = (_decode_payload(entry.data) for entry in entries if entry.kind == KIND_FRAMES)
+    writes = _writes_in(frame for group, _, frames in payloads if group == wire.GROUP_FRAMES for frame in frames)
+    return {"first": entries[0].index, "last": entries[-1].index, "detail": detail, "writes": writes}
 
 
 def _facts_of(message: api.AnyMessage) -> dict[str, Any]:

@@ -29,8 +29,11 @@ class Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
         commit                              the indexes
         batch               "vote" or ""    its entries     its `seq`, as it goes to the log writer
         written, synced                                     the `seq` of the last such batch
+        discard                             its entries
+        install                             the checkpoint's
 
-    A node writes `present` whenever it has looked for pipes.
+    A node writes `present` whenever it has looked for pipes. `writes` counts the operations in a request or in entries,
+    and `size_bytes` is a checkpoint's. New fields go last: an older reader ignores them, and any unknown `what`.
     """
 
     node: str
@@ -44,3 +47,5 @@ class Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
     detail: str = ""
     peer: str = CLIENTS
     took: Nanoseconds = 0
+    writes: int | None = None
+    size_bytes: int | None = None
