@@ -198,9 +198,10 @@ class NetworkFaults:
         """
         seen = self._read_processes()
         up = [n for n in self.names if seen[n].condition == "up"]
+        began = monotonic_ns()
         silent = self._tell(dict.fromkeys(up, Order(KINDS)))
         paused = [n for n in self.names if seen[n].condition == "paused"]
-        self._record("heal", untold=[*paused, *silent] or None)
+        self._record("heal", untold=[*paused, *silent] or None, took_ms=round((monotonic_ns() - began) / MS, 3))
         if paused:
             why = ClusterStatus.absent(paused, "paused", Fix("heal"))
             raise self._refusal(Degraded, "some nodes could not be reached; the others are healed", why)

@@ -117,7 +117,8 @@ def _labelled(values: Sequence[float], scale: Scale, room: float) -> Sequence[fl
 class Picture:
     """Grows downward from `baseline`. Texts may hold any character, and `number` chooses a colour and a marker."""
 
-    def __init__(self, title: str, conditions: str) -> None:
+    def __init__(self, title: str, conditions: str, width: int = WIDTH) -> None:
+        self.width = width
         self.baseline: float = 26
         self._parts: list[str] = []
         self.write(title, "title")
@@ -139,7 +140,7 @@ class Picture:
 
     def write(self, text: str, name: str = "", number: int | None = None, left: float = MARGIN) -> None:
         """Add a paragraph with the class `name`."""
-        for line in FONTS[name].wrap(escape(text), WIDTH - MARGIN - left):
+        for line in FONTS[name].wrap(escape(text), self.width - MARGIN - left):
             self.text(left, self.baseline, line, name, number)
             self.baseline += LINE_HEIGHT
 
@@ -156,7 +157,7 @@ class Picture:
         self.baseline += 10
         for warning in warnings:
             self.write(f"Warning: {shorten(warning, WARNING_CHARACTERS_MAX)}", "warning")
-        self._add("rect", "warning", None, x=8, y=top, width=WIDTH - 16, height=self.baseline - 9 - top, rx=4)
+        self._add("rect", "warning", None, x=8, y=top, width=self.width - 16, height=self.baseline - 9 - top, rx=4)
         self._parts.insert(0, self._parts.pop())  # behind its text
         self.baseline += 10
 
@@ -203,10 +204,10 @@ class Picture:
 
     def finish(self, key: str) -> str:
         """Return the file's text, with one more line at the bottom."""
-        self.text((LEFT + RIGHT) / 2, self.baseline, key, anchor="middle")
+        self.text((LEFT + RIGHT + self.width - WIDTH) / 2, self.baseline, key, anchor="middle")
         height = round(self.baseline + 12)
-        size = f'width="{WIDTH}" height="{height}"'
-        opening = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" {size}>'
+        size = f'width="{self.width}" height="{height}"'
+        opening = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {self.width} {height}" {size}>'
         return "\n".join(
             [opening, f"<style>{STYLE}</style>", f'<rect class="paper" {size}/>', *self._parts, "</svg>\n"]
         )

@@ -177,10 +177,52 @@ def test_paused_restarted_stalled_and_cut_nodes_record(tmp_path: Path, monkeypat
         assert all(one.sent_ms is not None for one in seen.messages if one.sender == node and one.index)
     marks = {mark.kind: mark for mark in seen.marks}
     assert {"resumed", "replica_started", "checkpoint", "partition"} <= marks.keys()
+    assert marks["checkpoint"].size_bytes
+    assert all(one.sent_ms > marks["resumed"].at_ms for one in seen.messages if one.sender == paused and one.sent_ms)
     assert "[" not in marks["partition"].detail
     before_the_cut = [one for one in seen.messages if one.at_ms < marks["checkpoint"].at_ms]
     assert {one.fate for one in before_the_cut if one.receiver == paused} == {"arrived"}
     assert [one.fate for one in seen.messages if one.receiver == restarted][-1] == "lost"
+
+
+@pytest.mark.parametrize("engine", ["raft", "paxos"])
+def test_an_entry_from_before_the_recording_is_seen_to_be_discarded(engine: str) -> None:
+    with zcluster.LocalCluster(engine=engine, **CALM) as cluster, cluster.connect() as client:
+        client.kv.put("key", b"first")
+        wait_synced(cluster)
+        old = cluster.wait_leader().name
+        cluster.isolate(old)
+        last = cluster.ask_status([old]).nodes[old].last_index
+        while cluster.ask_status([old]).nodes[old].last_index == last:
+            with pytest.raises(zcluster.Error):
+                client.kv.put("key", b"never committed", timeout=0.2)
+        cluster.kill(old)
+        cluster.wait_leader(timeout=60)
+        with cluster.messages() as seen:
+            cluster.start(old, wait=True)
+            cluster.heal()
+    discarded = next(mark for mark in seen.marks if mark.kind == "discard")
+    assert (discarded.node, discarded.first_index) == (old, last + 1), str(seen)
+    assert discarded.writes
+    assert f"{old} discards" in str(seen)
+
+
+def test_a_recording_awaits_a_slow_follower_and_its_checkpoint() -> None:
+    with zcluster.LocalCluster(**CALM) as cluster, cluster.connect() as client:
+        node = cluster.resolve("followers")[0]
+        cluster.kill(node)
+        for _ in range(24):  # more than the log that a leader keeps behind its checkpoint
+            client.kv.put("key", bytes(1 << 18))
+        cluster.checkpoint()
+        with cluster.messages() as sent:
+            cluster.start(node, wait=True)
+        cluster.slow(node, ms=200)
+        with cluster.messages() as slow:
+            client.kv.put("key", b"")
+    (size,) = {one.size_bytes for one in sent.messages if one.kind == "InstallSnapshot"}
+    assert size and [(mark.node, mark.size_bytes) for mark in sent.marks if mark.kind == "install"] == [(node, size)]
+    assert slow.syncs[node] and not slow.warnings
+    assert {one.writes for one in slow.messages if one.kind == "AppendRequest" and one.first_index} == {1}
 
 
 def test_quick_turns_are_recorded(single: zcluster.LocalCluster) -> None:
@@ -196,6 +238,10 @@ def test_a_full_recording_says_so(single: zcluster.LocalCluster, monkeypatch: py
     monkeypatch.setattr(recording, "NOTES_MAX", 20)
     with single.connect() as client, single.messages() as seen:
         until(lambda: client.kv.put("key", b"") and not pipes(single))
+        single.checkpoint()
+        until(lambda: any(event["event"] == "checkpoint" for event in single.events()))
+    times = {mark.kind: mark.at_ms for mark in seen.marks}
+    assert times["commit"] <= times["recording_ended"] < times["checkpoint"]
     assert "are left out: the recording was full" in seen.warnings[0]
 
 

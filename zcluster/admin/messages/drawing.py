@@ -13,11 +13,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from zcluster.text.svg import LINE_HEIGHT, MARGIN, WIDTH, Picture, Place
+from zcluster.text.svg import LINE_HEIGHT, MARGIN, Picture, Place
 
 TEXT_WIDTH: Final = 80
 COLUMN_WIDTH: Final = 6
-TIMES_RIGHT, COLUMNS_LEFT, COLUMNS_RIGHT, WORDS_LEFT = 68, 104, 372, 408
+COLUMNS_WIDTH: Final = 24
+"""In text, the columns after the second move together to fit in this many characters."""
+TIMES_RIGHT, COLUMNS_LEFT, COLUMNS_SPAN_MIN, GAP_MIN, WORDS_WIDTH = 68, 108, 264, 72, 388
 
 BLUE, ORANGE, GREEN, PURPLE, PINK, GREY = range(6)
 LIFELINES: Final = {"down": " ", "paused": "┊"}
@@ -42,7 +44,7 @@ class Sign(NamedTuple):
 
 
 class Row(NamedTuple):
-    """All `arrows` have one sender. `states` has the columns that are "down", "paused" or "up" from this row on."""
+    """All `arrows` have one sender. `states` has the columns that become "down", "paused" or "up"."""
 
     at_ms: float
     words: str
@@ -59,7 +61,8 @@ class Drawing:
     Attributes:
         columns: Each column's name, and its state before the first row. The first column is that of the clients.
         rows: In the order of time.
-        notes: Sentences below the totals. Only the SVG has them, and the `key` to its colours.
+        totals: The last paragraphs of the text.
+        note: One line that stands for them in the SVG, above the `key` to its colours.
     """
 
     title: str
@@ -67,7 +70,7 @@ class Drawing:
     columns: Mapping[str, str]
     rows: Sequence[Row]
     totals: Sequence[str]
-    notes: Sequence[str]
+    note: str
     warnings: Sequence[str]
     key: str
 
@@ -83,14 +86,17 @@ class Drawing:
     # -- text ---------------------------------------------------------------------------------------------------------
     def text(self) -> str:
         first, *others = self.columns
-        width = max(COLUMN_WIDTH, len(first) - 1, *(len(name) + 1 for name in others))
-        places = {name: width * number for number, name in enumerate(self.columns)}
+        wanted = max(COLUMN_WIDTH, *(len(name) + 1 for name in others))
+        gap = min(wanted, max(3, COLUMNS_WIDTH // max(1, len(others) - 1)))
+        places = {first: 0} | {name: COLUMN_WIDTH + gap * number for number, name in enumerate(others)}
         lines = textwrap.wrap(f"{self.title}. {self.opening}", TEXT_WIDTH)
-        lines += ["", f"      ms {first.ljust(width + 2)}" + "".join(name.ljust(width) for name in others)]
+        lines += ["", *_headings({first: 9} | {name: 11 + places[name] for name in others})]
         for row, states in self._with_states():
-            lifelines = (" " * (width - 1)).join(LIFELINES.get(states[name], "│") for name in self.columns)
-            left = f"{self._time(row):>8}   {_draw_in(lifelines, row, places)}  "
-            for part in textwrap.wrap(row.words, max(TEXT_WIDTH - len(left), 45)):
+            lifelines = ""
+            for name, place in places.items():
+                lifelines = lifelines.ljust(place) + LIFELINES.get(states[name], "│")
+            left = f"{self._time(row):>8}".ljust(11) + f"{_draw_in(lifelines, row, places)}  "
+            for part in textwrap.wrap(row.words, TEXT_WIDTH - len(left), break_on_hyphens=False):
                 lines.append(left + part)
                 left = f"{lifelines}  ".rjust(len(left))
         lines.append("")
@@ -100,10 +106,11 @@ class Drawing:
 
     # -- SVG ----------------------------------------------------------------------------------------------------------
     def svg(self) -> str:
-        picture = Picture(self.title, self.opening)
-        picture.warn(self.warnings)
-        gap = (COLUMNS_RIGHT - COLUMNS_LEFT) / max(1, len(self.columns) - 1)
+        gap = max(GAP_MIN, COLUMNS_SPAN_MIN / (len(self.columns) - 1))
         places = {name: COLUMNS_LEFT + gap * number for number, name in enumerate(self.columns)}
+        right = max(places.values())
+        picture = Picture(self.title, self.opening, round(right) + WORDS_WIDTH)
+        picture.warn(self.warnings)
         picture.text(TIMES_RIGHT, picture.baseline, "ms", anchor="end")
         for number, (name, x) in enumerate(places.items()):
             picture.text(x, picture.baseline, name, "name" if number else "", GREY, "middle")
@@ -113,17 +120,19 @@ class Drawing:
             for arrow in row.arrows:
                 arrival = max(y, self._level(arrow.received_ms or 0, levels))
                 _arrow(picture, row.colour, arrow.fate, (places[arrow.sender], y), (places[arrow.receiver], arrival))
+            if len(row.arrows) > 1:
+                x = places[row.arrows[0].sender]
+                picture.polyline(row.colour, [(x, y - 6), (x, y + 6)])
             for sign in row.signs:
                 if sign.column is None:
-                    picture.polyline(row.colour, [(COLUMNS_LEFT + gap - 12, y), (COLUMNS_RIGHT + 12, y)])
+                    picture.polyline(row.colour, [(COLUMNS_LEFT + gap - 12, y), (right + 12, y)])
                     continue
                 x = places[sign.column]
                 if sign.took_ms:
                     picture.band(row.colour, (x - 5, self._level(row.at_ms - sign.took_ms, levels)), (x + 5, y))
                 picture.text(x, y + 4, sign.character, "name", row.colour, "middle")
         picture.baseline += 8
-        for paragraph in [*self.totals, *self.notes]:
-            picture.write(paragraph)
+        picture.write(self.note)
         return picture.finish(self.key)
 
     def _write_rows(self, picture: Picture, places: Mapping[str, float]) -> list[float]:
@@ -132,10 +141,10 @@ class Drawing:
         for number, (row, states) in enumerate(self._with_states()):
             top = picture.baseline - 14
             picture.text(TIMES_RIGHT, picture.baseline, self._time(row), anchor="end")
-            picture.write(row.words, "tinted", row.colour, WORDS_LEFT)
+            picture.write(row.words, "tinted", row.colour, max(places.values()) + 36)
             bottom = picture.baseline - 14
             if number % 2 == 0:
-                picture.band(GREY, (MARGIN / 2, top), (WIDTH - MARGIN / 2, bottom), name="faint")
+                picture.band(GREY, (MARGIN / 2, top), (picture.width - MARGIN / 2, bottom), name="faint")
             for name, x in places.items():
                 if states[name] != "down":
                     style = "lifeline dashed" if states[name] == "paused" else "lifeline"
@@ -159,20 +168,32 @@ def total(heading: str, names: Iterable[str]) -> str:
     return f"{heading}: {', '.join(counts) or 'none'}"
 
 
+def _headings(starts: Mapping[str, int]) -> list[str]:
+    """Return lines in which each name begins at its place. A name without room goes to another line."""
+    lines = ["      ms"]
+    for name, start in starts.items():
+        if all(len(line) >= start for line in lines):
+            lines.append("")
+        number = next(number for number, line in enumerate(lines) if len(line) < start)
+        lines[number] = lines[number].ljust(start) + name
+    return lines
+
+
 def _draw_in(lifelines: str, row: Row, places: Mapping[str, int]) -> str:
     cells = list(lifelines)
-    for arrow in row.arrows:
+    tips: dict[int, str] = {}
+    for arrow in sorted(row.arrows, key=lambda arrow: arrow.fate not in TIPS):  # solid lines cover dashed ones
         start, end = places[arrow.sender], places[arrow.receiver]
-        step = 1 if end > start else -1
-        tip = TIPS.get(arrow.fate)
+        step, tail, head = (1, "├", ">") if end > start else (-1, "┤", "<")
         for place in range(start, end, step):
-            cells[place] = "╌" if tip else "─"
-        cells[start] = "├" if step > 0 else "┤"
-        cells[end - step] = tip or (">" if step > 0 else "<")
+            cells[place] = "╌" if arrow.fate in TIPS else "─"
+        tips[start] = tail if tips.get(start, tail) == tail else "┼"
+        tips[end - step] = TIPS.get(arrow.fate, head)
+        tips[end] = lifelines[end]
+    cells = [tips.get(place, cell) for place, cell in enumerate(cells)]
     for sign in row.signs:
         if sign.column is None:
-            second = list(places.values())[1]
-            cells[second:] = "═" * (len(cells) - second)
+            cells[COLUMN_WIDTH:] = "═" * (len(cells) - COLUMN_WIDTH)
         else:
             cells[places[sign.column]] = sign.character
     return "".join(cells)

@@ -7,8 +7,7 @@ from itertools import groupby
 from typing import Final, TypeVar
 
 ROWS_MAX: Final = 500
-SHORT: Final = 60
-"""A diagram of at most this many rows is not folded."""
+SHORT: Final = 100
 AROUND: Final = (12, 6, 3, 0)
 """How many rows stay on each side of a rare row: the first of these numbers that keeps the diagram within its bound."""
 RUN_MIN: Final = 4
@@ -16,13 +15,15 @@ RUN_MIN: Final = 4
 T = TypeVar("T")
 
 
-def fold(rows: Sequence[T], is_rare: Callable[[T], bool], count: Callable[[Sequence[T]], T]) -> list[T]:
+def fold(
+    rows: Sequence[T], is_rare: Callable[[T], bool], count: Callable[[Sequence[T]], T], short: int = SHORT
+) -> list[T]:
     """Return at most ROWS_MAX rows. Each of `rows` is among them, or in exactly one run that was given to `count`.
 
-    The first rows stay too, as a sample of the routine. A run has rare rows only if those alone are too many. It is
-    then the last run, and `count` should say so.
+    Up to `short` rows are not folded. Of more, the first ones stay too, as a sample of the routine. A run has rare rows
+    only if those alone are too many. It is then the last run, and the caller should say so.
     """
-    if len(rows) <= SHORT:
+    if len(rows) <= short:
         return list(rows)
     rare = [number for number, row in enumerate(rows) if is_rare(row)]
     for around in AROUND:

@@ -10,6 +10,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from zcluster.admin.messages.records import Mark, Message
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.system.message_notes import CLIENTS, Note
@@ -17,12 +19,30 @@ from zcluster.system.message_notes import CLIENTS, Note
 EVENTS: Final = {
     "killed": "{node} is killed with {signal}",
     "died": "{node} has exited ({reason})",
+    "signalled": "{node} gets {signal}",
     "paused": "{node} is paused",
     "resumed": "{node} is resumed",
     "draining": "{node} begins to stop",
     "replica_started": "{node} has started",
     "peer_exited": "{node} sees that {peer} is dead",
     "checkpoint": "{node} has written checkpoint {index}",
+    "checkpoint_failed": "{node} could not write checkpoint {index}",
+    "checkpoint_damaged": "{node} finds checkpoint {index} damaged",
+    "checkpoint_sent": "{node} could not deliver its checkpoint to {to}",
+    "membership": "the voters are now {voters}; learners: {learners}",
+    "node_created": "{node} is created",
+    "node_removed": "{node} is removed",
+    "transfer_failed": "{node} did not take over",
+    "hands_over": "{node} hands over: {why}",
+    "older_copy": "{node} finds that its files are an older copy",
+    "copy_not_restored": "{node} ignores a copy that was put over its files",
+    "repaired": "{node} has a complete log again",
+    "file_damaged": "{node} finds a stream segment damaged",
+    "file_repaired": "{node} has repaired a stream segment",
+    "file_lost": "{node} finds no intact copy of a stream segment",
+    "file_failed": "{node} cannot write a stream segment",
+    "disk_low": "{node} has little free space",
+    "leader": "{node} leads and serves",
     "partition": "partition: {text}",
     "slow": "delay of {delay_ms} ms: {nodes}",
     "flaky": "flaky links: {nodes}",
@@ -39,9 +59,9 @@ def _message(note: Note, sent: Note | None, received: Note | None, fate: str) ->
     sender, receiver = (note.node, note.peer) if note is sent else (note.peer, note.node)
     sent_ms = _ms(sent.at) if sent else None
     received_ms = _ms(received.at) if received else None
-    return Message(
-        note.kind, sender, receiver, sent_ms, received_ms, fate, note.term, note.first, note.last, note.detail
-    )
+    fuller = received if received and note.writes is None and note.size_bytes is None else note  # of a newer release
+    contents = (note.term, note.first, note.last, note.detail, fuller.writes, fuller.size_bytes)
+    return Message(note.kind, sender, receiver, sent_ms, received_ms, fate, *contents)
 
 
 def find_messages(notes: Iterable[Note], lost_before: Mapping[str, Nanoseconds]) -> Iterator[Message]:
@@ -83,7 +103,7 @@ def _pair(alike: Iterable[Note], lost_before: Mapping[str, Nanoseconds]) -> Iter
 
 
 def find_marks(notes: Iterable[Note], *, counts_disks: bool) -> Iterator[Mark]:
-    """Yield the changes of role, the commits, and what the nodes have written and synced."""
+    """Yield the changes of role, the commits, and what the nodes have written, synced and discarded."""
     unwritten: dict[str, deque[Note]] = defaultdict(deque)
     unsynced: dict[str, deque[Note]] = defaultdict(deque)
     incarnations: dict[str, int] = {}
@@ -115,6 +135,9 @@ def find_marks(notes: Iterable[Note], *, counts_disks: bool) -> Iterator[Mark]:
             holders = disks.get((note.term, note.last)) if node in leaders else None
             count = None if holders is None else len(holders)
             yield Mark(note.what, node, _ms(note.at), note.term, note.first, note.last, note.kind, disks=count)
+        elif note.what in ("discard", "install"):
+            mark = Mark(note.what, node, _ms(note.at), note.term, note.first, note.last, note.detail)
+            yield replace(mark, writes=note.writes, size_bytes=note.size_bytes)
 
 
 def _take(batches: deque[Note], seq: int) -> list[Note]:
@@ -136,20 +159,28 @@ def _disk_mark(kind: str, note: Note, batches: Sequence[Note]) -> Mark:
     first, last = min(indexes, default=None), max(indexes, default=None)
     term = batches[-1].term if batches else None
     detail = max((batch.kind for batch in batches), default="")
-    return Mark(kind, note.node, _ms(note.at), term, first, last, detail, _ms(note.took) if note.took else None)
+    took_ms = _ms(note.took) if note.took else None
+    writes = sum(batch.writes or 0 for batch in batches) or None
+    return Mark(kind, note.node, _ms(note.at), term, first, last, detail, took_ms, writes=writes)
 
 
-def event_marks(events: Iterable[Mapping[str, Any]], began: Nanoseconds) -> Iterator[Mark]:
-    """Yield the faults and checkpoints of the replicas."""
+def event_marks(events: Iterable[Mapping[str, Any]], began: Nanoseconds, noted: Nanoseconds) -> Iterator[Mark]:
+    """Yield the replicas' faults, checkpoints and changes of members, and the leaders after the `noted` span."""
     killed = set()
     for event in events:
         kind, node = event["event"], event.get("node")
+        at = event.get("monotonic_ns", 0) - began
         if kind not in EVENTS or event.get("process", node) != node:
             continue
         if kind == "killed" and event.get("signal") == "SIGKILL":
             killed.add(event.get("pid"))
-        if kind != "died" or event.get("pid") not in killed:
-            lists = {name: ", ".join(map(str, value)) for name, value in event.items() if isinstance(value, list)}
-            facts = defaultdict(str, {**event, **lists})
-            at_ms = _ms(event.get("monotonic_ns", 0) - began)
-            yield Mark(kind, node, at_ms, index=event.get("index"), detail=EVENTS[kind].format_map(facts))
+        is_known_death = kind == "died" and event.get("pid") in killed
+        if is_known_death or event.get("delivered") or (kind == "leader" and at <= noted):
+            continue  # another mark or message tells of it
+        lists = {name: ", ".join(map(str, value)) or "none" for name, value in event.items() if isinstance(value, list)}
+        detail = EVENTS[kind].format_map(defaultdict(str, {**event, **lists}))
+        if event.get("damage"):
+            detail += ", with a damaged log"
+        if kind == "heal":  # the first node to be told may act on it at once
+            at -= round(event.get("took_ms", 0) * MS)
+        yield Mark(kind, node, _ms(at), index=event.get("index"), detail=detail, size_bytes=event.get("bytes"))

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import secrets
 import threading
+import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Self
 
@@ -25,7 +26,7 @@ from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.errors import Conflict, NotRunning, NotSupported, StorageError
 from zcluster.guest.unfaked import os
 from zcluster.platform.clock import monotonic_ns
-from zcluster.status.network import describe_network, explain_network
+from zcluster.status.network import Network, describe_network, explain_network
 from zcluster.status.replies import FaultRule
 from zcluster.system import guests
 from zcluster.system.ask import ask
@@ -40,6 +41,7 @@ IN_FLIGHT: Final[Nanoseconds] = 100 * MS
 """A message counts as lost if its receiver ran this much later, beyond any injected delay, and did not have it."""
 ELECTIONS_MAX: Final = 8
 """After its block, a recording goes on for at most this many election timeouts."""
+ONLY_EVENTS: Final = "from here on, only faults and other events are recorded"
 
 Statuses = dict[str, dict[str, Any]]
 
@@ -98,9 +100,8 @@ class Messages:
             raise
         self._unrecorded.update(name for name, role in self._roles.items() if role == "up" and name not in statuses)
         self._roles.update({name: status["role"] for name, status in statuses.items()})
-        rules = {name: msgspec.convert(status.get("faults", []), list[FaultRule]) for name, status in statuses.items()}
         names = list(self._roles)
-        self._faults = [problems.text(fault) for fault in explain_network(describe_network(names, rules), names)]
+        self._faults = [problems.text(fault) for fault in explain_network(_network(names, statuses), names)]
         self._earlier_event = events.recent(cluster.directory)[-1:]
         self._began = monotonic_ns()
         return self
@@ -194,30 +195,34 @@ class Messages:
         return statuses
 
     def _wait_until_settled(self) -> None:
-        """Wait until a quorum has confirmed a leader again, the others have its commits, and all have synced."""
+        """Wait until a quorum has confirmed a leader again, all it reaches have its commits, and all have synced."""
         since = monotonic_ns()
         give_up = since + self._patience
         statuses: Statuses = {}
 
-        def wait(holds: Callable[[dict[str, Any]], bool], of: Callable[..., bool], otherwise: str) -> bool:
+        def wait(missing: Callable[[], Sequence[str]], otherwise: str) -> bool:
             nonlocal statuses
-            while not (statuses and of(map(holds, statuses.values()))):
+            while names := missing():
                 if monotonic_ns() > give_up:
-                    self.warnings.append(f"The recording ended before {otherwise}.")
+                    self.warnings.append(f"The recording ended before {otherwise.format(', '.join(names))}.")
                     return False
-                if self._stop.wait(ASK_EVERY_S) or not self._cluster.answering():
+                time.sleep(ASK_EVERY_S)  # also after an early end, since events still tell of an election
+                if not self._cluster.answering():
                     return False
                 statuses = self._ask()
             return True
 
-        if not wait(lambda status: _serves(status, since), any, f"the cluster had a {self._cluster.spec.leader_word}"):
+        def leaders() -> list[str]:
+            return [name for name, status in statuses.items() if _serves(status, since)]
+
+        if not wait(lambda: [] if leaders() else [self._cluster.spec.leader_word], "the cluster had a {}"):
             return
-        if not any(status.get("faults") for status in statuses.values()):
-            index = max(status["commit_index"] for status in statuses.values())
-            wait(lambda status: status["commit_index"] >= index, all, "all nodes had caught up")
+        leader = leaders()[0]
+        index = max(status["commit_index"] for status in statuses.values())
+        wait(lambda: find_lagging(self._cluster.answering(), statuses, leader, index), "{} had caught up")
         if self._settings.durability != "none":
             syncs = {name: status["syncs"] for name, status in statuses.items() if status.get("unsynced_bytes")}
-            wait(lambda status: status["syncs"] != syncs.get(status["name"]), all, "all nodes had synced")
+            wait(lambda: [name for name in statuses if statuses[name]["syncs"] == syncs.get(name)], "{} had synced")
 
     # -- the result ---------------------------------------------------------------------------------------------------
     def _assemble(self, length: Nanoseconds) -> None:
@@ -227,6 +232,7 @@ class Messages:
         notes = [msgspec.structs.replace(note, at=note.at - self._began) for note in notes]
         notes.sort(key=lambda note: note.at)
         last = max(0, notes[-1].at) if notes else 0
+        whole = length
         if self._cut_by and last < length:
             left_out = f"The last {(length - last) / SECOND:.2f} s of {length / SECOND:.2f} s are left out"
             self.warnings.append(f"{left_out}: {self._cut_by}.")
@@ -242,9 +248,11 @@ class Messages:
         if self._earlier_event and self._earlier_event[0] in happened:
             del happened[: happened.index(self._earlier_event[0])]
         marks = [*matching.find_marks(notes, counts_disks=not self._unrecorded)]
-        marks += matching.event_marks(happened, self._began)
+        if length < whole:
+            marks.append(Mark("recording_ended", None, round(length / MS, 3), detail=ONLY_EVENTS))
+        marks += matching.event_marks(happened, self._began, noted=length)
         messages = matching.find_messages(notes, self._lost_before(notes))
-        self.marks = sorted((mark for mark in marks if 0 <= mark.at_ms <= length / MS), key=lambda mark: mark.at_ms)
+        self.marks = sorted((mark for mark in marks if 0 <= mark.at_ms <= whole / MS), key=lambda mark: mark.at_ms)
         self._all = sorted((one for one in messages if 0 <= one.at_ms <= length / MS), key=lambda one: one.at_ms)
         self.messages = [one for one in self._all if self._heartbeats or one.kind not in HEARTBEATS]
         self.counts = Counter(one.kind for one in self._all)
@@ -260,6 +268,18 @@ class Messages:
             if condition == "down":
                 times[name] = max(times.values(), default=0) if self._cut_by else NEVER
         return {name: at for name, at in times.items() if name not in self._unrecorded}
+
+
+def _network(names: Sequence[str], statuses: Statuses) -> Network:
+    rules = {name: msgspec.convert(status.get("faults", []), list[FaultRule]) for name, status in statuses.items()}
+    return describe_network(names, rules)
+
+
+def find_lagging(running: Sequence[str], statuses: Statuses, leader: str, index: int) -> list[str]:
+    """Return the running nodes that have not reported the commit of `index`, unless they are cut off from `leader`."""
+    cuts = _network(running, statuses).cuts
+    reached = [name for name in running if (leader, name) not in cuts and (name, leader) not in cuts]
+    return [name for name in reached if name not in statuses or statuses[name]["commit_index"] < index]
 
 
 def _serves(status: dict[str, Any], since: Nanoseconds) -> bool:

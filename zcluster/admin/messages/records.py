@@ -22,6 +22,8 @@ class Message(msgspec.Struct, frozen=True, rename={"sender": "from", "receiver":
         first_index: The first index or slot of a range.
         index: The last index or slot that it carries, acknowledges or reports.
         detail: A word such as "granted", "refused" or "no-op", or "".
+        writes: The number of operations in a client's write, or in the entries that the message carries.
+        size_bytes: The size of the checkpoint that it carries.
     """
 
     kind: str
@@ -34,6 +36,8 @@ class Message(msgspec.Struct, frozen=True, rename={"sender": "from", "receiver":
     first_index: int | None = None
     index: int | None = None
     detail: str = ""
+    writes: int | None = None
+    size_bytes: int | None = None
 
     @property
     def at_ms(self) -> float:
@@ -45,11 +49,14 @@ class Mark(msgspec.Struct, frozen=True):
     """Something that happened on a node, or to the network if `node` is None.
 
     Attributes:
-        kind: "sync", "buffer" for a write without a sync, "commit", "role", or the name of an event such as "killed".
+        kind: "sync", "buffer" for a write without a sync, "commit", "role", "discard" for entries that leave the log
+            uncommitted, "install" for a received checkpoint, "recording_ended", or the name of an event.
         at_ms: When it happened. For a sync, that is its end.
         detail: The node's role for "role" and "commit", "vote" for the sync of a term, vote or promise, or a sentence.
         took_ms: The duration of a sync.
         disks: For a leader's commit, the number of nodes that had synced `index` by then, if that is known.
+        writes: The number of operations in the entries that are synced, buffered or discarded.
+        size_bytes: The size of a checkpoint.
     """
 
     kind: str
@@ -61,3 +68,5 @@ class Mark(msgspec.Struct, frozen=True):
     detail: str = ""
     took_ms: float | None = None
     disks: int | None = None
+    writes: int | None = None
+    size_bytes: int | None = None
