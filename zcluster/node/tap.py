@@ -26,7 +26,7 @@ from zcluster.consensus import api
 from zcluster.node.effects import Addressed, NameOf
 from zcluster.node.loop import Inputs
 from zcluster.storage.writer import Completion, Writer
-from zcluster.system.message_notes import PIPES, Note
+from zcluster.system.message_notes import PIPES, WHOLE_LOG, Note
 
 REQUESTS: Final = {
     wire.WRITE: "Write",
@@ -93,7 +93,7 @@ class Tap:
         if was_off and self._pipes:
             self._uncommitted = {entry.index: entry for entry in self._core.uncommitted()}
         self._switch()
-        self._note("present", self._state.role, term=self._state.term, number=self._incarnation)
+        self._note("present", self._state.role, term=self._state.term, number=self._incarnation, detail=WHOLE_LOG)
 
     def look_soon(self, *_: object) -> None:
         """Look before the next input. This handles SIGCONT, since a paused node cannot be told of a recording."""

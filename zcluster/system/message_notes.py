@@ -17,6 +17,8 @@ from zcluster.base.types import Index, Nanoseconds, Term
 
 PIPES: Final = "run/messages.*.pipe"
 CLIENTS: Final = "clients"
+WHOLE_LOG: Final = "whole log"
+"""The `detail` of `present` from a node that also notes `discard` and `install`. Those of 0.9.0 do not."""
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -14,12 +14,12 @@ import zcluster
 from zcluster.admin.messages.diagram import Diagram
 from zcluster.admin.messages.drawing import Drawing, Row
 from zcluster.admin.messages.folding import ROWS_MAX, fold
-from zcluster.admin.messages.matching import EVENTS, event_marks, find_marks, find_messages
+from zcluster.admin.messages.matching import EVENTS, event_marks, find_gaps, find_marks, find_messages
 from zcluster.admin.messages.recording import find_lagging
 from zcluster.admin.messages.records import Mark, Message
 from zcluster.base.types import MS
 from zcluster.config import Settings
-from zcluster.system.message_notes import Note
+from zcluster.system.message_notes import WHOLE_LOG, Note
 
 RARE_MARKS = ("killed", "partition", "heal", "membership", "checkpoint", "install", "discard", "role", "new_event")
 RARE_MESSAGES = ("VoteRequest", "Promised", "InstallSnapshot", "TimeoutNow")
@@ -179,6 +179,16 @@ def test_a_later_sending_has_its_own_row_and_a_slow_receiver_is_named() -> None:
     ]
 
 
+def test_equal_messages_far_apart_are_no_broadcast() -> None:
+    messages = [Message("Accept", "n1", name, at, at, "arrived") for name, at in (("n2", 1), ("n3", 6))]
+    assert [row.at_ms for row in draw(messages, []).rows] == [1, 6]
+
+
+def test_the_first_commit_of_a_new_leader_stays() -> None:
+    marks = [Mark("commit", "n1", index, 1 + index // 150, index, index, "leader") for index in range(300)]
+    assert "n1 commits index 150" in [row.words for row in draw([], marks).rows]
+
+
 def test_long_names_of_columns_stand_above_their_lifelines() -> None:
     names = ["client 1", "client 2", "router", *(f"n{number}.w1" for number in range(6)), "9 others"]
     words = {"title": "", "opening": "", "note": "", "key": "", "totals": (), "warnings": ()}
@@ -207,6 +217,11 @@ def test_repeats_share_a_row_until_the_network_changes() -> None:
 def test_a_message_from_an_older_node_gets_its_count_from_the_receiver() -> None:
     notes = [Note("n1", 0, "sent", "Accept", peer="n2"), Note("n2", 1, "received", "Accept", peer="n1", writes=3)]
     assert [(one.fate, one.writes) for one in find_messages(notes, {})] == [("arrived", 3)]
+
+
+def test_a_node_that_cannot_note_discarded_entries_is_named() -> None:
+    (warning,) = find_gaps([Note("n1", 0, "present", detail=WHOLE_LOG), Note("n2", 0, "present")])
+    assert "on n2 (" in warning
 
 
 def test_each_event_of_a_node_has_a_row() -> None:

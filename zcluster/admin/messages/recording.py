@@ -244,6 +244,7 @@ class Messages:
                 f"Not recorded: {' '.join(sorted(self._unrecorded))} (silent, or of an older release, which cannot "
                 "record). Their messages appear as the other nodes saw them."
             )
+        self.warnings += matching.find_gaps(notes)
         happened = events.read(self._cluster.directory)
         if self._earlier_event and self._earlier_event[0] in happened:
             del happened[: happened.index(self._earlier_event[0])]
