@@ -157,9 +157,9 @@ class Cluster(Access):
             NotRunning: On entering the block: the cluster is stopped.
             NotSupported: On entering the block: all nodes run a release that cannot record.
         """
-        from zcluster.admin.messages.recording import Messages
+        from zcluster.admin.messages.nodes import NodeMessages
 
-        return Messages(self, heartbeats=heartbeats, settle=settle)
+        return NodeMessages(self, heartbeats=heartbeats, settle=settle)
 
     # -- choosing -----------------------------------------------------------------------------------------------------
     def resolve(self, selector: str, *, chooser: random.Random | None = None) -> list[str]:

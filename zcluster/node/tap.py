@@ -8,12 +8,8 @@ Threads: the event loop's, except that the log's helper thread reports its own s
 
 from __future__ import annotations
 
-import os
-import stat
-import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
@@ -26,7 +22,7 @@ from zcluster.consensus import api
 from zcluster.node.effects import Addressed, NameOf
 from zcluster.node.loop import Inputs
 from zcluster.storage.writer import Completion, Writer
-from zcluster.system.message_notes import PIPES, WHOLE_LOG, Note
+from zcluster.system.message_notes import PIPES, WHOLE_LOG, Note, Pipes
 
 REQUESTS: Final = {
     wire.WRITE: "Write",
@@ -62,15 +58,13 @@ class Tap:
         size_of: Callable[[SnapshotMeta], int | None],
     ) -> None:
         self.is_on = False
-        self._directory = directory
         self._node = node
         self._incarnation = incarnation
         self._core = core
         self._writer = writer
         self._name_of = name_of
         self._size_of = size_of
-        self._pipes: dict[Path, int] = {}
-        self._lock = threading.Lock()  # no thread may write to a descriptor that another has closed
+        self._pipes = Pipes(directory, PIPES, self._switch)
         self._must_look = False
         self._state = core.status()
         self._completion = writer.completed()
@@ -84,12 +78,7 @@ class Tap:
         if was_off:
             self._state = self._core.status()
             self._completion = self._writer.completed()
-        with self._lock, suppress(OSError):
-            paths = set(self._directory.glob(PIPES))
-            for path in self._pipes.keys() - paths:
-                self._end(path)
-            for path in paths - self._pipes.keys():
-                self._join(path)
+        self._pipes.look()
         if was_off and self._pipes:
             self._uncommitted = {entry.index: entry for entry in self._core.uncommitted()}
         self._switch()
@@ -99,21 +88,6 @@ class Tap:
         """Look before the next input. This handles SIGCONT, since a paused node cannot be told of a recording."""
         self._must_look = self.is_on = True
 
-    def _join(self, path: Path) -> None:
-        status = path.lstat()
-        if stat.S_ISFIFO(status.st_mode) and status.st_uid == os.geteuid():  # members of the group may write here
-            try:
-                self._pipes[path] = os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
-            except OSError:
-                self._end(path)
-
-    def _end(self, path: Path) -> None:
-        with suppress(OSError):
-            path.unlink()
-        if path in self._pipes:
-            os.close(self._pipes.pop(path))
-        self._switch()
-
     def _switch(self) -> None:
         self.is_on = bool(self._pipes) or self._must_look
         self._writer.watch(self._log_advanced if self._pipes else None)
@@ -121,13 +95,7 @@ class Tap:
             self._uncommitted = {}
 
     def _note(self, what: str, kind: str = "", **fields: Any) -> None:
-        line = msgspec.json.encode(Note(self._node, time.monotonic_ns(), what, kind, **fields)) + b"\n"
-        with self._lock:
-            for path, pipe in list(self._pipes.items()):
-                try:
-                    os.write(pipe, line)  # all or nothing, because it is shorter than PIPE_BUF
-                except OSError:
-                    self._end(path)
+        self._pipes.write(Note(self._node, time.monotonic_ns(), what, kind, **fields))
 
     def inputs(self, inputs: Inputs) -> None:
         if self._must_look:

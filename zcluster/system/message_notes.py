@@ -9,6 +9,12 @@ and so does a node that cannot write, because the pipe is full or its reader is 
 
 from __future__ import annotations
 
+import os
+import stat
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -51,3 +57,53 @@ class Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
     took: Nanoseconds = 0
     writes: int | None = None
     size_bytes: int | None = None
+
+
+class Pipes:
+    """One process's end of the recordings whose pipes match `pattern`. It is true while there is one.
+
+    No method waits or raises, and any thread may call them. `on_end` is called whenever a recording has been left.
+    """
+
+    def __init__(self, directory: Path, pattern: str, on_end: Callable[[], None]) -> None:
+        self._directory = directory
+        self._pattern = pattern
+        self._on_end = on_end
+        self._open: dict[Path, int] = {}
+        self._lock = threading.Lock()  # no thread may write to a descriptor that another has closed
+
+    def __bool__(self) -> bool:
+        return bool(self._open)
+
+    def look(self) -> None:
+        """Join the recordings that have begun, and leave those that have ended."""
+        with self._lock, suppress(OSError):
+            paths = set(self._directory.glob(self._pattern))
+            for path in self._open.keys() - paths:
+                self._end(path)
+            for path in paths - self._open.keys():
+                self._join(path)
+
+    def write(self, note: msgspec.Struct) -> None:
+        line = msgspec.json.encode(note) + b"\n"
+        with self._lock:
+            for path, pipe in list(self._open.items()):
+                try:
+                    os.write(pipe, line)  # all or nothing, because it is shorter than PIPE_BUF
+                except OSError:
+                    self._end(path)
+
+    def _join(self, path: Path) -> None:
+        status = path.lstat()
+        if stat.S_ISFIFO(status.st_mode) and status.st_uid == os.geteuid():  # members of the group may write here
+            try:
+                self._open[path] = os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+            except OSError:
+                self._end(path)
+
+    def _end(self, path: Path) -> None:
+        with suppress(OSError):
+            path.unlink()
+        if path in self._open:
+            os.close(self._open.pop(path))
+        self._on_end()

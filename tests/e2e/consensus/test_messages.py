@@ -19,7 +19,7 @@ import zcluster
 from tests.e2e.cli.commands import COMMAND, in_process, z
 from tests.e2e.judging import wait_synced
 from tests.polling import until
-from zcluster.admin.messages import recording
+from zcluster.admin.messages import nodes, recording
 from zcluster.admin.messages.recording import Messages
 from zcluster.base import wire
 from zcluster.system import guests
@@ -43,7 +43,7 @@ for name in {"fsync", "fdatasync"}.intersection(dir(os)):
 @pytest.fixture(autouse=True)
 def wait_for_every_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """A recording would otherwise leave out a node that a busy machine holds up."""
-    monkeypatch.setattr(recording, "ANSWER_S", 60)
+    monkeypatch.setattr(nodes, "ANSWER_S", 60)
 
 
 @pytest.fixture(scope="module")
@@ -116,7 +116,7 @@ def test_a_write_and_a_failover_take_the_documented_messages_and_syncs(engine: s
 
 
 def test_a_recording_awaits_the_election_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recording, "ELECTIONS_MAX", 100)
+    monkeypatch.setattr(nodes, "ELECTIONS_MAX", 100)
     with zcluster.LocalCluster(engine="paxos", workers=0) as cluster:
         with cluster.messages() as seen:
             cluster.isolate(cluster.wait_leader().name)
@@ -124,8 +124,8 @@ def test_a_recording_awaits_the_election_after_a_timeout(monkeypatch: pytest.Mon
         assert seen.counts["TrialPrepare"]
 
         cluster.heal()
-        ask, bodies = recording.ask, {"n1": b"ignored, as by an older node", "n2": wire.MESSAGES, "n3": wire.MESSAGES}
-        monkeypatch.setattr(recording, "ask", lambda *arguments, **options: ask(*arguments[:3], bodies, **options))
+        ask, bodies = nodes.ask, {"n1": b"ignored, as by an older node", "n2": wire.MESSAGES, "n3": wire.MESSAGES}
+        monkeypatch.setattr(nodes, "ask", lambda *arguments, **options: ask(*arguments[:3], bodies, **options))
         with cluster.messages(heartbeats=True) as mixed:
             pass
     assert mixed.warnings[-1].startswith("Not recorded: n1 (")

@@ -15,7 +15,7 @@ from zcluster.admin.messages.diagram import Diagram
 from zcluster.admin.messages.drawing import Drawing, Row
 from zcluster.admin.messages.folding import ROWS_MAX, fold
 from zcluster.admin.messages.matching import EVENTS, event_marks, find_gaps, find_marks, find_messages
-from zcluster.admin.messages.recording import find_lagging
+from zcluster.admin.messages.nodes import find_lagging
 from zcluster.admin.messages.records import Mark, Message
 from zcluster.base.types import MS
 from zcluster.config import Settings

@@ -2,7 +2,8 @@
 
 node.tap --notes, through a pipe--> recording --> matching --> records --> diagram --> drawing
 
-recording   `Messages`: begins a recording, reads the pipe, and decides when it ends
+recording   `Messages`: reads the pipe, and keeps the result
+nodes       begins a recording of the nodes, and decides when it ends
 matching    pure: joins the notes of all nodes and the cluster's events into messages and marks
 records     `Message` and `Mark`
 diagram     pure: chooses and words the rows of consensus
