@@ -145,21 +145,24 @@ class Cluster(Access):
         """Return the last `count` events (default: all that are kept), oldest first. See `zcluster.events`."""
         return events.read(self.directory, count)
 
-    def messages(self, *, heartbeats: bool = False, settle: bool = True) -> Messages:
+    def messages(self, *, heartbeats: bool = False, settle: bool = True, tasks: bool = False) -> Messages:
         """Record the nodes' messages, syncs and commits during a block: `with cluster.messages() as seen:`.
 
         Args:
             heartbeats: list and draw each heartbeat. They are counted in any case.
             settle: after the block, go on until a leader serves, and the other nodes have caught up and synced.
+            tasks: record the messages of the router instead. `settle` then waits up to a second for the tasks to end.
 
         Raises:
+            Degraded: On entering the block, with `tasks`: the router does not answer.
             NoPermission: On entering the block: this user does not own the cluster.
             NotRunning: On entering the block: the cluster is stopped.
-            NotSupported: On entering the block: all nodes run a release that cannot record.
+            NotSupported: On entering the block: all nodes, or the router, run a release that cannot record.
         """
         from zcluster.admin.messages.nodes import NodeMessages
+        from zcluster.admin.messages.tasks import TaskMessages
 
-        return NodeMessages(self, heartbeats=heartbeats, settle=settle)
+        return (TaskMessages if tasks else NodeMessages)(self, heartbeats=heartbeats, settle=settle)
 
     # -- choosing -----------------------------------------------------------------------------------------------------
     def resolve(self, selector: str, *, chooser: random.Random | None = None) -> list[str]:

@@ -1,6 +1,7 @@
-"""The notes that nodes write during a recording of messages, and the pipe that carries them.
+"""The notes that nodes and the router write during a recording of messages, and the pipe that carries them.
 
     <cluster>/run/messages.RANDOM.pipe      a named pipe; each line is one `Note` as JSON
+    <cluster>/run/tasks.RANDOM.pipe         the same for the `TaskNote`s of the router (`tasks.router.tap`)
 
 The reader (`admin.messages`) creates the pipe, and all nodes (`node.tap`) write to it without ever waiting. A note
 outlives its node in the pipe. The recording lasts as long as the pipe has its name: the reader removes that at the end,
@@ -22,6 +23,7 @@ import msgspec
 from zcluster.base.types import Index, Nanoseconds, Term
 
 PIPES: Final = "run/messages.*.pipe"
+TASK_PIPES: Final = "run/tasks.*.pipe"
 CLIENTS: Final = "clients"
 WHOLE_LOG: Final = "whole log"
 """The `detail` of `present` from a node that also notes `discard` and `install`. Those of 0.9.0 do not."""
@@ -57,6 +59,31 @@ class Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
     took: Nanoseconds = 0
     writes: int | None = None
     size_bytes: int | None = None
+
+
+class TaskNote(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One thing that the router did with one task. No field can hold an argument or a result.
+
+        what                client, number
+        sent, received      the task's id; the number of a loan is 0. The notes of one message have the same time
+        requeue             the task's id. `detail` is the reason
+        cut                 the id of a part of the chunk with the number `whole`
+        present             the router's pid, and how many tasks have bypassed it under loans
+
+    The router writes `present` whenever it has looked for pipes. New fields go last, as in `Note`.
+    """
+
+    at: Nanoseconds
+    what: str
+    client: int
+    number: int
+    kind: str = ""
+    peer: str = CLIENTS
+    detail: str = ""
+    function: str = ""
+    calls: int = 0  # 0 for a single call, and for a chunk whose size the program has set
+    took: Nanoseconds = 0
+    whole: int = 0
 
 
 class Pipes:

@@ -23,6 +23,8 @@ QUERY: Final = 70
 """The kind of a request with queries. No message of `protocol` has this number."""
 PROTOCOL_FIELD: Final = "task_protocol"
 """The status field with the router's protocol number. Routers without it know no QUERY."""
+RECORDS_FIELD: Final = "can_record"
+"""A router without this status field does not know `RecordTasks`, and would not answer it."""
 LISTED_MAX: Final = 1000
 
 
@@ -75,7 +77,11 @@ class EndActor(msgspec.Struct, frozen=True, tag=True):
     cause: str
 
 
-Query = ListTasks | CancelTask | GetAccounts | GetTimeline | CreateActor | EndActor
+class RecordTasks(msgspec.Struct, frozen=True, tag=True):
+    """Have the router look for the pipes of recordings; see `router.tap`. The answer has no further field."""
+
+
+Query = ListTasks | CancelTask | GetAccounts | GetTimeline | CreateActor | EndActor | RecordTasks
 Send = Callable[[list[str], int, bytes], Mapping[str, tuple[int, bytes]]]
 """`system.ask.ask` with its cluster and timeout bound: takes (process names, kind, body), returns replies by name."""
 

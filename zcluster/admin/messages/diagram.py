@@ -165,7 +165,7 @@ class Diagram:
         if isinstance(mark, Mark):
             node = mark.node if mark.node in self._roles else None
             sign = Sign(node, SIGNS.get(mark.kind, FAULT_SIGN)[0], mark.took_ms)
-            states = {node: STATES[mark.kind]} if node and _changes_state(mark) else {}
+            states = {node: STATES[mark.kind]} if node and changes_state(mark) else {}
             return Row(row.at_ms, row.words, colour, signs=[sign], states=states)
         arrows = []
         for one in _messages(row.drawn):
@@ -323,7 +323,7 @@ def _size(item: Item) -> str:
     return "" if item.size_bytes is None else f" ({plural(item.size_bytes, 'byte')})"
 
 
-def _changes_state(mark: Mark) -> bool:
+def changes_state(mark: Mark) -> bool:
     """Return whether a node's lifeline changes. After any other signal than SIGKILL, it runs until it has exited."""
     return mark.kind in STATES and (mark.kind != "killed" or "SIGKILL" in mark.detail)
 

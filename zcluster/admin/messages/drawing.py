@@ -17,7 +17,7 @@ from zcluster.text.svg import LINE_HEIGHT, MARGIN, Picture, Place
 
 TEXT_WIDTH: Final = 80
 COLUMN_WIDTH: Final = 6
-COLUMNS_WIDTH: Final = 24
+COLUMNS_WIDTH: Final = 28
 """In text, the columns after the second move together to fit in this many characters."""
 TIMES_RIGHT, COLUMNS_LEFT, COLUMNS_SPAN_MIN, GAP_MIN, WORDS_WIDTH = 68, 108, 264, 72, 388
 

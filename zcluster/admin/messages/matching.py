@@ -51,14 +51,14 @@ EVENTS: Final = {
 }
 
 
-def _ms(time: Nanoseconds) -> float:
+def to_ms(time: Nanoseconds) -> float:
     return round(time / MS, 3)
 
 
 def _message(note: Note, sent: Note | None, received: Note | None, fate: str) -> Message:
     sender, receiver = (note.node, note.peer) if note is sent else (note.peer, note.node)
-    sent_ms = _ms(sent.at) if sent else None
-    received_ms = _ms(received.at) if received else None
+    sent_ms = to_ms(sent.at) if sent else None
+    received_ms = to_ms(received.at) if received else None
     fuller = received if received and note.writes is None and note.size_bytes is None else note  # of a newer release
     contents = (note.term, note.first, note.last, note.detail, fuller.writes, fuller.size_bytes)
     return Message(note.kind, sender, receiver, sent_ms, received_ms, fate, *contents)
@@ -134,9 +134,9 @@ def find_marks(notes: Iterable[Note], *, counts_disks: bool) -> Iterator[Mark]:
         elif note.what in ("role", "commit"):
             holders = disks.get((note.term, note.last)) if node in leaders else None
             count = None if holders is None else len(holders)
-            yield Mark(note.what, node, _ms(note.at), note.term, note.first, note.last, note.kind, disks=count)
+            yield Mark(note.what, node, to_ms(note.at), note.term, note.first, note.last, note.kind, disks=count)
         elif note.what in ("discard", "install"):
-            mark = Mark(note.what, node, _ms(note.at), note.term, note.first, note.last, note.detail)
+            mark = Mark(note.what, node, to_ms(note.at), note.term, note.first, note.last, note.detail)
             yield replace(mark, writes=note.writes, size_bytes=note.size_bytes)
 
 
@@ -166,18 +166,20 @@ def _disk_mark(kind: str, note: Note, batches: Sequence[Note]) -> Mark:
     first, last = min(indexes, default=None), max(indexes, default=None)
     term = batches[-1].term if batches else None
     detail = max((batch.kind for batch in batches), default="")
-    took_ms = _ms(note.took) if note.took else None
+    took_ms = to_ms(note.took) if note.took else None
     writes = sum(batch.writes or 0 for batch in batches) or None
-    return Mark(kind, note.node, _ms(note.at), term, first, last, detail, took_ms, writes=writes)
+    return Mark(kind, note.node, to_ms(note.at), term, first, last, detail, took_ms, writes=writes)
 
 
-def event_marks(events: Iterable[Mapping[str, Any]], began: Nanoseconds, noted: Nanoseconds) -> Iterator[Mark]:
+def event_marks(
+    events: Iterable[Mapping[str, Any]], began: Nanoseconds, noted: Nanoseconds, texts: Mapping[str, str] = EVENTS
+) -> Iterator[Mark]:
     """Yield the replicas' faults, checkpoints and changes of members, and the leaders after the `noted` span."""
     killed = set()
     for event in events:
         kind, node = event["event"], event.get("node")
         at = event.get("monotonic_ns", 0) - began
-        if kind not in EVENTS or event.get("process", node) != node:
+        if kind not in texts or event.get("process", node) != node:
             continue
         if kind == "killed" and event.get("signal") == "SIGKILL":
             killed.add(event.get("pid"))
@@ -185,9 +187,9 @@ def event_marks(events: Iterable[Mapping[str, Any]], began: Nanoseconds, noted: 
         if is_known_death or event.get("delivered") or (kind == "leader" and at <= noted):
             continue  # another mark or message tells of it
         lists = {name: ", ".join(map(str, value)) or "none" for name, value in event.items() if isinstance(value, list)}
-        detail = EVENTS[kind].format_map(defaultdict(str, {**event, **lists}))
+        detail = texts[kind].format_map(defaultdict(str, {**event, **lists}))
         if event.get("damage"):
             detail += ", with a damaged log"
         if kind == "heal":  # the first node to be told may act on it at once
             at -= round(event.get("took_ms", 0) * MS)
-        yield Mark(kind, node, _ms(at), index=event.get("index"), detail=detail, size_bytes=event.get("bytes"))
+        yield Mark(kind, node, to_ms(at), index=event.get("index"), detail=detail, size_bytes=event.get("bytes"))

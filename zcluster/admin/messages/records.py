@@ -70,3 +70,26 @@ class Mark(msgspec.Struct, frozen=True):
     disks: int | None = None
     writes: int | None = None
     size_bytes: int | None = None
+
+
+class TaskMessage(Message, frozen=True):
+    """A message to or from the router, or the part of one that concerns alike tasks. Only the router's time is known.
+
+    Attributes:
+        tasks: Their numbers, which count from 1 in each recording. So does that of their `client`.
+        function: For "Submit", "Work" and "Loan", the function's name.
+        calls: For "Submit" and "Work", how many calls the tasks make, if the router knows that to be more than one.
+        took_ms: For "Done", the time that the tasks have run, together.
+    """
+
+    tasks: tuple[int, ...] = ()
+    client: int = 1
+    function: str | None = None
+    calls: int | None = None
+    took_ms: float | None = None
+
+
+class TaskMark(Mark, frozen=True):
+    """The router has queued `tasks`: again if `kind` is "requeue", or as parts of a chunk if it is "cut"."""
+
+    tasks: tuple[int, ...] = ()

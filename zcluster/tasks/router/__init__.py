@@ -28,4 +28,5 @@ of modules below touches sockets, processes or the clock.
                        invariants     the checks that the simulation runs after every step
     statistics         accounts       run time by function
                        timeline       which worker ran which task when
+                       tap            the notes for `zcluster messages --tasks`
 """

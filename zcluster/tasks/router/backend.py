@@ -115,7 +115,7 @@ class Backend(PeerSocket):
         self.on_joined: Callable[[WorkerPeer], None] = lambda peer: None
         self.on_hosted: Callable[[WorkerPeer, list[Hosted], Nanoseconds], None] = lambda peer, reports, now: None
         self._run_directory = self.spec.path / "run"
-        self._by_identity: dict[bytes, WorkerPeer] = {}
+        self.by_identity: dict[bytes, WorkerPeer] = {}
         self._last_key = 0
         self._verdicts: deque[_PendingVerdict] = deque()
         self._expected: dict[str, ProcessWatch] = {}  # living workers that have not reported yet, by name
@@ -171,11 +171,11 @@ class Backend(PeerSocket):
             self.reactor.watch_process(watch, partial(self._died, peer))
         if peer.identity == identity:
             return  # the worker was asked twice; the tasks that this report lacks are on their way to it
-        self._by_identity.pop(peer.identity, None)
+        self.by_identity.pop(peer.identity, None)
         peer.identity = identity
         peer.revoker = Revoker.open(self._run_directory, peer.name, peer.pid)
         peer.sequence = peer.acknowledged = 0  # repeated results count again, since the report lists their tasks
-        self._by_identity[identity] = peer
+        self.by_identity[identity] = peer
         if not report.can_cut:
             self.dispatcher.placement.older_workers.add(peer.id)
         self.dispatcher.worker_joined(peer.id, peer.name, report.held, time.monotonic_ns(), report.known)
@@ -186,7 +186,7 @@ class Backend(PeerSocket):
     # -- receiving ----------------------------------------------------------------------------------------------------
     def handle(self, identity: bytes, message: Message) -> None:
         kind, body = p.unpack(message[0])
-        peer = self._by_identity.get(identity)
+        peer = self.by_identity.get(identity)
         if kind == p.REPORT:
             self._report(identity, body)
         elif kind not in (p.DONE, p.PONG, p.LEAVE, p.HOSTED):
@@ -284,7 +284,7 @@ class Backend(PeerSocket):
         """Report the workers whose verdict is due to the dispatcher as lost."""
         while self._verdicts and self._verdicts[0].due <= now:
             peer = self._verdicts.popleft().peer
-            self._by_identity.pop(peer.identity, None)
+            self.by_identity.pop(peer.identity, None)
             self.count_loaned(peer)
             charged = peer.record is not None and not peer.record.killed_on_purpose()
             if self.timeline is not None and peer.record is not None:

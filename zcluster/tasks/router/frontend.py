@@ -98,7 +98,7 @@ class Frontend(PeerSocket):
         self._backend = backend
         self._incarnation = common.incarnation
         self.reporter = Reporter(self.dispatcher, backend, actors, time.monotonic_ns())
-        self._by_identity: dict[bytes, ClientPeer] = {}
+        self.by_identity: dict[bytes, ClientPeer] = {}
         self._peers: dict[int, ClientPeer] = {}  # by client id
         self._sweep_at: Nanoseconds = 0
         self._workers_reported = 0
@@ -110,7 +110,7 @@ class Frontend(PeerSocket):
             self._answer_queries(identity, message)
             return
         kind, body = p.unpack(frame)
-        peer = self._by_identity.get(identity)
+        peer = self.by_identity.get(identity)
         if kind == p.HELLO:
             self._hello(identity, body)
         elif kind not in _CLIENT_KINDS:
@@ -166,9 +166,9 @@ class Frontend(PeerSocket):
                 return
             peer = self._peers[hello.client] = ClientPeer(hello.client, watch)
             self.reactor.watch_process(watch, lambda: self._gone(peer))
-        self._by_identity.pop(peer.identity, None)
+        self.by_identity.pop(peer.identity, None)
         peer.identity = identity
-        self._by_identity[identity] = peer
+        self.by_identity[identity] = peer
         self.dispatcher.client_joined(peer.id, (hello.namespace, hello.pid))
         peer.unread_bytes = 0
         self._send_waiting(peer)
@@ -176,7 +176,7 @@ class Frontend(PeerSocket):
     def _gone(self, peer: ClientPeer) -> None:
         self.reactor.unwatch_process(peer.watch)
         peer.watch.close()
-        self._by_identity.pop(peer.identity, None)
+        self.by_identity.pop(peer.identity, None)
         self._peers.pop(peer.id, None)
         self.dispatcher.client_gone(peer.id, time.monotonic_ns())
         remove_endpoint(self.spec, peer.id)

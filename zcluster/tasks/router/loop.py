@@ -33,6 +33,7 @@ from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.frontend import Frontend
 from zcluster.tasks.router.policy import make_policy
 from zcluster.tasks.router.sockets import Common
+from zcluster.tasks.router.tap import Tap
 from zcluster.transport import marks
 from zcluster.transport.limits import Admission, raise_open_files
 from zcluster.transport.liveness import exit_with_owner
@@ -95,6 +96,9 @@ class Router:
         self._workers = Backend(common)
         self._actors = make_actors(self._workers)
         self._clients = Frontend(common, self._workers, self._actors)
+        self._tap = Tap(spec.path, self._workers, self._clients)
+        self._tap.look()  # a recording may have outlived the previous router
+        self._clients.reporter.record_tasks = self._tap.look
         self._user_policy: UserPolicy | None = None
         if built_in != settings.balance:
             from zcluster.tasks.router import user_policy
@@ -150,6 +154,8 @@ class Router:
         if self._due <= now:
             dispatcher.deadline(now)
         actions = dispatcher.take_actions(now)
+        if self._tap.is_on:
+            self._tap.actions(actions)
         for to_worker in actions.workers:
             workers.deliver(to_worker)
         for to_client in actions.clients:

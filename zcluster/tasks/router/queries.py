@@ -38,6 +38,7 @@ class Reporter:
         self._backend = backend
         self._actors = actors
         self.describe_policy: Callable[[], Answer | None] = lambda: None  # replaced if there is a user's policy
+        self.record_tasks: Callable[[], None] = lambda: None  # replaced by the `tap`
         self._rate = 0.0
         self._rate_done = 0
         self._rate_at = now
@@ -73,6 +74,7 @@ class Reporter:
             "name": "router",
             "pid": os.getpid(),
             queries.PROTOCOL_FIELD: PROTOCOL,
+            queries.RECORDS_FIELD: True,
             "workers": workers,
             **self._dispatcher.describe(),
             "tasks_per_s": round(self._rate, 1),
@@ -96,6 +98,9 @@ class Reporter:
             case queries.EndActor():
                 self._actors.end(query.id, query.cause)
                 return {"actor": query.id}
+            case queries.RecordTasks():
+                self.record_tasks()
+                return {}
             case _:
                 assert_never(query)
 

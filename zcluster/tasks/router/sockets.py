@@ -6,6 +6,7 @@ Malformed messages are dropped and counted. Sending never blocks.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Final, cast
@@ -50,6 +51,7 @@ class PeerSocket(ABC):
     Attributes:
         unread: the socket must be read before the loop sleeps, whatever its edge-triggered descriptor says.
         dropped_garbage: number of malformed messages.
+        on_handled: during a recording, gets the identity and the first frame of each message that was handled.
     """
 
     def __init__(self, role: str, common: Common) -> None:
@@ -58,6 +60,7 @@ class PeerSocket(ABC):
         self.reactor = common.reactor
         self.unread = True
         self.dropped_garbage = 0
+        self.on_handled: Callable[[bytes, bytes], None] | None = None
         self._sent = False  # since the last `check_unread`; a send may consume the descriptor's edge
         self._who = [p.pack(p.WHO, p.Who(common.incarnation, knows_shortages=True))]
         self._refused: dict[bytes, None] = {}  # identities, the oldest first
@@ -92,6 +95,8 @@ class PeerSocket(ABC):
             try:
                 if message[0]:
                     self.handle(identity, message)
+                    if self.on_handled is not None:
+                        self.on_handled(identity, message[0])
                 else:  # the probe of a new connection
                     self.send(identity, self._who)
             except (ValueError, TypeError, KeyError, OverflowError, OSError):

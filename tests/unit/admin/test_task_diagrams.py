@@ -1,0 +1,82 @@
+"""Diagrams of generated recordings of tasks keep what is rare, and their counts add up."""
+
+from __future__ import annotations
+
+import random
+import re
+from xml.etree import ElementTree
+
+import pytest
+
+from zcluster.admin.messages.folding import ROWS_MAX
+from zcluster.admin.messages.records import Mark
+from zcluster.admin.messages.task_diagram import draw
+from zcluster.admin.messages.tasks import count_bypassed, join_notes
+from zcluster.base.types import MS
+from zcluster.system.message_notes import TaskNote
+
+
+def generate(count, workers, requeued=()):
+    """Return the diagram of tasks that run one after the other. The worker of each of `requeued` fails once."""
+    rng = random.Random(count)
+    names = [f"n1.w{number + 1}" for number in range(workers)]
+    notes = []
+
+    def add(what, number, kind="", **fields):
+        notes.append(TaskNote(len(notes) * MS, what, 77, number, kind, **fields))
+
+    for number in range(1, count + 1):
+        add("received", number, "Submit", function="work:f")
+        if number in requeued:
+            add("sent", number, "Work", peer=names[-1])
+            add("requeue", number, detail=f"{names[-1]} died")
+        name = rng.choice(names)
+        add("sent", number, "Work", peer=name)
+        add("received", number, "Done", peer=name, detail="returned", took=MS)
+        add("sent", number, "Result")
+    messages, marks = join_notes(notes)
+    marks.append(Mark("killed", names[-1], len(notes), detail=f"{names[-1]} is killed with SIGKILL"))
+    return draw("auto", dict.fromkeys(["router", *names], "up"), messages, marks, 0, [])
+
+
+@pytest.mark.parametrize(("count", "workers"), [(5, 1), (40, 4), (300, 5), (1000, 64)])
+def test_a_task_that_ran_again_keeps_its_rows_and_the_others_are_counted(count, workers):
+    requeued = set(random.Random(workers).sample(range(1, count + 1), 3))
+    drawing = generate(count, workers, requeued)
+    words = [row.words for row in drawing.rows]
+    for number in requeued:
+        kinds = [text.split()[0].rstrip(":") for text in words if re.search(rf"task {number}\b", text)]
+        assert kinds == ["Submit", "Work", "the", "Work", "Done", "Result"]
+    folded = sum(int(found.replace(",", "")) for found in re.findall(r"(\d[\d,]*) tasks? done", "\n".join(words)))
+    assert folded + sum(text.startswith("Done") for text in words) == count
+    assert drawing.warnings == []
+    assert len(drawing.columns) == 2 + min(workers, 4)
+    assert drawing.rows[-1].states == {f"n1.w{workers}": "down"}
+    assert max(map(len, drawing.text().splitlines())) <= 80
+    ElementTree.fromstring(drawing.svg())
+
+
+def test_a_worker_in_the_shared_column_is_named():
+    rows = [row for row in generate(20, 9).rows if row.arrows and row.arrows[0].receiver == "6 others"]
+    assert rows
+    assert all(re.match(r"Work to n1\.w\d: ", row.words) for row in rows)
+
+
+def test_a_kill_stays_among_too_many_retries():
+    drawing = generate(600, 2, range(601))
+    assert len(drawing.rows) <= ROWS_MAX
+    assert "is killed" in drawing.rows[-1].words
+    assert "requeue" in drawing.warnings[0]
+
+
+def test_the_notes_of_one_message_are_joined_by_client_and_function():
+    submits = [(9, 1, "f"), (9, 2, "f"), (9, 3, "g"), (4, 1, "f")]
+    notes = [TaskNote(0, "received", client, number, "Submit", function=name) for client, number, name in submits]
+    messages, marks = join_notes([*notes, TaskNote(1, "cut", 4, 5, whole=1)])
+    assert [(one.client, one.tasks) for one in messages] == [(1, (1, 2)), (1, (3,)), (2, (4,))]
+    assert [(mark.tasks, mark.detail) for mark in marks] == [((5,), "cut off task 4")]
+
+
+def test_loaned_tasks_are_counted_from_the_beginning_of_the_recording_for_each_router():
+    totals = [(100, 50), (100, 70), (200, 0), (200, 3)]
+    assert count_bypassed(TaskNote(0, "present", pid, total) for pid, total in totals) == 23

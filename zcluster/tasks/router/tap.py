@@ -1,0 +1,194 @@
+"""Notes what becomes of each task during a recording (`system.message_notes`).
+
+    the two sockets --each message--> Tap <--the actions of each turn-- the loop
+
+The tap only observes. It infers that a task has returned to the queue from seeing it leave its worker unfinished, so
+the dispatcher knows nothing of recordings. While there is none, neither the sockets nor the loop call the tap.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from zcluster.base.types import Nanoseconds
+from zcluster.system.message_notes import TASK_PIPES, Pipes, TaskNote
+from zcluster.tasks import protocol as p
+from zcluster.tasks.cuts import calls_of
+from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
+from zcluster.tasks.router.backend import Backend
+from zcluster.tasks.router.frontend import Frontend
+from zcluster.tasks.router.task import BACKOFF, Task, Worker
+from zcluster.text.formatting import shorten
+
+NAME_MAX: Final = 60
+"""A longer name of a function is shortened, so that a note fits into one write."""
+FAILURES: Final = {
+    p.RAISED: "raised an exception",
+    p.LOST: "lost",
+    p.DIED: "its process died",
+    p.TIMED_OUT: "timed out",
+    p.ENDED: "cancelled while running",
+    p.OVER_MEMORY: "over the memory limit",
+    p.UNPREPARED: "the initializer failed",
+}
+
+
+class Tap:
+    """The router's end of all recordings of tasks."""
+
+    def __init__(self, directory: Path, workers: Backend, clients: Frontend) -> None:
+        self.is_on = False
+        self._workers = workers
+        self._clients = clients
+        self._dispatcher = workers.dispatcher
+        self._pipes = Pipes(directory, TASK_PIPES, self._switch)
+        self._held: dict[Worker, dict[p.TaskId, Task]] = {}  # as the notes so far have it
+        self._returned: list[tuple[Task, str]] = []  # by workers in this turn, with the reason
+
+    def look(self) -> None:
+        """Join the recordings that have begun, and leave those that have ended."""
+        self._pipes.look()
+        if self._pipes and not self.is_on:
+            self._held = {worker: dict(worker.assigned) for worker in self._dispatcher.workers.values()}
+        self._switch()
+        if self.is_on:
+            self._pipes.write(TaskNote(time.monotonic_ns(), "present", os.getpid(), self._dispatcher.loans.bypassed))
+
+    def _switch(self) -> None:
+        self.is_on = bool(self._pipes)
+        self._workers.on_handled = self._from_worker if self.is_on else None
+        self._clients.on_handled = self._from_client if self.is_on else None
+        if not self.is_on:
+            self._held, self._returned = {}, []
+
+    def _note(self, at: Nanoseconds, what: str, task_id: p.TaskId, kind: str = "", **fields: Any) -> None:
+        self._pipes.write(TaskNote(at, what, task_id.client, task_id.number, kind, **fields))
+
+    def _describe(self, task: Task | None) -> dict[str, Any]:
+        if task is None:
+            return {}
+        name = self._dispatcher.cache.name(task) or ""
+        return {"function": shorten(name, NAME_MAX), "calls": calls_of(task.flags)}
+
+    # -- what the router receives -------------------------------------------------------------------------------------
+    def _from_client(self, identity: bytes, frame: bytes) -> None:
+        peer = self._clients.by_identity.get(identity)
+        if peer is None or frame[0] not in (p.SUBMIT, p.CANCEL):
+            return
+        now = time.monotonic_ns()
+        kind, body = p.unpack(frame)
+        if kind == p.CANCEL:
+            for number in body.numbers:
+                self._note(now, "received", p.TaskId(peer.id, number), "Cancel")
+            return
+        tasks = self._dispatcher.clients[peer.id].tasks
+        for submission in body.tasks:
+            detail = "again, on a new connection" if submission.flags & p.RESUBMITTED else ""
+            if submission.flags & p.LOANED:
+                detail = f"first sent straight to {body.lender}, under a loan"
+            facts = self._describe(tasks.get(submission.number))
+            self._note(now, "received", p.TaskId(peer.id, submission.number), "Submit", detail=detail, **facts)
+
+    def _from_worker(self, identity: bytes, frame: bytes) -> None:
+        peer = self._workers.by_identity.get(identity)
+        if peer is None or frame[0] != p.DONE:
+            return
+        now = time.monotonic_ns()
+        _, done = p.unpack(frame)
+        held = self._held.get(self._dispatcher.workers[peer.id], {})
+        for result in done.results:
+            task = held.pop(result.id, None)
+            detail = _ending(result.status, task)
+            self._note(now, "received", result.id, "Done", peer=peer.name, detail=detail, took=result.duration_ns)
+            if task is not None:
+                self._returned.append((task, f"{detail} on {peer.name}"))
+        for reply in done.recalled:
+            detail = "handed back" if reply.returned else "started already"
+            self._note(now, "received", reply.id, "Done", peer=peer.name, detail=detail)
+            if reply.returned and reply.id in held:
+                reason = f"{peer.name} can start no process" if reply.shortage else f"handed back by {peer.name}"
+                self._returned.append((held.pop(reply.id), reason))
+
+    # -- what the router decides and sends ----------------------------------------------------------------------------
+    def actions(self, actions: Actions) -> None:
+        """Note the tasks that have returned to the queue in this turn, and then what the router is about to send."""
+        now = time.monotonic_ns()
+        returned, self._returned = self._returned, []
+        for task, reason in [*returned, *self._taken_away()]:
+            if task.client is not None:  # it is unfinished
+                pause = "; the retry waits for its backoff" if task.state is BACKOFF else ""
+                self._note(now, "requeue", task.id, detail=reason + pause)
+        for to_client in actions.clients:
+            self._note_cuts(now, to_client)
+        workers = self._dispatcher.workers
+        added = {share.worker: len(share.tasks) for share in actions.workers}
+        for to_worker in actions.workers:
+            loads = {key: len(one.assigned) - added.get(key, 0) for key, one in workers.items() if one.takes_tasks}
+            self._to_worker(to_worker, loads)
+        for to_client in actions.clients:
+            self._to_client(to_client)
+
+    def _taken_away(self) -> Iterator[tuple[Task, str]]:
+        """Yield the tasks that have left their workers without a message, each with the reason."""
+        for worker, held in list(self._held.items()):
+            reason = "is stopped" if worker.silent else "missed the message"
+            if worker.id not in self._dispatcher.workers:
+                reason = "died"
+                del self._held[worker]
+            for task_id in [task_id for task_id in held if task_id not in worker.assigned]:
+                yield held.pop(task_id), f"{worker.name} {reason}"
+
+    def _note_cuts(self, now: Nanoseconds, share: ToClient) -> None:
+        for cut in share.cuts:
+            number = cut.number + cut.calls
+            for length in cut.lengths:
+                self._note(now, "cut", p.TaskId(share.client, number), whole=cut.number, calls=length)
+                number += length
+
+    def _to_worker(self, share: ToWorker, loads: dict[int, int]) -> None:
+        """Note a worker's share. `loads` has the number of tasks that each worker held before this turn's choices."""
+        now = time.monotonic_ns()
+        worker = self._dispatcher.workers[share.worker]
+        detail = _compare_loads(loads.pop(worker.id, 0), list(loads.values()))
+        for assignment in share.tasks:
+            task = worker.assigned.get(assignment.id)
+            self._note(now, "sent", assignment.id, "Work", peer=worker.name, detail=detail, **self._describe(task))
+            if task is not None:
+                self._held.setdefault(worker, {})[task.id] = task
+        if share.loan is not None:
+            function = shorten(self._dispatcher.accounts.name_of(share.loan.function), NAME_MAX)
+            self._note(now, "sent", p.TaskId(share.loan.client, 0), "Loan", peer=worker.name, function=function)
+        for task_id in share.recall:
+            self._note(now, "sent", task_id, "Recall", peer=worker.name, detail="hand back what has not started")
+        for task_id in share.end:
+            self._note(now, "sent", task_id, "End", peer=worker.name, detail="stop, even if started")
+
+    def _to_client(self, share: ToClient) -> None:
+        now = time.monotonic_ns()
+        details = [(result.number, FAILURES.get(result.status, "")) for result in share.results]
+        details += [(reply.number, "cancelled") for reply in share.cancelled if reply.cancelled]
+        for number, detail in details:
+            self._note(now, "sent", p.TaskId(share.client, number), "Result", detail=detail)
+
+
+def _ending(status: int, task: Task | None) -> str:
+    ending = FAILURES.get(status & ~p.ANSWERED, "a call failed" if task and task.has_failed_call else "returned")
+    return f"{ending}, also straight to the client" if status & p.ANSWERED else ending
+
+
+def _compare_loads(own: int, others: list[int]) -> str:
+    """Say how many tasks the chosen worker held, and how many the other workers.
+
+    >>> _compare_loads(0, [0, 2]), _compare_loads(2, [1]), _compare_loads(2, [3, 1])
+    ('the worker was idle', 'the worker held 2, the other 1', 'the worker held 2, the others 1 to 3')
+    """
+    if not own:
+        return "the worker was idle"
+    if not others:
+        return f"the worker held {own}"
+    span = f"{min(others)} to {max(others)}" if min(others) < max(others) else others[0]
+    return f"the worker held {own}, the other{'s' * (len(others) > 1)} {span}"
