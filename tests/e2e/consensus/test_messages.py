@@ -237,12 +237,26 @@ def test_quick_turns_are_recorded(single: zcluster.LocalCluster) -> None:
 def test_a_full_recording_says_so(single: zcluster.LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recording, "NOTES_MAX", 20)
     with single.connect() as client, single.messages() as seen:
-        until(lambda: client.kv.put("key", b"") and not pipes(single))
+        until(lambda: client.kv.put("key", b"") and seen._is_full)
         single.checkpoint()
         until(lambda: any(event["event"] == "checkpoint" for event in single.events()))
     times = {mark.kind: mark.at_ms for mark in seen.marks}
     assert times["commit"] <= times["recording_ended"] < times["checkpoint"]
     assert "are left out: the recording was full" in seen.warnings[0]
+
+
+def test_a_full_recording_keeps_a_later_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recording, "NOTES_MAX", 2000)
+    with zcluster.LocalCluster(**CALM) as cluster, cluster.connect() as client, cluster.messages() as seen:
+        until(lambda: [client.kv.put("key", b"") for _ in range(20)] and seen._is_full)
+        cluster.kill("leader")
+        client.kv.put("key", b"", timeout=60)
+    (full_at,) = (mark.at_ms for mark in seen.marks if mark.kind == "recording_ended")
+    later = {(one.kind, one.fate) for one in seen.messages if one.at_ms > full_at}
+    assert {("VoteRequest", "lost"), ("VoteRequest", "arrived"), ("VoteReply", "arrived")} <= later
+    assert not {kind for kind, _ in later} & {"Write", "AppendRequest"}
+    assert [one for one in seen.messages if one.at_ms <= full_at and one.fate == "lost"] == []
+    assert "VoteReply" in str(seen)
 
 
 def test_a_node_does_not_wait_for_its_reader(single: zcluster.LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -96,14 +96,15 @@ def test_each_task_passes_the_router_or_is_counted_as_loaned(cluster):
     assert bool(seen.counts["Loan"]) == (len(chosen) < 300)
 
 
-def test_a_full_recording_says_so_and_the_router_goes_on(cluster, monkeypatch):
-    monkeypatch.setattr(recording, "NOTES_MAX", 20)
+def test_a_full_recording_keeps_the_returns_to_the_queue(cluster, monkeypatch):
+    monkeypatch.setattr(recording, "NOTES_MAX", 200)
     with cluster.connect() as client, cluster.messages(tasks=True) as seen:
-        until(lambda: list(client.map(abs, range(20), chunksize=1)) and not list(cluster.directory.glob("run/*.pipe")))
-        assert client.submit(abs, -1).result() == 1
+        until(lambda: list(client.map(abs, range(20), chunksize=1)) and seen._is_full)
+        assert client.options(retries=1).submit(int, "x").exception()
     assert "the recording was full" in seen.warnings[0]
-    assert seen.marks[-1].kind == "recording_ended"
-    assert "only faults and other events" in " ".join(str(seen).replace("│", "").split())
+    assert [mark.kind for mark in seen.marks].count("recording_ended") == 1
+    assert seen.marks[-1].detail.startswith("raised an exception on")
+    assert "only rare messages and events" in " ".join(str(seen).replace("│", "").split())
 
 
 def test_the_command_shows_tasks_only_when_asked(cluster, tmp_path):

@@ -11,7 +11,7 @@ import msgspec
 from zcluster import config
 from zcluster.admin.access import ANSWER_S, Access
 from zcluster.admin.messages import matching
-from zcluster.admin.messages.diagram import Diagram
+from zcluster.admin.messages.diagram import ROUTINE, Diagram
 from zcluster.admin.messages.drawing import Drawing
 from zcluster.admin.messages.recording import ASK_EVERY_S, Events, Messages
 from zcluster.admin.messages.records import Mark, Message
@@ -105,6 +105,11 @@ class NodeMessages(Messages):
             syncs = {name: status["syncs"] for name, status in statuses.items() if status.get("unsynced_bytes")}
             wait(lambda: [name for name in statuses if statuses[name]["syncs"] == syncs.get(name)], "{} had synced")
 
+    def _is_rare(self, note: Note) -> bool:
+        if note.what in ("sent", "received", "request", "reply"):
+            return note.kind not in ROUTINE
+        return note.what in ("present", "role", "discard", "install")
+
     def _find(self, notes: list[Note], happened: Events, noted: Nanoseconds) -> tuple[list[Message], list[Mark]]:
         running = {name for name, role in self._roles.items() if role not in ("down", "paused")}
         self._unrecorded |= running - {note.node for note in notes}
@@ -118,20 +123,24 @@ class NodeMessages(Messages):
         self._roles = {name: self._roles.get(name, "down") for name in sorted(names, key=natural_key)}
         marks = [*matching.find_marks(notes, counts_disks=not self._unrecorded)]
         marks += matching.event_marks(happened, self._began, noted)
-        return list(matching.find_messages(notes, self._lost_before(notes))), marks
+        complete = [note for note in notes if note.at <= noted or not self._is_full]
+        rare = notes[len(complete) :]  # they say nothing about the fate of earlier routine messages
+        messages = [*matching.find_messages(complete, self._lost_before(complete, self._is_full))]
+        messages += matching.find_messages(rare, self._lost_before(rare, False))
+        return messages, marks
 
     def _drawing(self) -> Drawing:
         return Diagram(
             self._settings, self._roles, self._all, self.marks, self.warnings, self._heartbeats, self._faults
         ).drawing()
 
-    def _lost_before(self, notes: list[Note]) -> dict[str, Nanoseconds]:
+    def _lost_before(self, notes: list[Note], is_cut: bool) -> dict[str, Nanoseconds]:
         """Return for each node the time before which a message must have been sent, for its absence to be a loss."""
         margin = IN_FLIGHT + self._delay
         times = {note.node: note.at - margin for note in notes}
         for name, condition in self._cluster.conditions().items():
             if condition == "down":
-                times[name] = max(times.values(), default=0) if self._cut_by else NEVER
+                times[name] = max(times.values(), default=0) if is_cut or self._cut_by else NEVER
         return {name: at for name, at in times.items() if name not in self._unrecorded}
 
 

@@ -26,10 +26,10 @@ from zcluster.platform.clock import monotonic_ns
 from zcluster.system import guests
 
 NOTES_MAX: Final = 100_000
+"""Beyond this many notes, a recording keeps only the rare ones, and at most as many of those."""
 PIPE_BYTES: Final = 1 << 20
 READ_EVERY_S: Final = 0.01
 ASK_EVERY_S: Final = 0.05
-ONLY_EVENTS: Final = "from here on, only faults and other events are recorded"
 
 Events = list[dict[str, Any]]
 
@@ -62,8 +62,11 @@ class Messages(ABC):
         self._settings = cluster.spec.settings
         self._path = cluster.directory / self._pipes.replace("*", secrets.token_hex(6))
         self._data = bytearray()
+        self._decode = msgspec.json.Decoder(self._note_type).decode
+        self._rare: list[Any] = []  # the notes from after the recording was full
         self._stop = threading.Event()
         self._reader = threading.Thread(target=self._read, name="zcluster-messages", daemon=True)
+        self._is_full = False
         self._cut_by = ""  # why the recording has ended early
         self._roles: dict[str, str] = {}  # of the recorded processes, at the beginning
         self._all: list[Message] = []
@@ -134,8 +137,12 @@ class Messages(ABC):
         """Wait for the notes about the time so far."""
 
     @abstractmethod
+    def _is_rare(self, note: Any) -> bool:
+        """Return whether a full recording still keeps this note."""
+
+    @abstractmethod
     def _find(self, notes: list[Any], happened: Events, noted: Nanoseconds) -> tuple[list[Message], list[Mark]]:
-        """Return the messages and marks, in any order. The notes cover the first `noted` nanoseconds."""
+        """Return the messages and marks, in any order. After the time `noted`, there are only rare notes."""
 
     @abstractmethod
     def _drawing(self) -> Drawing:
@@ -161,9 +168,13 @@ class Messages(ABC):
                 self._cut_by = "the cluster was stopped, or it wrote faster than this process could read"
             with suppress(BlockingIOError):
                 data = os.read(self._pipe, PIPE_BYTES)
-                self._data += data
-                count += data.count(b"\n")
-            if count >= NOTES_MAX:
+                if self._is_full:
+                    self._rare += filter(self._is_rare, map(self._decode, data.splitlines()))
+                else:
+                    self._data += data
+                    count += data.count(b"\n")
+            self._is_full = count >= NOTES_MAX
+            if len(self._rare) >= NOTES_MAX:
                 self._cut_by = "the recording was full"
         self._stop.set()
         with suppress(OSError):
@@ -176,25 +187,32 @@ class Messages(ABC):
 
     def _assemble(self, whole: Nanoseconds) -> None:
         """Fill the attributes, for a recording that has lasted this long."""
-        decode = msgspec.json.Decoder(self._note_type).decode
-        notes = [decode(line) for line in self._data.split(b"\n")[:-1]]
+        notes = [self._decode(line) for line in self._data.split(b"\n")[:-1]]
         self._data.clear()
-        notes = [msgspec.structs.replace(note, at=note.at - self._began) for note in notes]
-        notes.sort(key=lambda note: note.at)
-        last = max(0, notes[-1].at) if notes else 0
-        noted = min(last, whole) if self._cut_by else whole
+        last = max([self._began, *(note.at for note in notes)]) - self._began
+        notes = [msgspec.structs.replace(note, at=note.at - self._began) for note in notes + self._rare]
+        notes.sort(key=attrgetter("at"))
+        noted = whole
         ending = []
-        if noted < whole:
-            left_out = f"The last {(whole - noted) / SECOND:.2f} s of {whole / SECOND:.2f} s are left out"
-            self.warnings.append(f"{left_out}: {self._cut_by}.")
-            ending.append(Mark("recording_ended", None, round(noted / MS, 3), detail=ONLY_EVENTS))
+        if self._is_full and last < whole:
+            noted = last
+            ending.append(self._warn_of_end(last, whole, "the recording was full", "rare messages and events"))
+        if self._cut_by and (last := max(0, notes[-1].at) if notes else 0) < whole:
+            noted = min(noted, last)
+            ending.append(self._warn_of_end(last, whole, self._cut_by, "faults and other events"))
         happened = events.read(self._cluster.directory)
         if self._earlier_event and self._earlier_event[0] in happened:
             del happened[: happened.index(self._earlier_event[0])]
         messages, marks = self._find(notes, happened, noted)
         by_time = attrgetter("at_ms")
         self.marks = sorted((mark for mark in marks + ending if 0 <= mark.at_ms <= whole / MS), key=by_time)
-        self._all = sorted((one for one in messages if 0 <= one.at_ms <= noted / MS), key=by_time)
+        self._all = sorted((one for one in messages if 0 <= one.at_ms <= whole / MS), key=by_time)
         self.messages = [one for one in self._all if self._heartbeats or one.kind not in HEARTBEATS]
         self.counts = Counter(one.kind for one in self._all)
         self.syncs = Counter(mark.node for mark in self.marks if mark.kind == "sync" and mark.node)
+
+    def _warn_of_end(self, at: Nanoseconds, whole: Nanoseconds, reason: str, kept: str) -> Mark:
+        """Add a warning that the rest of the recording has only what is `kept`, and return the mark for its row."""
+        left_out = f"The last {(whole - at) / SECOND:.2f} s of {whole / SECOND:.2f} s are left out"
+        self.warnings.append(f"{left_out}: {reason}. They have only {kept}.")
+        return Mark("recording_ended", None, round(at / MS, 3), detail=f"from here on, only {kept} are recorded")

@@ -68,6 +68,9 @@ class TaskMessages(Messages):
         if not self._look():
             self.warnings.append("The router did not answer at the end, so the latest messages may be missing.")
 
+    def _is_rare(self, note: TaskNote) -> bool:
+        return note.what in ("present", "requeue") or note.kind == "Loan"
+
     def _find(self, notes: list[TaskNote], happened: Events, noted: Nanoseconds) -> tuple[list[Message], list[Mark]]:
         self._bypassed = count_bypassed(notes)
         messages, marks = join_notes([note for note in notes if note.at >= 0])
