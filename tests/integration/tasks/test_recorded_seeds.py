@@ -67,3 +67,4 @@ def reasons_of(seeds):
 def test_a_task_goes_to_another_worker_only_after_a_noted_return_to_the_queue():
     reasons = reasons_of(range(deep(60)))
     assert [wanted for wanted in REASONS if not any(wanted in reason for reason in reasons)] == []
+    assert [reason for reason in reasons if "returned" in reason] == []

@@ -17,7 +17,7 @@ from zcluster.system.message_notes import TaskNote
 
 
 def generate(count, workers, requeued=()):
-    """Return the diagram of tasks that run one after the other. The worker of each of `requeued` fails once."""
+    """Return the diagram of tasks that run one after the other. Each of `requeued` runs again at the end."""
     rng = random.Random(count)
     names = [f"n1.w{number + 1}" for number in range(workers)]
     notes = []
@@ -25,15 +25,21 @@ def generate(count, workers, requeued=()):
     def add(what, number, kind="", **fields):
         notes.append(TaskNote(len(notes) * MS, what, 77, number, kind, **fields))
 
-    for number in range(1, count + 1):
-        add("received", number, "Submit", function="work:f")
-        if number in requeued:
-            add("sent", number, "Work", peer=names[-1])
-            add("requeue", number, detail=f"{names[-1]} died")
+    def run(number):
         name = rng.choice(names)
         add("sent", number, "Work", peer=name)
         add("received", number, "Done", peer=name, detail="returned", took=MS)
         add("sent", number, "Result")
+
+    for number in range(1, count + 1):
+        add("received", number, "Submit", function="work:f")
+        if number in requeued:
+            add("sent", number, "Work", peer=names[-1])
+        else:
+            run(number)
+    for number in sorted(requeued):
+        add("requeue", number, detail=f"{names[-1]} died")
+        run(number)
     messages, marks = join_notes(notes)
     marks.append(Mark("killed", names[-1], len(notes), detail=f"{names[-1]} is killed with SIGKILL"))
     return draw("auto", dict.fromkeys(["router", *names], "up"), messages, marks, 0, [])
@@ -63,7 +69,7 @@ def test_a_worker_in_the_shared_column_is_named():
 
 
 def test_a_kill_stays_among_too_many_retries():
-    drawing = generate(600, 2, range(601))
+    drawing = generate(600, 2, range(1, 601))
     assert len(drawing.rows) <= ROWS_MAX
     assert "is killed" in drawing.rows[-1].words
     assert "requeue" in drawing.warnings[0]

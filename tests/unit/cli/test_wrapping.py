@@ -23,7 +23,7 @@ from rich.cells import cell_len
 
 import zcluster
 from tests.unit.cli.conftest import FakeCluster, a_status
-from tests.unit.cli.test_inspect import INSPECTED
+from tests.unit.cli.inspected import INSPECTED
 from zcluster.base.problems import Fix
 from zcluster.cli.main import VERBS, root
 from zcluster.cli.shared.app import App
