@@ -54,3 +54,12 @@ def test_retries_let_a_task_wait_longer_for_a_process() -> None:
     assert refuse(bench, [1, 2], seconds=14)[1] == []
     _, results = refuse(bench, [1, 2], seconds=2)
     assert [result.status for result in results] == [LOST]
+
+
+def test_a_task_waits_for_a_paused_worker_but_not_for_one_that_leaves() -> None:
+    bench = two_workers(0)
+    bench.d.worker_silent(1, (), bench.now)
+    bench.submit(1)
+    assert refuse(bench, [2], seconds=60)[1] == []
+    bench.d.worker_leaving(1, bench.now)
+    assert [result.status for result in refuse(bench, [2], seconds=6)[1]] == [LOST]

@@ -38,7 +38,8 @@ class Shortages:
         self._placement.remove_runners(worker, [program])
         task.refused_since = min(task.refused_since, now)
         since = min(task.refused_since, now - RECENT_NS)
-        if any(not other.silent and other.refused_at.get(program, -NEVER) < since for other in self._workers.values()):
+        staying = (other for other in self._workers.values() if not other.leaving)  # a stopped one may continue
+        if any(other.refused_at.get(program, -NEVER) < since for other in staying):
             if not worker.is_resting:
                 worker.is_resting = True
                 self._resting.append((now + REST_NS, worker))
