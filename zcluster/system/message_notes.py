@@ -25,6 +25,10 @@ from zcluster.base.types import Index, Nanoseconds, Term
 PIPES: Final = "run/messages.*.pipe"
 TASK_PIPES: Final = "run/tasks.*.pipe"
 CLIENTS: Final = "clients"
+CALL_FAILED: Final = "a call failed"
+DIRECT_COPY: Final = "also straight to the client"
+HANDED_BACK: Final = "handed back"
+"""These three are the parts of a `TaskNote.detail` that a reader looks for."""
 WHOLE_LOG: Final = "whole log"
 """The `detail` of `present` from a node that also notes `discard` and `install`. Those of 0.9.0 do not."""
 
@@ -68,9 +72,10 @@ class TaskNote(msgspec.Struct, frozen=True, array_like=True, gc=False):
         sent, received      the task's id; the number of a loan is 0. The notes of one message have the same time
         requeue             the task's id. `detail` is the reason
         cut                 the id of a part of the chunk with the number `whole`
-        present             the router's pid, and how many tasks have bypassed it under loans
+        left                a client that has gone, and 0
+        loaned              a worker's pid, and how many tasks it has run under loans; `failed` of them have failed
 
-    The router writes `present` whenever it has looked for pipes. New fields go last, as in `Note`.
+    The router writes `loaned` for each worker when it joins a recording, and then on changes. New fields go last.
     """
 
     at: Nanoseconds
@@ -84,6 +89,7 @@ class TaskNote(msgspec.Struct, frozen=True, array_like=True, gc=False):
     calls: int = 0  # 0 for a single call, and for a chunk whose size the program has set
     took: Nanoseconds = 0
     whole: int = 0
+    failed: int = 0
 
 
 class Pipes:

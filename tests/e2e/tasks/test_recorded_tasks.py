@@ -96,6 +96,18 @@ def test_each_task_passes_the_router_or_is_counted_as_loaned(cluster):
     assert bool(seen.counts["Loan"]) == (len(chosen) < 300)
 
 
+def test_loaned_tasks_are_counted_across_the_death_of_the_router(cluster):
+    with cluster.connect() as client, cluster.messages(tasks=True) as seen:
+        for text in ["1", "1", "x"] * 100:
+            client.submit(int, text).exception()
+        cluster.kill("router")
+        cluster.start()
+    routed = {task for one in seen.messages if one.kind == "Submit" for task in one.tasks}
+    failed = {task for one in seen.messages if one.detail.startswith("raised") for task in one.tasks}
+    assert len(routed) + seen.to_json()["bypassed"] == 300
+    assert len(failed & routed) + seen.to_json()["bypassed_failed"] == 100
+
+
 def test_a_full_recording_keeps_the_returns_to_the_queue(cluster, monkeypatch):
     monkeypatch.setattr(recording, "NOTES_MAX", 200)
     with cluster.connect() as client, cluster.messages(tasks=True) as seen:

@@ -7,11 +7,12 @@ import re
 from xml.etree import ElementTree
 
 import pytest
+from msgspec.structs import replace
 
 from zcluster.admin.messages.folding import ROWS_MAX
-from zcluster.admin.messages.records import Mark
+from zcluster.admin.messages.records import Bypassed, Mark
 from zcluster.admin.messages.task_diagram import draw
-from zcluster.admin.messages.tasks import count_bypassed, join_notes
+from zcluster.admin.messages.task_matching import count_bypassed, join_notes
 from zcluster.base.types import MS
 from zcluster.system.message_notes import TaskNote
 
@@ -28,6 +29,11 @@ def generate(count, workers, requeued=()):
     def run(number):
         name = rng.choice(names)
         add("sent", number, "Work", peer=name)
+        if number % 3 == 0 and number not in requeued:
+            add("sent", number, "Recall", peer=name)
+            add("received", number, "Reply", peer=name, detail="handed back")
+            add("requeue", number, detail=f"handed back by {name}")
+            add("sent", number, "Work", peer=name)
         add("received", number, "Done", peer=name, detail="returned", took=MS)
         add("sent", number, "Result")
 
@@ -42,7 +48,7 @@ def generate(count, workers, requeued=()):
         run(number)
     messages, marks = join_notes(notes)
     marks.append(Mark("killed", names[-1], len(notes), detail=f"{names[-1]} is killed with SIGKILL"))
-    return draw("auto", dict.fromkeys(["router", *names], "up"), messages, marks, 0, [])
+    return draw("auto", dict.fromkeys(["router", *names], "up"), messages, marks, Bypassed(0, 0), [])
 
 
 @pytest.mark.parametrize(("count", "workers"), [(5, 1), (40, 4), (300, 5), (1000, 64)])
@@ -56,6 +62,7 @@ def test_a_task_that_ran_again_keeps_its_rows_and_the_others_are_counted(count, 
     folded = sum(int(found.replace(",", "")) for found in re.findall(r"(\d[\d,]*) tasks? done", "\n".join(words)))
     assert folded + sum(text.startswith("Done") for text in words) == count
     assert drawing.warnings == []
+    assert len(words) < 150
     assert len(drawing.columns) == 2 + min(workers, 4)
     assert drawing.rows[-1].states == {f"n1.w{workers}": "down"}
     assert max(map(len, drawing.text().splitlines())) <= 80
@@ -80,9 +87,27 @@ def test_the_notes_of_one_message_are_joined_by_client_and_function():
     notes = [TaskNote(0, "received", client, number, "Submit", function=name) for client, number, name in submits]
     messages, marks = join_notes([*notes, TaskNote(1, "cut", 4, 5, whole=1)])
     assert [(one.client, one.tasks) for one in messages] == [(1, (1, 2)), (1, (3,)), (2, (4,))]
-    assert [(mark.tasks, mark.detail) for mark in marks] == [((5,), "cut off task 4")]
+    assert [(mark.tasks, mark.detail) for mark in marks] == [((5,), "the calls that task 4 has not begun")]
 
 
-def test_loaned_tasks_are_counted_from_the_beginning_of_the_recording_for_each_router():
-    totals = [(100, 50), (100, 70), (200, 0), (200, 3)]
-    assert count_bypassed(TaskNote(0, "present", pid, total) for pid, total in totals) == 23
+def test_loaned_tasks_are_counted_from_the_first_note_of_each_worker():
+    totals = [(100, 50, 5), (100, 70, 6), (200, 0, 0), (200, 3, 1)]
+    assert count_bypassed(TaskNote(0, "loaned", pid, count, failed=failed) for pid, count, failed in totals) == (23, 2)
+
+
+def test_a_repeated_result_is_no_run_and_a_failed_call_is_in_the_result():
+    done = TaskNote(0, "received", 7, 1, "Done", "n1.w1", "a call failed", took=1234)
+    notes = [done, replace(done, at=MS), TaskNote(2 * MS, "sent", 7, 1, "Result")]
+    drawing = draw("auto", {"router": "up", "n1.w1": "up"}, *join_notes(notes), Bypassed(0, 0), [])
+    assert [row.words for row in drawing.rows[1:]] == [
+        "Done: task 1, repeated for a new router",
+        "Result: task 1, a call failed",
+    ]
+    assert drawing.note.startswith("1 finished run ")
+
+
+def test_a_client_that_leaves_drops_only_its_unanswered_tasks():
+    notes = [TaskNote(0, "received", client, number, "Submit") for client, number in [(7, 1), (7, 2), (7, 3), (8, 1)]]
+    notes += [TaskNote(1, "sent", 7, 1, "Result"), TaskNote(2, "left", 7, 0)]
+    notes.append(TaskNote(3, "received", 7, 2, "Done", "n1.w1", "returned, also straight to the client"))
+    assert [(mark.kind, mark.tasks) for mark in join_notes(notes)[1]] == [("drop", (3,))]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -90,6 +90,13 @@ class TaskMessage(Message, frozen=True):
 
 
 class TaskMark(Mark, frozen=True):
-    """The router has queued `tasks`: again if `kind` is "requeue", or as parts of a chunk if it is "cut"."""
+    """The router queues `tasks` again ("requeue") or as parts of a chunk ("cut"), or gives them up ("drop")."""
 
     tasks: tuple[int, ...] = ()
+
+
+class Bypassed(NamedTuple):
+    """How many tasks have run under loans, and how many of those have failed."""
+
+    tasks: int
+    failed: int

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -11,23 +11,32 @@ from typing import Final, NamedTuple
 from zcluster.admin.messages.diagram import FAULT_SIGN, STATES, changes_state
 from zcluster.admin.messages.drawing import BLUE, GREEN, GREY, ORANGE, PINK, PURPLE, Arrow, Drawing, Row, Sign, total
 from zcluster.admin.messages.folding import ROWS_MAX, fold
-from zcluster.admin.messages.records import Mark, Message, TaskMark, TaskMessage
+from zcluster.admin.messages.records import Bypassed, Mark, Message, TaskMark, TaskMessage
+from zcluster.admin.messages.task_matching import REPEATED
 from zcluster.base.types import MS
-from zcluster.system.message_notes import CLIENTS
+from zcluster.system.message_notes import CLIENTS, HANDED_BACK
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import nanoseconds_text, plural
 
-KEY: Final = "Pink: clients. Blue: choice of a worker. Green: result. Purple: loan. Orange: fault, or taken back."
+KEY: Final = "Pink: clients. Blue: choice of a worker. Green: result. Purple: bypass. Orange: fault."
 RULES: Final = {
     "auto": "Idle workers take turns, but first those that have run the program.",
-    "round_robin": "Idle workers take turns. If none is idle, short tasks go to each in turn, whatever it holds.",
+    "round_robin": "The workers take turns. Short tasks also go to busy ones, whatever they hold.",
     "random": "A task goes to a random idle worker. If there is none, a short task goes to any.",
     "least_loaded": "A task goes to the worker that holds the fewest.",
     "power_of_two": "A task goes to the less loaded of two random workers.",
 }
-COLOURS: Final = {"Submit": PINK, "Work": BLUE, "Done": GREEN, "Result": PINK, "Loan": PURPLE}
+NO_TASKS: Final = "No task has passed this cluster's router. Note that `Executor(N)` starts a cluster of its own."
+COLOURS: Final = {
+    **dict.fromkeys(("Submit", "Cancel", "Result"), PINK),
+    **dict.fromkeys(("Work", "Recall", "Reply", "cut"), BLUE),
+    "Done": GREEN,
+    "Loan": PURPLE,
+}
+"""Any other kind, and any failure, is orange. Only purple and orange rows are rare."""
+MARK_WORDS: Final = {"requeue": "queues {} again", "cut": "queues {}", "drop": "drops {}"}
 WORKER_COLUMNS_MAX: Final = 4
-RANGES_MAX: Final = 6
+RANGES_MAX: Final = 10
 
 Item = Message | Mark
 
@@ -44,10 +53,10 @@ def draw(
     states: Mapping[str, str],
     messages: Sequence[Message],
     marks: Sequence[Mark],
-    bypassed: int,
+    bypassed: Bypassed,
     warnings: Sequence[str],
 ) -> Drawing:
-    """`states` has the router and then each worker, "up" or "down" at the beginning. `bypassed` counts loaned tasks."""
+    """`states` has the router and then each worker, "up" or "down" at the beginning."""
     _, *workers = states
     items: list[Item] = [*marks, *messages]
     items.sort(key=lambda item: item.at_ms)
@@ -58,11 +67,13 @@ def draw(
     has_clients = any(isinstance(one, TaskMessage) and one.client > 1 for one in messages)
     runs = Counter(one.sender for one in messages if _is_run(one) for _ in _tasks(one))
     by_worker = total("finished runs", (f"on {name}" for name in workers for _ in range(runs[name])))
-    loaned = [f"{plural(bypassed, 'task')} bypassed the router under loans"] if bypassed else []
+    failed = f" ({bypassed.failed:,} failed)" if bypassed.failed else ""
+    loaned = [f"{plural(bypassed.tasks, 'task')} bypassed the router under loans{failed}"] if bypassed.tasks else []
+    rule = RULES.get(balance, "The cluster's own policy is asked for each task.")
     counted = f"{plural(runs.total(), 'finished run')} and {plural(len(messages), 'message')}"
     return Drawing(
         title=f"Tasks, {plural(len(workers), 'worker')}, policy {escape(balance)}",
-        opening=RULES.get(balance, "The program's own policy chooses each worker."),
+        opening=rule if messages or loaned else NO_TASKS,
         columns=columns,
         rows=[_finish(row, column_of, has_clients) for row in rows],
         totals=[total("messages", (one.kind for one in messages)), by_worker, *loaned],
@@ -74,13 +85,13 @@ def draw(
 
 def _choose_rows(items: Sequence[Item]) -> tuple[list[_Row], list[str]]:
     """Return the rows, and a warning if rare ones had to be folded. Then the faults of processes stay."""
-    requeued = {task for item in items if item.kind == "requeue" for task in _tasks(item)}
+    requeued = {task for item in items if item.kind == "requeue" and _colour(item) == ORANGE for task in _tasks(item)}
 
     def is_rare(item: Item) -> bool:
         return _colour(item) in (ORANGE, PURPLE) or not requeued.isdisjoint(_tasks(item))
 
     every = [_Row(tuple(alike)) for _, alike in groupby(items, _submit_key)]
-    for wanted in (is_rare, lambda item: _colour(item) in (ORANGE, PURPLE), lambda item: type(item) is Mark):
+    for wanted in (is_rare, lambda item: isinstance(item, Mark) and is_rare(item), lambda item: type(item) is Mark):
         rows = fold(every, partial(_has, wanted), _fold_run)
         folded = [item for row in rows if row.is_folded for item in row.items]
         if not any(map(wanted, folded)):
@@ -104,13 +115,13 @@ def _fold_run(run: Sequence[_Row]) -> _Row:
     return _Row(tuple(item for row in run for item in row.items), is_folded=True)
 
 
-def _columns(workers: Sequence[str], items: Iterable[Item]) -> dict[str, str]:
-    """Return the workers that share the last column, with its name. Those with faults, then the first used, do not."""
+def _columns(workers: Sequence[str], items: Sequence[Item]) -> dict[str, str]:
+    """Return the workers that share the last column, with its name. The first used do not, above all after faults."""
     if len(workers) <= WORKER_COLUMNS_MAX:
         return {}
-    items = sorted(items, key=lambda item: type(item) is not Mark)
-    named = [item.node if isinstance(item, Mark) else item.receiver for item in items]
-    ranked = [name for name in dict.fromkeys([*named, *workers]) if name is not None and name in workers]
+    used = dict.fromkeys(item.receiver for item in items if isinstance(item, Message) and item.receiver in workers)
+    faulty = {item.node for item in items if isinstance(item, Mark) and item.kind != "started"}
+    ranked = list(dict.fromkeys([*(name for name in used if name in faulty), *used, *workers]))
     others = ranked[WORKER_COLUMNS_MAX - 1 :]
     return dict.fromkeys(others, f"{len(others)} others")
 
@@ -126,9 +137,8 @@ def _finish(row: _Row, column_of: Mapping[str, str], has_clients: bool) -> Row:
     assert isinstance(item, Mark)
     node = item.node
     if isinstance(item, TaskMark):
-        again = " again" if item.kind == "requeue" else ""
-        words = f"the router queues {_name_tasks(item.tasks)}{again}: {item.detail}"
-        return Row(item.at_ms, words, ORANGE, signs=[Sign(node, "◆")])
+        words = f"the router {MARK_WORDS[item.kind].format(_name_tasks(item.tasks))}: {item.detail}"
+        return Row(item.at_ms, words, _colour(item), signs=[Sign(node, "◆")])
     state = "up" if item.kind == "started" else STATES[item.kind] if changes_state(item) else None
     states = {node: state} if node and state and node not in column_of else {}
     sign = Sign(node and column_of.get(node, node), FAULT_SIGN[0])
@@ -188,10 +198,11 @@ def _tasks(item: Item) -> tuple[int, ...]:
 
 
 def _is_run(item: Item) -> bool:
-    """Return whether an item reports the end of runs, unlike the reply to a recall."""
-    return item.kind == "Done" and item.detail not in ("handed back", "started already")
+    return item.kind == "Done" and item.detail != REPEATED
 
 
 def _colour(item: Item) -> int:
-    is_success = item.detail.startswith("returned") or not item.detail
+    if item.kind == "requeue" and item.detail.startswith(HANDED_BACK):  # a recall is a part of balancing
+        return BLUE
+    is_success = item.detail.startswith("returned") or item.detail in ("", HANDED_BACK, REPEATED)
     return ORANGE if item.kind in ("Done", "Result") and not is_success else COLOURS.get(item.kind, ORANGE)

@@ -1,24 +1,24 @@
-"""A recording of the router: how it begins, when it has settled, and what its notes say."""
+"""A recording of the router: how it begins, and when it has settled."""
 
 from __future__ import annotations
 
 import time
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 from zcluster import config
 from zcluster.admin.access import ANSWER_S, Access
-from zcluster.admin.messages import matching, task_diagram
+from zcluster.admin.messages import matching, task_diagram, task_matching
 from zcluster.admin.messages.drawing import Drawing
 from zcluster.admin.messages.recording import ASK_EVERY_S, Events, Messages
-from zcluster.admin.messages.records import Mark, Message, TaskMark, TaskMessage
+from zcluster.admin.messages.records import Bypassed, Mark, Message
 from zcluster.base.types import SECOND, Nanoseconds
 from zcluster.errors import Degraded, NotSupported
 from zcluster.platform.clock import monotonic_ns
+from zcluster.system import run_files
 from zcluster.system.ask import ROUTER, ask, ask_status
 from zcluster.system.message_notes import TASK_PIPES, TaskNote
+from zcluster.system.process import living
 from zcluster.tasks.queries import RECORDS_FIELD, RecordTasks, ask_router
 from zcluster.text.formatting import natural_key
 
@@ -32,14 +32,18 @@ class TaskMessages(Messages):
 
     _pipes = TASK_PIPES
     _note_type = TaskNote
-    _bypassed = 0
+    _bypassed = Bypassed(0, 0)
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields that `zcluster messages --tasks --json` prints."""
         nodes = [node.name for node in self._cluster.spec.nodes]
         workers = [name for name in self._roles if name != ROUTER]
-        own = {"nodes": nodes, "workers": workers, "balance": self._settings.balance, "bypassed": self._bypassed}
-        return super().to_json() | own
+        own = {
+            "nodes": nodes,
+            "workers": workers,
+            "balance": self._settings.balance,
+        }
+        return super().to_json() | own | {"bypassed": self._bypassed.tasks, "bypassed_failed": self._bypassed.failed}
 
     def _begin(self) -> None:
         spec = self._cluster.spec
@@ -69,11 +73,11 @@ class TaskMessages(Messages):
             self.warnings.append("The router did not answer at the end, so the latest messages may be missing.")
 
     def _is_rare(self, note: TaskNote) -> bool:
-        return note.what in ("present", "requeue") or note.kind == "Loan"
+        return note.what in ("loaned", "requeue") or note.kind == "Loan"
 
     def _find(self, notes: list[TaskNote], happened: Events, noted: Nanoseconds) -> tuple[list[Message], list[Mark]]:
-        self._bypassed = count_bypassed(notes)
-        messages, marks = join_notes([note for note in notes if note.at >= 0])
+        self._bypassed = task_matching.count_bypassed(notes)
+        messages, marks = task_matching.join_notes([note for note in notes if note.at >= 0])
         own = [{**event, "node": event["process"]} for event in happened if _serves_tasks(event.get("process"))]
         marks += matching.event_marks(own, self._began, noted, EVENTS)
         names = {note.peer for note in notes} | {mark.node for mark in marks} | self._roles.keys()
@@ -87,56 +91,12 @@ class TaskMessages(Messages):
 
 
 def router_status(cluster: Access) -> dict[str, Any]:
-    """Return the router's status, which is empty if it does not answer."""
+    """Return the router's status, which is empty if it does not answer. A paused router is not waited for."""
+    identity = run_files.read_run_file(cluster.directory, ROUTER)
+    if identity is not None and (stat := living(identity)) is not None and stat.paused:
+        return {}
     return ask_status(cluster.spec, [ROUTER], timeout_s=ANSWER_S, still=cluster.control.survivors()).get(ROUTER, {})
 
 
 def _serves_tasks(process: object) -> bool:
     return process == ROUTER or (isinstance(process, str) and ".w" in process)
-
-
-def count_bypassed(notes: Iterable[TaskNote]) -> int:
-    """Return how many tasks have run under loans between the first and the last `present` of each router."""
-    totals: dict[int, list[int]] = defaultdict(list)
-    for note in notes:
-        if note.what == "present":
-            totals[note.client].append(note.number)
-    return sum(max(0, each[-1] - each[0]) for each in totals.values())
-
-
-def join_notes(notes: Sequence[TaskNote]) -> tuple[list[Message], list[Mark]]:
-    """Return one message or mark for all notes that say the same at the same time.
-
-    Clients and tasks are numbered from 1, in the order in which they first appear.
-    """
-    clients: dict[int, int] = defaultdict(lambda: len(clients) + 1)
-    labels: dict[tuple[int, int], int] = defaultdict(lambda: len(labels) + 1)
-    messages: list[Message] = []
-    marks: list[Mark] = []
-    for group in _groups(notes):
-        note = group[0]
-        at_ms = matching.to_ms(note.at)
-        detail = f"cut off task {labels[note.client, note.whole]}" if note.what == "cut" else note.detail
-        tasks = tuple(sorted(labels[one.client, one.number] for one in group if one.number))
-        if note.what in ("requeue", "cut"):
-            marks.append(TaskMark(note.what, ROUTER, at_ms, detail=detail, tasks=tasks))
-            continue
-        if note.what == "sent":
-            route: tuple[str, str, float | None, float | None, str] = (ROUTER, note.peer, at_ms, None, "unknown")
-        else:
-            route = (note.peer, ROUTER, None, at_ms, "arrived")
-        calls = sum(one.calls or 1 for one in group) if any(one.calls > 1 for one in group) else None
-        took_ms = matching.to_ms(sum(one.took for one in group)) if any(one.took for one in group) else None
-        facts = (tasks, clients[note.client], note.function or None, calls, took_ms)
-        messages.append(TaskMessage(note.kind, *route, None, None, None, detail, None, None, *facts))
-    return messages, marks
-
-
-def _groups(notes: Iterable[TaskNote]) -> Iterator[list[TaskNote]]:
-    groups: dict[object, list[TaskNote]] = defaultdict(list)
-    for note in notes:
-        if note.what != "present":
-            groups[note.at, note.what, note.client, note.kind, note.peer, note.function, note.detail, note.whole] += [
-                note
-            ]
-    return iter(groups.values())

@@ -25,7 +25,7 @@ from zcluster.tasks.router.actions import ToWorker
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
 from zcluster.tasks.router.task import Worker
 from zcluster.tasks.router.timeline import Timeline
-from zcluster.tasks.running import SUFFIX, RunningTaskReader, read_record
+from zcluster.tasks.running import SUFFIX, LoanTotals, RunningTaskReader, read_record
 from zcluster.transport.liveness import ProcessWatch
 
 
@@ -93,6 +93,7 @@ class Backend(PeerSocket):
         timeline: None while no dashboard asks for it.
         failures: the latest failed runs.
         on_joined, on_hosted: pass a worker's new connection, and its HOSTED, to `actors`.
+        on_loaned: during a recording, gets a worker's pid and its totals whenever they are read.
     """
 
     DOUBT_NS: Final = 100 * MS
@@ -114,6 +115,7 @@ class Backend(PeerSocket):
         self.failures = RecentFailures()
         self.on_joined: Callable[[WorkerPeer], None] = lambda peer: None
         self.on_hosted: Callable[[WorkerPeer, list[Hosted], Nanoseconds], None] = lambda peer, reports, now: None
+        self.on_loaned: Callable[[int, LoanTotals], None] | None = None
         self._run_directory = self.spec.path / "run"
         self.by_identity: dict[bytes, WorkerPeer] = {}
         self._last_key = 0
@@ -257,7 +259,10 @@ class Backend(PeerSocket):
     def count_loaned(self, peer: WorkerPeer) -> None:
         """Pass a worker's counters of loaned tasks to the dispatcher."""
         if peer.record is not None and peer.id in self.dispatcher.workers:
-            self.dispatcher.loans.count(peer.id, peer.record.loaned())
+            totals = peer.record.loaned()
+            self.dispatcher.loans.count(peer.id, totals)
+            if self.on_loaned is not None:
+                self.on_loaned(peer.pid, totals)
 
     def poll_running(self, now: Nanoseconds) -> None:
         """Tell the dispatcher which tasks are running on the workers that it asks about."""

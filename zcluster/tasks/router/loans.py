@@ -47,7 +47,7 @@ class _Streak(msgspec.Struct):
 
 
 class Loans:
-    """All that the router knows about loans. `bypassed` is the number of loaned tasks that it has counted."""
+    """All that the router knows about loans."""
 
     IN_A_ROW: Final = 8
     """Length of the streak that earns a loan."""
@@ -59,7 +59,6 @@ class Loans:
     def __init__(
         self, workers: Mapping[int, Worker], placement: Placement, queue: Queue, out: Outgoing, accounts: Accounts
     ) -> None:
-        self.bypassed = 0
         self._workers, self._placement, self._queue = workers, placement, queue
         self._out, self._accounts = out, accounts
         self._streaks: dict[int, _Streak] = {}  # by client
@@ -140,7 +139,6 @@ class Loans:
         ledger = self._ledgers.setdefault(worker_id, _Ledger(totals))
         ended = totals.finished - ledger.counted.finished
         self._workers[worker_id].done += ended
-        self.bypassed += ended
         self._out.done_total += ended
         self._out.failed_total += totals.failed - ledger.counted.failed
         if totals != ledger.counted and ledger.function:  # they fall by a task that is registered after its answer

@@ -8,24 +8,26 @@ the dispatcher knows nothing of recordings. While there is none, neither the soc
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from zcluster.base.types import Nanoseconds
-from zcluster.system.message_notes import TASK_PIPES, Pipes, TaskNote
+from zcluster.system.message_notes import CALL_FAILED, DIRECT_COPY, HANDED_BACK, TASK_PIPES, Pipes, TaskNote
 from zcluster.tasks import protocol as p
 from zcluster.tasks.cuts import calls_of
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.frontend import Frontend
 from zcluster.tasks.router.task import BACKOFF, Task, Worker
+from zcluster.tasks.running import LoanTotals
 from zcluster.text.formatting import shorten
 
 NAME_MAX: Final = 60
 """A longer name of a function is shortened, so that a note fits into one write."""
+TAKE: Final = "hand back what has not started"
+STOP: Final = "stop, even if started"
 FAILURES: Final = {
     p.RAISED: "raised an exception",
     p.LOST: "lost",
@@ -48,6 +50,8 @@ class Tap:
         self._pipes = Pipes(directory, TASK_PIPES, self._switch)
         self._held: dict[Worker, dict[p.TaskId, Task]] = {}  # as the notes so far have it
         self._returned: list[tuple[Task, str]] = []  # by workers in this turn, with the reason
+        self._present: set[int] = set()  # the clients
+        self._loaned: dict[int, LoanTotals] = {}  # as last noted, by the worker's pid
 
     def look(self) -> None:
         """Join the recordings that have begun, and leave those that have ended."""
@@ -55,15 +59,22 @@ class Tap:
         if self._pipes and not self.is_on:
             self._held = {worker: dict(worker.assigned) for worker in self._dispatcher.workers.values()}
         self._switch()
-        if self.is_on:
-            self._pipes.write(TaskNote(time.monotonic_ns(), "present", os.getpid(), self._dispatcher.loans.bypassed))
+        self._loaned.clear()  # a new recording needs the totals too
+        for peer in self._workers.peers.values():
+            self._workers.count_loaned(peer)
 
     def _switch(self) -> None:
         self.is_on = bool(self._pipes)
         self._workers.on_handled = self._from_worker if self.is_on else None
         self._clients.on_handled = self._from_client if self.is_on else None
+        self._workers.on_loaned = self._note_loaned if self.is_on else None
         if not self.is_on:
-            self._held, self._returned = {}, []
+            self._held, self._returned, self._present = {}, [], set()
+
+    def _note_loaned(self, pid: int, totals: LoanTotals) -> None:
+        if self._loaned.get(pid) != totals:
+            self._loaned[pid] = totals
+            self._pipes.write(TaskNote(time.monotonic_ns(), "loaned", pid, totals.finished, failed=totals.failed))
 
     def _note(self, at: Nanoseconds, what: str, task_id: p.TaskId, kind: str = "", **fields: Any) -> None:
         self._pipes.write(TaskNote(at, what, task_id.client, task_id.number, kind, **fields))
@@ -83,7 +94,7 @@ class Tap:
         kind, body = p.unpack(frame)
         if kind == p.CANCEL:
             for number in body.numbers:
-                self._note(now, "received", p.TaskId(peer.id, number), "Cancel")
+                self._note(now, "received", p.TaskId(peer.id, number), "Cancel", detail=STOP if body.running else TAKE)
             return
         tasks = self._dispatcher.clients[peer.id].tasks
         for submission in body.tasks:
@@ -107,10 +118,10 @@ class Tap:
             if task is not None:
                 self._returned.append((task, f"{detail} on {peer.name}"))
         for reply in done.recalled:
-            detail = "handed back" if reply.returned else "started already"
-            self._note(now, "received", reply.id, "Done", peer=peer.name, detail=detail)
+            detail = HANDED_BACK if reply.returned else "has started, and stays"
+            self._note(now, "received", reply.id, "Reply", peer=peer.name, detail=detail)
             if reply.returned and reply.id in held:
-                reason = f"{peer.name} can start no process" if reply.shortage else f"handed back by {peer.name}"
+                reason = f"{peer.name} can start no process" if reply.shortage else f"{HANDED_BACK} by {peer.name}"
                 self._returned.append((held.pop(reply.id), reason))
 
     # -- what the router decides and sends ----------------------------------------------------------------------------
@@ -122,13 +133,13 @@ class Tap:
             if task.client is not None:  # it is unfinished
                 pause = "; the retry waits for its backoff" if task.state is BACKOFF else ""
                 self._note(now, "requeue", task.id, detail=reason + pause)
+        for client in self._present - self._dispatcher.clients.keys():
+            self._note(now, "left", p.TaskId(client, 0))
+        self._present = set(self._dispatcher.clients)
         for to_client in actions.clients:
             self._note_cuts(now, to_client)
-        workers = self._dispatcher.workers
-        added = {share.worker: len(share.tasks) for share in actions.workers}
         for to_worker in actions.workers:
-            loads = {key: len(one.assigned) - added.get(key, 0) for key, one in workers.items() if one.takes_tasks}
-            self._to_worker(to_worker, loads)
+            self._to_worker(to_worker)
         for to_client in actions.clients:
             self._to_client(to_client)
 
@@ -149,11 +160,13 @@ class Tap:
                 self._note(now, "cut", p.TaskId(share.client, number), whole=cut.number, calls=length)
                 number += length
 
-    def _to_worker(self, share: ToWorker, loads: dict[int, int]) -> None:
-        """Note a worker's share. `loads` has the number of tasks that each worker held before this turn's choices."""
+    def _to_worker(self, share: ToWorker) -> None:
         now = time.monotonic_ns()
         worker = self._dispatcher.workers[share.worker]
-        detail = _compare_loads(loads.pop(worker.id, 0), list(loads.values()))
+        others = [
+            len(one.assigned) for one in self._dispatcher.workers.values() if one.takes_tasks and one is not worker
+        ]
+        detail = _compare_loads(len(worker.assigned) - len(share.tasks), len(worker.assigned), others)
         for assignment in share.tasks:
             task = worker.assigned.get(assignment.id)
             self._note(now, "sent", assignment.id, "Work", peer=worker.name, detail=detail, **self._describe(task))
@@ -163,32 +176,33 @@ class Tap:
             function = shorten(self._dispatcher.accounts.name_of(share.loan.function), NAME_MAX)
             self._note(now, "sent", p.TaskId(share.loan.client, 0), "Loan", peer=worker.name, function=function)
         for task_id in share.recall:
-            self._note(now, "sent", task_id, "Recall", peer=worker.name, detail="hand back what has not started")
+            self._note(now, "sent", task_id, "Recall", peer=worker.name, detail=TAKE)
         for task_id in share.end:
-            self._note(now, "sent", task_id, "End", peer=worker.name, detail="stop, even if started")
+            self._note(now, "sent", task_id, "End", peer=worker.name, detail=STOP)
 
     def _to_client(self, share: ToClient) -> None:
         now = time.monotonic_ns()
         details = [(result.number, FAILURES.get(result.status, "")) for result in share.results]
-        details += [(reply.number, "cancelled") for reply in share.cancelled if reply.cancelled]
+        details += [(reply.number, HANDED_BACK) for reply in share.cancelled if reply.cancelled]
         for number, detail in details:
             self._note(now, "sent", p.TaskId(share.client, number), "Result", detail=detail)
 
 
 def _ending(status: int, task: Task | None) -> str:
-    ending = FAILURES.get(status & ~p.ANSWERED, "a call failed" if task and task.has_failed_call else "returned")
-    return f"{ending}, also straight to the client" if status & p.ANSWERED else ending
+    ending = FAILURES.get(status & ~p.ANSWERED, CALL_FAILED if task and task.has_failed_call else "returned")
+    return f"{ending}, {DIRECT_COPY}" if status & p.ANSWERED else ending
 
 
-def _compare_loads(own: int, others: list[int]) -> str:
-    """Say how many tasks the chosen worker held, and how many the other workers.
+def _compare_loads(before: int, after: int, others: list[int]) -> str:
+    """Say how many tasks the chosen worker held and holds, and how many the other workers hold.
 
-    >>> _compare_loads(0, [0, 2]), _compare_loads(2, [1]), _compare_loads(2, [3, 1])
-    ('the worker was idle', 'the worker held 2, the other 1', 'the worker held 2, the others 1 to 3')
+    >>> _compare_loads(0, 1, [2]), _compare_loads(2, 3, [3, 1])
+    ('the worker was idle', 'the worker held 2, now 3; the others have 1 to 3')
     """
-    if not own:
+    if after == 1:
         return "the worker was idle"
-    if not others:
-        return f"the worker held {own}"
+    own = f"the worker held {before}, now {after}"
+    if len(others) < 2:
+        return f"{own}; the other has {others[0]}" if others else own
     span = f"{min(others)} to {max(others)}" if min(others) < max(others) else others[0]
-    return f"the worker held {own}, the other{'s' * (len(others) > 1)} {span}"
+    return f"{own}; the others have {span}"
