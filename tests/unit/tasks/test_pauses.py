@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import MagicMock
+
 import pytest
 
 from tests.unit.tasks.dispatcher_bench import A, B, Bench, context
+from zcluster.base.types import MS
+from zcluster.tasks.client import cancellation
 from zcluster.tasks.protocol import RESUBMITTED, Paused, TaskId
 from zcluster.tasks.router.actions import Actions
 from zcluster.tasks.router.queue import Queue
@@ -95,3 +99,19 @@ def test_the_line_of_all_programs_is_never_paused() -> None:
     bench = busy_bench(takes_turns=False)
     assert pause(bench) == []
     assert assigned(bench.done(1, 1)) == [TaskId(A, 2)]
+
+
+def test_a_loop_overtakes_the_workers_although_their_tasks_cost_round_trips(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0
+    monkeypatch.setattr(cancellation, "monotonic_ns", lambda: now)
+    own = cancellation.Pause(MagicMock(), MagicMock())
+    own.ask()
+    own.on_paused(Paused(1, list(range(100))))
+    round_trips = 0
+    while now < own.end_at:
+        own.ask()
+        now += 2 * MS
+        own.end_soon(now)
+        round_trips += 1
+        assert own.end_at <= now + cancellation.PAUSE_NS
+    assert round_trips == 50

@@ -33,6 +33,9 @@ SERIES_GAP_NS: Final = MS // 2
 PAUSE_NS: Final = 5 * MS
 CONFIRM_NS: Final = 50 * MS
 """A pause ends PAUSE_NS after its confirmation, or after this time without one."""
+PROLONGED_NS: Final = 100 * MS
+"""A task that a worker has still costs a round trip. Such waits prolong a pause, but not beyond this length. Otherwise
+the workers would get the very tasks that a loop reaches next, and the loop would never overtake them."""
 
 
 class CancelRequest:
@@ -73,11 +76,14 @@ class Pause:
         self.cancelled: set[int] = set()
         self._channel, self._sender = channel, sender
         self._number = 0  # of the latest pause
+        self._confirmed_at: Nanoseconds = 0
         self._at_workers: set[int] | None = None  # None unless the router has confirmed the present pause
 
     def ask(self) -> None:
-        """Ask for a pause, unless that has been done. A router may ignore it."""
-        if self.end_at == NEVER:
+        """Before a round trip, ask for a pause or prolong the present one. A router may ignore it."""
+        if self._at_workers is not None:
+            self.end_at = max(self.end_at, self._confirmed_at + PROLONGED_NS)
+        elif self.end_at == NEVER:
             self._number += 1
             self.end_at = monotonic_ns() + CONFIRM_NS
             self._sender.send_frame(p.pack(p.CANCEL, p.Cancel([], False, pause=self._number)))
@@ -86,7 +92,14 @@ class Pause:
     def on_paused(self, paused: p.Paused) -> None:
         if paused.pause == self._number and self.end_at != NEVER:
             self._at_workers = set(paused.at_workers)
-            self.end_at = monotonic_ns() + PAUSE_NS
+            self._confirmed_at = monotonic_ns()
+            self.end_at = self._confirmed_at + PAUSE_NS
+            self._channel.kick()
+
+    def end_soon(self, now: Nanoseconds) -> None:
+        """After a round trip, let a prolonged pause go on for at most PAUSE_NS."""
+        if self._at_workers is not None and self.end_at > now + PAUSE_NS:
+            self.end_at = now + PAUSE_NS
             self._channel.kick()
 
     def covers(self, number: int) -> bool:
@@ -165,7 +178,9 @@ class Cancellations:
             self._channel.wait(lambda: request.unanswered <= 0, timeout_s)
         with self._channel.lock:
             request.returned = True
-            self._series_until = monotonic_ns() + SERIES_GAP_NS
+            now = monotonic_ns()
+            self._series_until = now + SERIES_GAP_NS
+            self.pause.end_soon(now)
             return request.taken
 
     def resend(self) -> None:
