@@ -91,7 +91,9 @@ def has_kept_up(result: Result) -> bool:
     def suffices(count: float, seconds: float) -> bool:
         return bool(rate * seconds - count <= max(2, SHORTFALL * rate * seconds))
 
-    if suffices(result.throughput_per_s * result.seconds, result.seconds):
+    # The time of a number of requests includes the last answer, which takes at least as long as the fastest one.
+    answer_s = min(result.histogram, default=0) / 1e9 if "requests" in result.settings else 0
+    if suffices(result.throughput_per_s * result.seconds, result.seconds - answer_s):
         return True
     if result.unsent or result.errors or not result.slices:
         return False

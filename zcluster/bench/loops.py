@@ -5,7 +5,7 @@
 
 A run is warm-up, then the measured window. A request belongs to the window if it was sent (open loop: was due)
 within it; the run waits for the last of these, so one that hangs at the end is measured and not dropped (or counted as
-failed, if it hangs for ANSWER_S). With `Load.requests`, the window ends with the last of that many requests.
+failed, if it hangs for ANSWER_S). With `Load.requests`, the window has that many requests and no others (`start_run`).
 
 Throughput counts the requests that have *ended* in the window, whenever they were sent (`RunState._throughput`).
 
@@ -229,7 +229,7 @@ class RunState:
         self.grace_ns = _NEVER_NS if load.requests else _GRACE_NS
         self.requests_left = load.requests or 0  # of a closed loop
         if load.requests and load.rate is not None:
-            self.end = self.slot_time(self.first_slot_from(self.begin) + load.requests)
+            self.end = self.slot_time(load.requests)
         self.series = Series(self.begin, self.end)
         if load.requests and load.rate is None:
             self.end = _NEVER_NS  # until `count_sent` has seen the last one
@@ -252,10 +252,9 @@ class RunState:
 
     def count_sent(self, start: int) -> None:
         """Count a request of a closed loop toward `Load.requests`. The last one ends the window."""
-        if start >= self.begin:
-            self.requests_left -= 1
-            if not self.requests_left:
-                self.end = start
+        self.requests_left -= 1
+        if not self.requests_left:
+            self.end = start
 
     def deadline(self) -> float:
         """Return when the run gives up. One with a number of requests goes on for as long as they succeed."""
@@ -362,7 +361,7 @@ class RunState:
         That misses work which was half done at its end, such as one long task on each worker. So the rate up to the
         last answer is a lower bound. An open loop gets no more than it has offered.
         """
-        if self.load.requests and self.load.rate is None:  # the window may be too short for a rate
+        if self.load.requests:
             return result.operations / result.seconds
         in_window = rate_of([each for each in result.slices if each.end_ns <= self.end])
         if self.load.rate is None:
@@ -388,6 +387,14 @@ class RunState:
         for slot in slots[::stride]:
             self.latency.add_many(max(0, now - self.slot_time(slot)), min(stride, slots.stop - slot))
         return len(slots)
+
+
+def start_run(load: Load, answers: Answers | None, send: Callable[[RunState], object]) -> RunState:
+    """Start a run. Before a number of requests, `send` does the warm-up as a run of its own, up to its last answer."""
+    if load.check().requests and load.warmup_s:
+        send(RunState(msgspec.structs.replace(load, requests=None, duration_s=load.warmup_s, warmup_s=0)))
+        load = msgspec.structs.replace(load, warmup_s=0)
+    return RunState(load, answers)
 
 
 async def _closed_caller(run: RunState, operation: Operation) -> None:
@@ -514,7 +521,7 @@ async def drive(
     settings: dict[str, Any],
     on_progress: OnProgress | None = None,
 ) -> Result:
-    """Run `operation` under `load` in the running event loop.
+    """Run `operation` under `load`, which has a duration, in the running event loop.
 
     Only `zcluster.Error` counts as a failed request; anything else is a bug of the workload: it ends the run and is
     raised. So is what `on_progress` raises.
@@ -571,7 +578,7 @@ def run_blocking(
     answers: Answers | None = None,
 ) -> Result:
     """Run a closed loop with one caller in the calling thread, for operations of the blocking API."""
-    run = RunState(load.check(), answers)
+    run = start_run(load, answers, lambda warmup: _call_all(warmup, operation, None))
     with keeping_result(lambda: run.result(kind, settings, time.perf_counter_ns())):
         _call_all(run, operation, on_progress)
     return run.result(kind, settings, time.perf_counter_ns())
@@ -620,7 +627,7 @@ def run_load(
 ) -> Result:
     """Do what `drive` does, in a new event loop. Ctrl-C raises `Interrupted`."""
     with asyncio.Runner(loop_factory=_event_loop if load.rate is not None else None) as runner:
-        run = RunState(load.check(), answers)
+        run = start_run(load, answers, lambda warmup: runner.run(_send_all(warmup, operation, None)))
         with keeping_result(lambda: run.result(kind, settings, time.perf_counter_ns())):
             runner.run(_send_all(run, operation, on_progress))
         return run.result(kind, settings, time.perf_counter_ns())

@@ -39,6 +39,7 @@ from zcluster.bench.loops import (
     Result,
     RunState,
     keeping_result,
+    start_run,
 )
 from zcluster.bench.series import Series
 from zcluster.errors import Error
@@ -129,22 +130,9 @@ def run_processes(
     with _launched(caller, load.check().callers) as pipes:
         for pipe in pipes:
             _receive(pipe)
-        run = RunState(load, answers)
-        schedule = _Schedule(run.started, run.begin, run.end, answers is not None, load)
-        for pipe in pipes:
-            with suppress(ConnectionError):  # `_receive` reports it
-                pipe.send(schedule)
-        totals = _Totals(run)
+        totals = _Totals(start_run(load, answers, lambda warmup: _Totals(warmup).collect(pipes, None)))
         with keeping_result(lambda: totals.result(kind, settings)):
-            for interval_end in schedule.interval_ends():
-                intervals = {pipe: _receive(pipe) for pipe in pipes}
-                totals.add(intervals, interval_end)
-                pipes = [pipe for pipe in pipes if intervals[pipe].requests_left]
-                if not pipes or interval_end > run.deadline():
-                    break
-                if on_progress is not None and interval_end > run.begin:
-                    on_progress(run.progress(interval_end))
-                run.latency.bound(len(run.latency))
+            totals.collect(pipes, on_progress)
     return totals.result(kind, settings)
 
 
@@ -156,6 +144,23 @@ class _Totals:
         self._processor_s = 0.0
         self._gaps: list[Gap] = []
         self._latest: dict[Connection, _Interval] = {}
+
+    def collect(self, pipes: list[Connection], on_progress: OnProgress | None) -> None:
+        """Start the callers, and add their reports until the run ends."""
+        run = self._run
+        schedule = _Schedule(run.started, run.begin, run.end, run.answers is not None, run.load)
+        for pipe in pipes:
+            with suppress(ConnectionError):  # `_receive` reports it
+                pipe.send(schedule)
+        for interval_end in schedule.interval_ends():
+            intervals = {pipe: _receive(pipe) for pipe in pipes}
+            self.add(intervals, interval_end)
+            pipes = [pipe for pipe in pipes if intervals[pipe].requests_left]
+            if not pipes or interval_end > run.deadline():
+                break
+            if on_progress is not None and interval_end > run.begin:
+                on_progress(run.progress(interval_end))
+            run.latency.bound(len(run.latency))
 
     def add(self, intervals: dict[Connection, _Interval], interval_end: int) -> None:
         run = self._run
@@ -280,17 +285,20 @@ def _reporting_failure(pipe: Connection) -> Iterator[None]:
 def _run_caller(caller: Caller, number: int, pipe: Connection) -> None:
     with _reporting_failure(pipe), caller.connect(number) as call:
         pipe.send("ready")
-        schedule: _Schedule = pipe.recv()
-        last_success_ns = schedule.started
-        requests_left = schedule.share(number)
-        for interval_end in schedule.interval_ends():
-            interval = _call_until(call, interval_end, schedule, last_success_ns, requests_left)
-            last_success_ns = interval.last_success_ns
-            requests_left = interval.requests_left
-            pipe.send(interval)
-            if not requests_left:
-                break
-        pipe.poll(None)  # exiting now would take the processor from the last requests of the others
+        while True:  # exiting after a run would take the processor from the last requests of the others
+            try:
+                schedule: _Schedule = pipe.recv()
+            except EOFError:
+                return
+            last_success_ns = schedule.started
+            requests_left = schedule.share(number)
+            for interval_end in schedule.interval_ends():
+                interval = _call_until(call, interval_end, schedule, last_success_ns, requests_left)
+                last_success_ns = interval.last_success_ns
+                requests_left = interval.requests_left
+                pipe.send(interval)
+                if not requests_left:
+                    break
 
 
 def _call_until(call: Call, end_ns: int, schedule: _Schedule, last_success_ns: int, requests_left: float) -> _Interval:
@@ -305,8 +313,7 @@ def _call_until(call: Call, end_ns: int, schedule: _Schedule, last_success_ns: i
     gaps = []
     processor_before_s = time.process_time()
     while (start := now()) < end_ns and requests_left:
-        if start >= begin_ns:
-            requests_left -= 1
+        requests_left -= 1
         try:
             answer = call()
         except Error as error:

@@ -221,8 +221,9 @@ def table(result: Result) -> str:
         f"throughput {rate_text(result.throughput_per_s)}/s · errors {result.errors:,}"
         f" · load generator CPU {result.generator_cpu:.0%}"
     )
-    if "requests" in result.settings:
-        lines.append(f"completed  {plural(result.operations, 'request')} in {result.seconds:,.3f} s")
+    if "requests" in result.settings and result.slices:  # of one round: a median is no quotient of the sums
+        digits = 3 if result.seconds >= 0.1 else 6
+        lines.append(f"completed  {plural(result.operations, 'request')} in {result.seconds:,.{digits}f} s")
     if rate := result.settings.get("rate"):
         offered = result.operations + result.errors + result.unsent
         lines.append(f"offered    {rate:,.10g}/s · completed {result.operations:,} of {offered:,} requests")

@@ -103,7 +103,8 @@ def as_processes(clock: Clock, load: Load, calls: list[processes.Call], answers:
 
         def start(schedule: Any) -> None:
             clock.seconds = schedule.started / 1e9
-            processes._run_caller(caller, number, Mock(send=messages.append, recv=lambda: schedule))
+            pipe = Mock(send=messages.append, recv=Mock(side_effect=[schedule, EOFError]))
+            processes._run_caller(caller, number, pipe)
             assert messages.pop(0) == "ready"
 
         return Mock(send=start, poll=lambda _: True, recv=lambda: messages.pop(0))

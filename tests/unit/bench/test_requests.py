@@ -12,9 +12,11 @@ import pytest
 
 from tests.unit.bench.clock import Clock
 from tests.unit.bench.fakes import FakeClient, as_processes
-from zcluster.bench.caveats import caveats_of
+from zcluster.bench.caveats import caveats_of, has_kept_up
 from zcluster.bench.loops import ANSWER_S, Interrupted, Load, Result, run_blocking, run_load
 from zcluster.bench.quota import fit_keys
+from zcluster.bench.report import table
+from zcluster.bench.rounds import median_result
 from zcluster.bench.series import SLICES_MAX
 from zcluster.bench.workload import KvWork, run_kv, run_settings
 from zcluster.errors import InvalidInput, Unknown
@@ -32,7 +34,7 @@ def measure(
     clock: Clock, loop: str, call_s: float, fails_from: float = math.inf, **options: Any
 ) -> tuple[Result, list[float]]:
     """Return the result, and the time at which each request was sent."""
-    load = Load(**LOOPS[loop], **options)
+    load = Load(**LOOPS[loop] | options)
     sent: list[float] = []
 
     def answer() -> None:
@@ -79,10 +81,49 @@ def test_run_lasts_as_long_as_it_needs(clock: Clock, loop: str) -> None:
     assert len(result.slices) <= SLICES_MAX
 
 
-@pytest.mark.parametrize("loop", ["closed", "blocking", "processes"])
-def test_throughput_is_the_requests_over_their_time(clock: Clock, loop: str) -> None:
+@pytest.mark.parametrize(
+    ("loop", "seconds"),
+    [("closed", 0.97), ("blocking", 2.91), ("processes", 0.97), ("open", 0.97 + 2 / 7.3), ("overloaded", 0.974)],
+)
+def test_throughput_is_the_requests_over_their_time(clock: Clock, loop: str, seconds: float) -> None:
     result, _ = measure(clock, loop, 0.97, requests=3, warmup_s=0.9)
     assert result.throughput_per_s == 3 / result.seconds
+    assert result.seconds == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("rate", "requests", "warmup_s"), [(0.5, 2, 1), (1, 1, 0.1)])
+def test_low_rate_is_the_throughput(clock: Clock, rate: float, requests: int, warmup_s: float) -> None:
+    result, _ = measure(clock, "open", 0.001, rate=rate, requests=requests, warmup_s=warmup_s)
+    assert (result.throughput_per_s, result.seconds) == pytest.approx((rate, requests / rate))
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_no_figure_has_a_request_of_the_warm_up(clock: Clock, loop: str) -> None:
+    load = Load(**LOOPS[loop] | {"callers": 1}, requests=1, warmup_s=0.1)
+
+    def call_s() -> float:
+        return 2 if clock.seconds < 0.1 else 0.01
+
+    if loop == "processes":
+        result = as_processes(clock, load, [lambda: clock.sleep(call_s())])
+    elif loop == "blocking":
+        result = run_blocking("tasks", load, lambda: clock.sleep(call_s()), {}, None)
+    else:
+        result = run_load("tasks", load, lambda: asyncio.sleep(call_s()), {})
+    assert result.latency.max == pytest.approx(10_000)
+    assert (sum(each.count for each in result.slices), result.stall_s) == (1, 0)
+
+
+@pytest.mark.parametrize(("callers", "expected"), [(100, True), (2, False)])
+def test_wait_for_the_last_answer_is_no_shortfall(clock: Clock, callers: int, expected: bool) -> None:
+    result, _ = measure(clock, "open", 0.1, rate=100, callers=callers, requests=10)
+    assert has_kept_up(result) == expected
+
+
+def test_printed_time_gives_the_printed_throughput(clock: Clock) -> None:
+    rounds = [measure(clock, "blocking", call_s, requests=1, warmup_s=0)[0] for call_s in (0.0004, 0.001, 0.1)]
+    assert "throughput 2,500/s" in table(rounds[0]) and "1 request in 0.000400 s" in table(rounds[0])
+    assert "completed" not in table(median_result(rounds))
 
 
 @pytest.mark.parametrize("loop", ["closed", "blocking", "processes", "overloaded"])
