@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from statistics import median
 from typing import Any, Final
 
 from zcluster.bench.caveats import has_kept_up
 from zcluster.bench.comparison import FAILURES_ADDED_MAX, RECOVERY, THROUGHPUT, figure_text, figure_title, run_of
-from zcluster.bench.engines import recovery_text
 from zcluster.bench.intervals import (
     CONFIDENCE,
     Ratio,
@@ -24,7 +24,7 @@ from zcluster.bench.intervals import (
 )
 from zcluster.bench.loops import Result
 from zcluster.bench.report import ms_text, rate_text
-from zcluster.bench.rounds import ROUNDS_TO_DECIDE, Measured, median_result, to_json_of
+from zcluster.bench.rounds import ROUNDS_TO_DECIDE, Average, Measured, median_result, to_json_of
 from zcluster.text.formatting import plain_table
 
 _INTERVAL: Final = f"{CONFIDENCE:.0%} interval"
@@ -154,6 +154,19 @@ def variants_table(measured: Sequence[Measured]) -> list[str]:
         titles = list(dict.fromkeys(title for row in rows for title in row))
         lines += [*plain_table(titles, [[row.get(title, "-") for title in titles] for row in rows]), ""]
     return lines
+
+
+def recovery_text(measured: Measured, average: Average = median) -> str:
+    """Format the average and range of the time without service after a SIGKILL of the leader.
+
+    >>> recovery_text(Measured())
+    '-'
+    """
+    values = [ms * 1000 for ms in measured.recovery_ms]
+    if not values:
+        return "never" if measured.unrecovered else "-"
+    never = f"; {measured.unrecovered} never" if measured.unrecovered else ""
+    return f"{ms_text(average(values))} ({ms_text(min(values))} to {ms_text(max(values))}{never})"
 
 
 def _judged(each: Measured, title: str, figure: str, ratio: Ratio | None) -> dict[str, str]:

@@ -76,6 +76,8 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
     header, *rows = comparison.interval_table(pairs)
     if rows:
         app.show("\n".join(["", *plain_table(header, rows)]))
+    if any(len(run.rounds) > 1 or len(run.failover.each_ms) > 1 for pair in pairs for run in pair):
+        app.explain("A and B are medians, except for max and errors; an interval is that of the geometric means")
     doubts = comparison.doubts(pairs, tolerance, established=established)
     for doubt in doubts:
         (app.warn if established else app.explain)(escape(doubt))

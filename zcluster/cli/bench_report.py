@@ -168,7 +168,7 @@ def _single_lines(measured: Measured) -> list[str]:
         lines.append(rates_table(result.rates))
     if measured.outages:
         kills = f"{len(measured.outages)} × SIGKILL of the {leader_word(result.settings['engine'])}"
-        recovery = f"recovery {engines.recovery_text(measured)} ms" if measured.recovery_ms else "no recovery"
+        recovery = f"recovery {verdicts.recovery_text(measured)} ms" if measured.recovery_ms else "no recovery"
         lines.append(f"{recovery} · {kills}")
     return lines
 

@@ -62,3 +62,10 @@ def test_slow_failover(run: Run) -> None:
     assert "failover takes 20.00 times as long" in text
     save("b", STEADY, (2000,))
     assert "one kill cannot tell" in run(*COMPARE).stdout
+
+
+def test_figures_are_called_medians(run: Run) -> None:
+    save("a", STEADY)
+    save("b", [100, 900, 1000])
+    text = " ".join(run(*COMPARE).stdout.split())
+    assert "operations/s 1,000 900 0.90" in text and "A and B are medians" in text

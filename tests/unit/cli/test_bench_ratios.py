@@ -77,3 +77,13 @@ def test_verdicts_on_policies_divide_the_figures_of_their_table(run: Run) -> Non
     first, second = (line.split() for line in done.stdout.splitlines() if line.startswith(("random ", "auto ")))
     assert_quotient(second[1], first[1], re.findall(r"(\S+) times the throughput", done.stderr)[0])
     assert_quotient(second[4], first[4], re.findall(r"(\S+) times as long", done.stderr)[0])
+
+
+def test_ratios_of_the_engines_are_those_of_the_tables(run: Run) -> None:
+    done = run("bench", "kv", "--engine", "both", "--failover", "2", "-o", "out.json")
+    printed = [rows_of(table)[1][2] for table in done.stdout.split("\n\n")[:3]]
+    found = json.loads(Path("out.json").read_text())
+    ratio = found["ratio"]
+    saved = (ratio["throughput_per_s"], ratio["latency_us"]["p99"], ratio["recovery_ms"])
+    assert [f"{value:.2f}" for value in saved] == printed
+    assert ratio["throughput_per_s"] == found["variants"][1]["ratio"]
