@@ -50,7 +50,8 @@ def caveats_of(result: Result, directory: Path, events: Sequence[Event]) -> Iter
         and result.mode == "closed"
         and result.callers < result.settings["workers"] * result.settings["nodes"]
     ):
-        yield "there are more workers than callers, so some were idle; raise --callers"
+        options = "--requests and --callers" if result.settings.get("requests") == result.callers else "--callers"
+        yield f"there are more workers than callers, so some were idle; raise {options}"
     if "requests" in result.settings:
         yield from _of_requests(result, result.settings["requests"])
     elif plain_per_s and plain_per_s * result.settings["duration_s"] < CALLS_MIN:

@@ -95,8 +95,8 @@ def stall_warning(result: Result) -> str | None:
     """Return a warning if all requests, or a few, have stalled. The percentiles of a closed loop show neither."""
     longest = f"the longest wait was {ms_text(result.latency.max)} ms"
     if result.stall_s:
-        length = f"{result.stall_s:.1f} s, including any wait for answers after --duration"
-        return f"a stall: no request succeeded for {length}; {longest}"
+        included = "" if "requests" in result.settings else ", including any wait for answers after --duration"
+        return f"a stall: no request succeeded for {result.stall_s:.1f} s{included}; {longest}"
     if result.operations and result.latency.max >= max(LONG_WAIT_US, LONG_WAIT_FACTOR * result.latency.p99):
         return f"some requests stalled: {longest}, although p99 is {ms_text(result.latency.p99)} ms"
     return None

@@ -248,7 +248,8 @@ def _knee_lines(steps: Sequence[Result]) -> list[str]:
     peak = find_peak(steps)
     if not peak.operations:
         return ["no result"]
-    answer = f"at least {peak.throughput_per_s:,.0f}/s: {saturation_text(steps)}; raise --callers-max"
+    limit = "--requests" if 0 < peak.settings.get("requests", 0) < 2 * steps[-1].callers else "--callers-max"
+    answer = f"at least {peak.throughput_per_s:,.0f}/s: {saturation_text(steps)}; raise {limit}"
     if saturation := find_saturation(steps):
         answer = f"about {saturation.throughput_per_s:,.0f}/s: {saturation_text(steps)}"
     if knee is None:

@@ -152,11 +152,13 @@ def _end_ns(fault: Event, parts: list[set[str]], later: Sequence[Event]) -> floa
     return limit_ns
 
 
-def checkpoint_sentence(timeline: Timeline, until_s: float) -> str:
+def checkpoint_sentence(timeline: Timeline, first: Result) -> str:
     """Compare the time in which some node wrote a checkpoint with the rest, up to the end of the first run."""
+    until_s = first.seconds
     marks = [mark for mark in timeline.events if mark.kind == "checkpoint" and mark.begin_s < until_s]
     if not marks:
-        return "no checkpoint was written during the load; raise --duration, or add --vary checkpoint_bytes=1M"
+        option = "--requests" if "requests" in first.settings else "--duration"
+        return f"no checkpoint was written during the load; raise {option}, or add --vary checkpoint_bytes=1M"
     groups: dict[str, list[Point]] = {"during them": [], "otherwise": []}
     for point in timeline.series:
         if point.begin_s < until_s:

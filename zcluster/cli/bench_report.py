@@ -116,9 +116,7 @@ class Report:
             lines = [_conditions(measured), engines.rounds_line(plan, by_label), *verdicts.variants_table(compared)]
             ending = [verdicts.conclusion(compared)]
         if "timeline" in self._options and encoded["kind"] != "tasks":
-            lines += [
-                _named(each.label, checkpoint_sentence(each.timeline, each.results[0].seconds)) for each in measured
-            ]
+            lines += [_named(each.label, checkpoint_sentence(each.timeline, each.results[0])) for each in measured]
         app.explain(escape_lines("\n".join(lines + ending)))
         if layout is Layout.POLICIES:  # scripts read the table that this has always had
             for sentence in verdicts.sentences(compared):

@@ -15,7 +15,7 @@ from tests.unit.bench.fakes import FakeClient, as_processes
 from zcluster.bench.caveats import caveats_of, has_kept_up
 from zcluster.bench.loops import ANSWER_S, Interrupted, Load, Result, run_blocking, run_load
 from zcluster.bench.quota import fit_keys
-from zcluster.bench.report import table
+from zcluster.bench.report import stall_warning, table
 from zcluster.bench.rounds import median_result
 from zcluster.bench.series import SLICES_MAX
 from zcluster.bench.workload import KvWork, run_kv, run_settings
@@ -136,6 +136,11 @@ def test_requests_that_hang_end_the_run_with_a_warning(clock: Clock, tmp_path: P
     result, _ = measure(clock, "closed", 1000, requests=200, warmup_s=0)
     assert (result.seconds, result.errors_by_type) == (ANSWER_S, {"Timeout": 3})
     assert list(caveats_of(result, tmp_path, [])) == ["the run ended before all 200 requests were sent"]
+
+
+def test_stall_is_reported_without_a_duration(clock: Clock) -> None:
+    result, _ = measure(clock, "closed", 2, requests=3, warmup_s=0)
+    assert stall_warning(result) == "a stall: no request succeeded for 2.0 s; the longest wait was 2000 ms"
 
 
 def test_ctrl_c_drops_the_backlog_of_an_open_loop() -> None:

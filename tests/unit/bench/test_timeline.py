@@ -22,8 +22,10 @@ def test_requests_count_where_they_end() -> None:
     checkpoint = {"event": "checkpoint", "monotonic_ns": 12.5 * SECOND, "took_ms": 1000}
     timeline = timeline_of([result(slices=series.until(13 * SECOND))], [checkpoint])
     assert timeline.series == [Point(0, 1, 2, 2e6, 3e6, 0), Point(1, 2, 0, None, None, 0), Point(2, 3, 1, 7e6, 7e6, 0)]
-    assert checkpoint_sentence(timeline, 3).endswith("longest wait 7000 ms · otherwise 2/s, longest wait 3000 ms")
-    assert checkpoint_sentence(timeline, 1).startswith("no checkpoint")
+    assert checkpoint_sentence(timeline, result(seconds=3)).endswith(
+        "longest wait 7000 ms · otherwise 2/s, longest wait 3000 ms"
+    )
+    assert checkpoint_sentence(timeline, result(seconds=1)).startswith("no checkpoint")
 
 
 def at(seconds: int, event: str, /, **fields: object) -> dict[str, Any]:

@@ -247,6 +247,23 @@ def test_each_step_of_a_sweep_has_the_number_of_requests(run: Run, world: World)
     assert len(world.clusters[0].client.aio.kv.puts) == 32
 
 
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [
+        ("sweep --engine raft --requests 15 --callers-max 1024", "by 8 callers; raise --requests\n"),
+        ("sweep --engine raft --requests 16 --callers-max 8", "by 8 callers; raise --callers-max\n"),
+        ("kv --engine raft --requests 200 --timeline t.svg", "during the load; raise --requests,"),
+        ("kv --engine raft --duration 1 --timeline t.svg", "during the load; raise --duration,"),
+        ("tasks --function work:nap --vary workers=4 --rounds 1 --requests 2", "idle; raise --requests and --callers"),
+    ],
+)
+def test_hint_names_the_option_that_was_the_limit(
+    run: Run, world: World, work: ModuleType, words: str, hint: str
+) -> None:
+    work.nap = lambda: world.clock.sleep(0.01)
+    assert hint in bench(run, f"{words} --warmup 0")[1]
+
+
 def test_failover_keeps_its_own_length(run: Run, world: World) -> None:
     found, text = bench(run, "kv --engine raft --requests 5 --callers 1 --warmup 0 --failover 1")
     assert (found["operations"], len(world.clusters[0].client.aio.kv.puts)) == (5, 5 + 50)
