@@ -200,7 +200,7 @@ def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple
 def refuse_differences(
     spec: ClusterSpec, different: Mapping[str, tuple[Any, Any]], *, running: bool, offers_new: bool = True
 ) -> None:
-    """Raise a Conflict that lists the differing settings and says what to do. `offers_new`: such as starting anew."""
+    """Raise a Conflict that lists the differences and says what to do. `offers_new`: a new cluster, if needed."""
     listed = ", ".join(
         f"{name} is {_said(name, now)}, not {_said(name, asked)}" for name, (now, asked) in sorted(different.items())
     )
@@ -227,9 +227,9 @@ def refuse_differences(
         reasons = " and ".join(WHILE_STOPPED[name] for name in sorted(different) if name in WHILE_STOPPED)
         if reasons:
             advice = f"{reasons}, so stop it first: {command} down; {'; '.join(steps)}; {command} up"
-    if offers_new:
-        advice += ". To start a second cluster, give `up` another name with `-c NEW_NAME`"
-    if offers_new and spec.path.parent == config.home():  # `up` creates no cluster elsewhere
+    if fixed and offers_new:
+        advice += ". To start a second cluster, use `-c NEW_NAME` to give it another name"
+    if fixed and offers_new and spec.path.parent == config.home():  # `up` creates no cluster elsewhere
         advice += f". To start over, first delete this one with its data: {command} down --purge"
     raise Conflict(
         f"cluster {spec.name!r} {'is running' if running else 'exists'} with different settings: {listed}; {advice}"

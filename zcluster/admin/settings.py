@@ -102,7 +102,7 @@ def change_setting(
         return Change(previous, "scale")
     if setting in NEVER or setting in WHILE_STOPPED:
         if value != previous:
-            directory.refuse_differences(spec, {setting: (previous, value)}, running=True, offers_new=False)
+            directory.refuse_differences(spec, {setting: (previous, value)}, running=True)
         return Change(previous, "at_once")
 
     if ARCHIVER in BY_RESTART.get(setting, ()):

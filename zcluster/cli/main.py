@@ -378,7 +378,7 @@ def report_error(app: App, error: BaseException) -> int:
     kind, text, code, advice = _judge(app, error)
     text = app.without_secrets(text)
     if app.hint and code != INTERRUPTED:
-        text = f"{text.removesuffix('.')}. {app.hint}"
+        text = f"{app.hint}; {text}"
     if app.verbose or os.environ.get("ZCLUSTER_DEBUG"):
         import traceback
 

@@ -263,7 +263,7 @@ def test_running_cluster_is_compared_by_what_was_given() -> None:
     assert directory.differences(settings, {"nodes": 5}) == {}
     assert directory.differences(settings, {"workers": 2}) == {"workers": (1, 2)}
     spec = directory.create("one", settings)
-    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* scale --workers 2\. To"):
+    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* scale --workers 2$"):
         directory.refuse_differences(spec, {"workers": (1, 2)}, running=True)
     with pytest.raises(
         Conflict, match=r"is running.*workers is 1, not 2; to change that: .* config set durability none"
@@ -272,16 +272,27 @@ def test_running_cluster_is_compared_by_what_was_given() -> None:
 
 
 @pytest.mark.parametrize("running", [True, False])
-@pytest.mark.parametrize("given", [{"engine": "paxos"}, {"nodes": 5}, {"durability": "none"}, {"transport": "tcp"}])
+@pytest.mark.parametrize("given", [{"engine": "paxos"}, {"engine": "paxos", "nodes": 5}])
 def test_conflict_offers_another_name_and_a_purge(given: dict[str, object], running: bool) -> None:
     spec = directory.create("one", make_settings())
     with pytest.raises(Conflict, match=r"`-c NEW_NAME`.* with its data: zcluster -c one down --purge$"):
         directory.refuse_differences(spec, directory.differences(spec.settings, given), running=running)
 
 
+@pytest.mark.parametrize("running", [True, False])
+@pytest.mark.parametrize(
+    ("given", "last"),
+    [({"nodes": 5}, "scale 5"), ({"durability": "none"}, "config set durability none"), ({"transport": "tcp"}, "up")],
+)
+def test_conflict_that_can_be_mended_ends_with_its_command(given: dict[str, object], last: str, running: bool) -> None:
+    spec = directory.create("one", make_settings())
+    with pytest.raises(Conflict, match=rf"zcluster -c one {last}$"):
+        directory.refuse_differences(spec, directory.differences(spec.settings, given), running=running)
+
+
 def test_conflict_offers_no_purge_where_up_cannot_follow(tmp_path: Path) -> None:
     spec = directory.create("one", make_settings(), directory=tmp_path / "elsewhere" / "one")
-    with pytest.raises(Conflict, match=r"`-c NEW_NAME`$"):
+    with pytest.raises(Conflict, match=r"`-c NEW_NAME` to give it another name$"):
         directory.prepare_start(spec, {"engine": "paxos"})
 
 

@@ -117,7 +117,8 @@ def test_help_is_what_the_option_shows(run: Run) -> None:
 def test_number_after_c_may_mean_callers(run: Run, home: Path, line: str, code: int, option: str) -> None:
     done = run(*line.split())
     assert done.exit_code == code
-    assert done.stderr.splitlines()[0].endswith(f"use `{option} 64`")
+    assert done.stderr.startswith(f"error: use `{option} 64` for that many callers, because -c names a cluster; ")
+    assert code != 3 or done.stderr.endswith(" zcluster -c 64 up\n")
     assert f"{option} 64" in run(*line.split(), "--json").stdout
     assert not (home / "64").exists()
 

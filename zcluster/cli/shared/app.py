@@ -92,7 +92,7 @@ class App:
         self.owns_process = False
         """Whether the command is this process's program, and was not called by another one."""
         self.hint = ""
-        """A likely mistake in the arguments, which is added to the message of an error."""
+        """A likely mistake in the arguments, which precedes the message of an error."""
         self.emitted = False
         self.output_taken = False
         """Whether standard output carries data: then what is said of them goes to standard error, --json included."""

@@ -131,7 +131,7 @@ def callers_hint(command: click.Command, cluster: str | None) -> str:
 
     if os.path.exists(home() / cluster / "cluster.json"):
         return ""
-    return f"The option -c names a cluster; for that many callers, use `{flags[0]} {cluster}`"
+    return f"use `{flags[0]} {cluster}` for that many callers, because -c names a cluster"
 
 
 def _probe(word: str, options: Collection[str], takes_numbers: bool) -> str:
