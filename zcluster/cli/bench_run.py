@@ -149,6 +149,7 @@ class Teller:
         self._app = app
         self._plan = plan
         self._title = ""
+        self._width = max(len(f"round {plan.rounds}/{plan.rounds} {each.label}") for each in plan.variants)
         self._leader = ""
         self._began = time.monotonic()
         self._planned_s = plan.rounds * sum(map(self._expected_s, plan.variants))
@@ -180,12 +181,12 @@ class Teller:
 
     def measured(self, result: Result) -> None:
         self._runs_left -= 1
-        latency = result.latency
-        figures = f"{rate_text(result.throughput_per_s):>9}/s  p50 {ms_text(latency.p50)}  p99 {ms_text(latency.p99)}"
-        figures += f"  max {ms_text(latency.max)} ms"
+        p50, p99 = ms_text(result.latency.p50), ms_text(result.latency.p99)
+        figures = f"{rate_text(result.throughput_per_s):>7}/s  p50 {p50:>4}  p99 {p99:>4} ms"
         if not result.operations:
             figures = "no result"
-        self._app.step(self._title, f"{figures}  errors {result.errors}  {self._time_left()}")
+        errors = f"  errors {result.errors:,}" if result.errors else ""
+        self._app.step(self._title.ljust(self._width), f"{figures}  {self._time_left()}{errors}")
 
     def killed(self, kill: int, outage: Outage) -> None:
         figures = f"{outage.ms:9,.1f} ms without service ({self._leader} killed)"

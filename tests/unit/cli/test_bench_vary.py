@@ -264,6 +264,14 @@ def test_hint_names_the_option_that_was_the_limit(
     assert hint in bench(run, f"{words} --warmup 0")[1]
 
 
+@pytest.mark.parametrize("length", ["--duration 0.3", "--requests 10"])
+def test_lines_of_the_rounds_line_up_within_80_columns(run: Run, length: str) -> None:
+    _, text = bench(run, f"kv --vary durability=fsync,buffered --callers 1 --warmup 0 {length}")
+    lines = [line for line in text.splitlines() if "✓ round" in line]
+    assert len(lines) == 16 and max(map(len, lines)) <= 80
+    assert len({(line.index("/s"), line.index("p99")) for line in lines}) == 1
+
+
 def test_failover_keeps_its_own_length(run: Run, world: World) -> None:
     found, text = bench(run, "kv --engine raft --requests 5 --callers 1 --warmup 0 --failover 1")
     assert (found["operations"], len(world.clusters[0].client.aio.kv.puts)) == (5, 5 + 50)
