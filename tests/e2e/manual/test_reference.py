@@ -72,6 +72,7 @@ start n2 --wipe
 restart n1
 transfer followers
 messages -- PYTHON -m zcluster put a 3
+messages --tasks -- PYTHON -m zcluster submit os:_exit 1
 scale 4
 scale 3
 top
