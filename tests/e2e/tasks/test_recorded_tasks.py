@@ -100,11 +100,13 @@ def test_loaned_tasks_are_counted_across_the_death_of_the_router(cluster):
     with cluster.connect() as client, cluster.messages(tasks=True) as seen:
         for text in ["1", "1", "x"] * 100:
             client.submit(int, text).exception()
+        client.options(retries=1).submit(int, "1").result()  # the router has all earlier messages of this client
+        until(lambda: not tasks.router_status(cluster)["running"])
         cluster.kill("router")
         cluster.start()
     routed = {task for one in seen.messages if one.kind == "Submit" for task in one.tasks}
     failed = {task for one in seen.messages if one.detail.startswith("raised") for task in one.tasks}
-    assert len(routed) + seen.to_json()["bypassed"] == 300
+    assert len(routed) + seen.to_json()["bypassed"] == 301
     assert len(failed & routed) + seen.to_json()["bypassed_failed"] == 100
 
 
