@@ -34,8 +34,8 @@ def wrap(text: str, columns: int, verbs: Collection[str]) -> str:
     A line continues below its indentation, or below its last cell if double spaces divide it into cells. If that cell
     has too little room, a line of two cells is prose, and one of more is a table's row, which stays as it is.
 
-    >>> print(wrap("Fix  it is stopped; start it: zcluster -c blue up", 26, ["up"]))
-    Fix  it is stopped;
+    >>> print(wrap("Fix  it is not running; start it: zcluster -c blue up", 26, ["up"]))
+    Fix  it is not running;
          start it:
          zcluster -c blue up
     """
