@@ -294,7 +294,7 @@ def _run_in_foreground(
     from zcluster.admin.job_environment import JobEnvironment
     from zcluster.admin.reload import Reloader
     from zcluster.apps.application import Application
-    from zcluster.cli.run import choose_cluster
+    from zcluster.cli.shared.child_program import choose_cluster
     from zcluster.errors import Error, InvalidInput
     from zcluster.jobs.runner.job_runner import START_S
 

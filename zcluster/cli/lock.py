@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import click
 
 from zcluster.cli.main import Verb, report_error
-from zcluster.cli.run import choose_cluster
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.child_program import choose_cluster
 from zcluster.cli.shared.values import line_text
 
 if TYPE_CHECKING:

@@ -9,10 +9,9 @@ from typing import Any
 import click
 
 from zcluster.cli.main import verb
-from zcluster.cli.run import choose_cluster
 from zcluster.cli.shared.app import INTERRUPTED, App, pass_app, pause
 from zcluster.cli.shared.arguments import DURATION, NEW_FILE, STREAM, take_output, write_text
-from zcluster.cli.shared.child_program import Program
+from zcluster.cli.shared.child_program import Program, choose_cluster
 from zcluster.cli.shared.signals import on_termination
 from zcluster.errors import InvalidInput
 

@@ -4,31 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import MutableMapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.cli.shared.child_program import Program
-
-if TYPE_CHECKING:
-    from zcluster.admin.cluster import Cluster
-
-
-def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Cluster | None) -> None:
-    """Make a plain `zcluster.connect()` in `environment` reach this cluster, or with None the command's address."""
-    if cluster is None:
-        environment.update(ZCLUSTER_NAME=app.name, ZCLUSTER_STREAMS=app.streams or "")
-        environment.pop("ZCLUSTER_DIRECTORY", None)
-        return
-    at_path = os.sep in app.name  # which may come from this very environment
-    environment["ZCLUSTER_NAME"] = cluster.name
-    environment.pop("ZCLUSTER_DIRECTORY", None)  # inside a task it names the task's own cluster, and would win
-    if at_path:
-        environment["ZCLUSTER_DIRECTORY"] = str(cluster.directory)
+from zcluster.cli.shared.child_program import Program, choose_cluster
 
 
 @verb("run", context_settings={"allow_interspersed_args": False})

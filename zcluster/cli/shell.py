@@ -10,8 +10,8 @@ from typing import Any, Final
 import click
 
 from zcluster.cli.main import verb
-from zcluster.cli.run import choose_cluster
 from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.child_program import choose_cluster
 
 SCRIPT_BYTES_MAX: Final = 16 << 20
 

@@ -2,9 +2,28 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+    from zcluster.cli.shared.app import App
+
+
+def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Cluster | None) -> None:
+    """Make a plain `zcluster.connect()` in `environment` reach this cluster, or with None the command's address."""
+    if cluster is None:
+        environment.update(ZCLUSTER_NAME=app.name, ZCLUSTER_STREAMS=app.streams or "")
+        environment.pop("ZCLUSTER_DIRECTORY", None)
+        return
+    at_path = os.sep in app.name  # which may come from this very environment
+    environment["ZCLUSTER_NAME"] = cluster.name
+    environment.pop("ZCLUSTER_DIRECTORY", None)  # inside a task it names the task's own cluster, and would win
+    if at_path:
+        environment["ZCLUSTER_DIRECTORY"] = str(cluster.directory)
 
 
 class Program:
