@@ -15,7 +15,7 @@ from tests.e2e.conftest import private_home  # noqa: F401
 from tests.polling import until
 from zcluster import config
 from zcluster.admin import lifecycle
-from zcluster.cli import doctor
+from zcluster.cli.observe import doctor
 from zcluster.system import deployments
 from zcluster.system.shared_data import Addresses, write_addresses
 

@@ -20,7 +20,7 @@ from tests.adapters.shared_scenarios import FOR_DATA, SHOP, named
 from tests.polling import until
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
-from zcluster.cli.events import sentence
+from zcluster.cli.observe.events import sentence
 from zcluster.dashboard.server import ANSWERS, Dashboard
 from zcluster.dashboard.view import Language
 from zcluster.system import shared_data

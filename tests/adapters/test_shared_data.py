@@ -23,7 +23,7 @@ from tests.adapters.shared_servers import SECRET, Servers, command, program, pro
 from tests.polling import until
 from zcluster import config
 from zcluster.admin.cluster import Cluster
-from zcluster.cli.events import sentence
+from zcluster.cli.observe.events import sentence
 from zcluster.dashboard.server import ANSWERS, Dashboard
 from zcluster.dashboard.view import Language
 from zcluster.system import shared_data

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 import pytest
 
 from tests.skips import LINUX_ONLY
-from zcluster.cli.events import sentence
+from zcluster.cli.observe.events import sentence
 from zcluster.dashboard.server import Dashboard
 from zcluster.dashboard.view import ClusterControls, Language
 

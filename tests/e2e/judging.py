@@ -13,7 +13,7 @@ import zcluster
 from tests.polling import Polling, eventually
 from zcluster.chaos.traffic import Traffic
 from zcluster.checker.history import write_history
-from zcluster.cli.check import verdict_lines
+from zcluster.cli.simulate.check import verdict_lines
 from zcluster.consensus.quorum import ballot_number
 
 STRONG = ("linearizable", "lease", "cached")

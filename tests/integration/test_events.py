@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.skips import needs_full_device
-from zcluster.cli.events import Teller, sentence
+from zcluster.cli.observe.events import Teller, sentence
 from zcluster.events import FILE, QUEUE_MAX, EventLog, encode, last_leader, new_event, parse, read, record
 
 

@@ -22,7 +22,7 @@ def docstring(module: Path) -> str:
 def omitted_modules(package: Path) -> list[Path]:
     """Return the modules and subpackages that the package's index lacks, except for released aliases."""
     named = set(re.findall(r"\w+", docstring(package)))
-    if package == PACKAGE / "cli":  # its index says that each command is in the file of its name
+    if "Each is in the file of its name" in docstring(package):  # a folder of commands
         named.update(main.root.list_commands(click.Context(main.root)))
     modules = [*package.glob("[!_]*.py"), *(index.parent for index in package.glob("*/__init__.py"))]
     unnamed = [module for module in modules if module.stem not in named]

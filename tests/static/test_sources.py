@@ -51,7 +51,7 @@ def test_sockets_are_made_in_one_place() -> None:
     forks = {name for name, what in found if what in ("fork()", "forkpty()")}
     assert forks == {
         "bench/processes.py",  # in a launcher that has no socket
-        "cli/lock_processes.py",
+        "cli/shared/lock_processes.py",
         "platform/linux.py",
         "platform/portable/exits.py",
         "supervisor/children.py",  # through `system.forking`, before the supervisor has a socket

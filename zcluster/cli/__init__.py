@@ -2,23 +2,20 @@
 
 Logic that a Python program could also use belongs in the layers below.
 
-Each command is in the file of its name, together with its sub-commands. `del` is in `delete`, `tokens` in `gateway`.
-The other files:
+The folders follow the sections of `--help`. Of the section "Start here", `up` is in `lifecycle` and `status` in
+`observe`.
 
-    main            the command group, global options, errors and exit codes; completion, version, help
-    shared/         the parts that are not commands: output, argument types, settings, suggestions
-    up_foreground   up --foreground
-    up_data         up --kv, --streams and --own-data
-    archive_changes archive --changes
-    restore_keys    restore --keys; `restore_notes` has the warnings that it shares with `restore`
-    restore_shared  restore and restore --check with the address of PostgreSQL or etcd
-    trend           jobs trend and streams trend
-    lock_processes  the process tree of the command that `lock` runs
-    jobs_controls   the sub-commands of `jobs` for queues and schedules (`jobs run` is in `deploy`)
-    bench_run       carries out `bench`: `bench_plan` reads its options, and `bench_report` ends it
-    bench_compare   bench compare
-    bench_sweep     bench sweep; `bench_shared` has what it shares with `bench`
-    demo_task       the task that `demo` runs; `demo_job` is its job
+    main        the command group, global options, errors and exit codes; completion, version, help
+    lifecycle/  up, down, restart, scale, …
+    work/       submit, deploy, jobs, streams, gateway, …
+    data/       put, get, lock, backup, restore, …
+    observe/    status, top, logs, events, messages, …
+    faults/     kill, partition, chaos, …
+    simulate/   sim and check
+    bench/      bench
+    demo/       demo
+    config      config
+    shared/     the parts that are not commands: output, argument types, settings, suggestions
 
 Data goes to standard output and everything else to standard error. With --json, exactly one object goes to standard
 output. `--help` imports no command outside `main`. Where possible, a command's module imports only click and the

@@ -158,7 +158,7 @@ def _confirm(app: App, cluster: Cluster, name: str, value: Any) -> None:
     Raises:
         click.Abort: The user has declined.
     """
-    from zcluster.cli.scale import confirm_evictions
+    from zcluster.cli.lifecycle.scale import confirm_evictions
 
     if name in BY_SCALING:
         counts = {name: value}

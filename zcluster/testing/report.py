@@ -12,8 +12,8 @@ from zcluster.base import wire
 from zcluster.checker.history import Operation
 from zcluster.checker.text import window_lines
 from zcluster.checker.verdict import Verdict, describe, quoted
-from zcluster.cli.events import sentence, who
-from zcluster.cli.logs import Line, log_files, recent
+from zcluster.cli.observe.events import sentence, who
+from zcluster.cli.observe.logs import Line, log_files, recent
 from zcluster.events import Event
 from zcluster.jobs.model.records import ROOT as JOBS_ROOT
 from zcluster.testing.job_report import jobs_text

@@ -14,7 +14,7 @@ import zcluster
 from tests.e2e.judging import STEADY_MS
 from tests.polling import eventually
 from zcluster.cli.main import root
-from zcluster.cli.top import Meter
+from zcluster.cli.observe.top import Meter
 
 
 def wait_for_file(path: str) -> None:
@@ -63,5 +63,5 @@ def test_looking_into_a_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
             return found
 
         monkeypatch.setattr(Meter, "sample", sample_and_write)
-        monkeypatch.setattr("zcluster.cli.top.INTERVAL_S", 0.01)
+        monkeypatch.setattr("zcluster.cli.observe.top.INTERVAL_S", 0.01)
         assert ask("top")["writes_per_s"] > 0

@@ -13,7 +13,7 @@ import zcluster
 from tests.e2e.browser import needs_browser, open_browser
 from tests.polling import eventually, until
 from zcluster.admin.deploy import deploy
-from zcluster.cli.events import sentence
+from zcluster.cli.observe.events import sentence
 from zcluster.dashboard.server import Dashboard
 from zcluster.dashboard.view import Language
 from zcluster.metrics.serve import samples

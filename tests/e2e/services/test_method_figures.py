@@ -13,7 +13,7 @@ import zcluster
 from tests.polling import eventually, until
 from zcluster.admin.apps import describe_apps
 from zcluster.admin.deploy import deploy
-from zcluster.cli.apps import _lines
+from zcluster.cli.work.apps import _lines
 from zcluster.status.records import MethodStatus
 from zcluster.system.process import log_path
 from zcluster.tasks.running import FINISH

@@ -14,7 +14,7 @@ import zcluster
 from tests.polling import until
 from zcluster import events
 from zcluster.admin.deploy import deploy
-from zcluster.cli.logs import Follower, log_files
+from zcluster.cli.observe.logs import Follower, log_files
 
 LOGROTATE = shutil.which("logrotate", path=f"{os.environ['PATH']}:/usr/sbin")
 MANUAL = Path(__file__).parents[3] / "docs" / "operations.md"

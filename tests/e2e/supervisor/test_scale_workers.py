@@ -13,7 +13,7 @@ import zcluster
 from tests.e2e.supervisor.conftest import kill_supervisor
 from tests.polling import until
 from zcluster import events
-from zcluster.cli.status import footer
+from zcluster.cli.observe.status import footer
 from zcluster.config import load_spec
 from zcluster.errors import InvalidInput, Timeout
 

@@ -12,7 +12,7 @@ from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
 from tests.reference_page import assert_documented
 from zcluster.bench import balancing
-from zcluster.cli.status import status_text
+from zcluster.cli.observe.status import status_text
 
 
 def test_round_robin_takes_over_from_a_loan_and_survives_a_backup(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 import zcluster
 from tests.polling import eventually
-from zcluster.cli.logs import log_files, recent
+from zcluster.cli.observe.logs import log_files, recent
 from zcluster.dashboard.sampler import TaskSampler
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.conftest import Run
-from zcluster.cli import doctor
-from zcluster.cli.doctor import FAIL, OK
+from zcluster.cli.observe import doctor
+from zcluster.cli.observe.doctor import FAIL, OK
 
 
 def test_a_machine_that_runs_the_tests_can_run_zcluster(run: Run, home: Path) -> None:

@@ -14,7 +14,7 @@ from tests.unit.archive.recorder import Recorder
 from zcluster.archive.changes import Change
 from zcluster.archive.history import time_text
 from zcluster.base import wire
-from zcluster.cli import archive_changes
+from zcluster.cli.data import archive_changes
 from zcluster.cli.main import root
 from zcluster.cli.shared.app import App
 

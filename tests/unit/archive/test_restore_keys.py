@@ -13,7 +13,7 @@ from zcluster.archive.history import Moment
 from zcluster.archive.reading import silent
 from zcluster.archive.replay import replayed
 from zcluster.base import wire
-from zcluster.cli.restore_keys import _show_differences
+from zcluster.cli.data.restore_keys import _show_differences
 from zcluster.errors import TooLarge
 
 

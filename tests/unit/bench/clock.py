@@ -49,7 +49,7 @@ class Clock:
         )
         for module in TIMED_MODULES:
             monkeypatch.setattr(f"zcluster.bench.{module}.time", fake)
-        monkeypatch.setattr("zcluster.cli.bench_run.time", fake)
+        monkeypatch.setattr("zcluster.cli.bench.run.time", fake)
         monkeypatch.setattr("zcluster.bench.loops._event_loop", self._event_loop)
         monkeypatch.setattr("zcluster.bench.loops._EARLY_NS", 0)  # polling would not advance this clock
         monkeypatch.setattr(asyncio.events, "new_event_loop", self._event_loop)

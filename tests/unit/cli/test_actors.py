@@ -13,7 +13,7 @@ from tests.reference_page import assert_documented
 from tests.unit.cli.conftest import FakeCluster, Run
 from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import ActorRecord
-from zcluster.cli.status import footer
+from zcluster.cli.observe.status import footer
 from zcluster.status import overview
 from zcluster.tasks.hosting import ProcessId
 

@@ -14,9 +14,9 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, OnSteps, Run, a_node
 from zcluster.base.problems import ChangeStep
+from zcluster.cli.lifecycle.up_foreground import Terminated
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.startup import SERVICE_VARIABLES
-from zcluster.cli.up_foreground import Terminated
 from zcluster.errors import Conflict, Timeout
 from zcluster.status.plain import plain
 from zcluster.status.records import Usage
@@ -126,7 +126,7 @@ def test_auto_counts_the_nodes_that_the_cluster_will_have(run, up, cluster, home
     run("scale", "-w", "auto")
     assert cluster.calls == [("scale", None, 10, None)]
     make_existing(home)
-    monkeypatch.setattr("zcluster.cli.up.cluster_settings", lambda app: {"nodes": 5})
+    monkeypatch.setattr("zcluster.cli.lifecycle.up.cluster_settings", lambda app: {"nodes": 5})
     run("up", "-w", "auto")
     assert up.given == {"workers": 6}
 
@@ -270,7 +270,7 @@ class Foreground:
 def foreground(up: FakeUp, monkeypatch: pytest.MonkeyPatch) -> Foreground:
     fake = Foreground(up)
     monkeypatch.setattr("zcluster.admin.lifecycle.down", fake.down)
-    monkeypatch.setattr("zcluster.cli.logs.Follower", FakeFollower)
+    monkeypatch.setattr("zcluster.cli.observe.logs.Follower", FakeFollower)
     monkeypatch.setattr(signal, "signal", lambda number, handler: None)
     return fake
 
@@ -298,7 +298,7 @@ def test_foreground_sigterm(run: Run, foreground: Foreground, monkeypatch: pytes
             raise Terminated
             yield
 
-    monkeypatch.setattr("zcluster.cli.logs.Follower", Ended)
+    monkeypatch.setattr("zcluster.cli.observe.logs.Follower", Ended)
     assert (run("up", "-f").exit_code, foreground.downs) == (0, [10.0])
 
 
@@ -308,7 +308,7 @@ def test_foreground_ends_with_reader(run: Run, foreground: Foreground, monkeypat
             raise BrokenPipeError
             yield
 
-    monkeypatch.setattr("zcluster.cli.logs.Follower", Unread)
+    monkeypatch.setattr("zcluster.cli.observe.logs.Follower", Unread)
     assert (run("up", "-f").exit_code, foreground.downs) == (0, [10.0])
 
 
@@ -316,7 +316,7 @@ def test_foreground_ends_with_cluster(
     run: Run, foreground: Foreground, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.running = False
-    monkeypatch.setattr("zcluster.cli.up_foreground.CHECK_S", -1.0)
+    monkeypatch.setattr("zcluster.cli.lifecycle.up_foreground.CHECK_S", -1.0)
     done = run("up", "-f")
     assert (done.exit_code, foreground.downs) == (0, [])
     assert 'cluster "default" was stopped' in done.stderr
@@ -329,7 +329,7 @@ def test_foreground_ends_when_every_node_has_failed(
     cluster.found.nodes = [a_node("n1", failure=failure)]
     monkeypatch.setattr(cluster, "control", Mock(), raising=False)
     monkeypatch.setattr(cluster, "conditions", lambda: {"n1": "down"}, raising=False)
-    monkeypatch.setattr("zcluster.cli.up_foreground.CHECK_S", -1.0)
+    monkeypatch.setattr("zcluster.cli.lifecycle.up_foreground.CHECK_S", -1.0)
     assert (run("up", "-f").exit_code, foreground.downs) == (code, [10.0])
 
 

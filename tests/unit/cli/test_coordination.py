@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
 from tests.unit.coordination.memory import KV, Store
-from zcluster.cli.lock import lock
+from zcluster.cli.data.lock import lock
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
-from zcluster.cli.get import parse_consistency
+from zcluster.cli.data.get import parse_consistency
 from zcluster.errors import InvalidInput, Timeout
 from zcluster.storage.backup_file import Manifest
 

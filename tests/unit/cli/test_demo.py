@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from zcluster.cli.demo import FILES_MAX, WRITES_AROUND, Writer, library_files, longest_gap_ms
-from zcluster.cli.demo_task import count_words
+from zcluster.cli.demo.command import FILES_MAX, WRITES_AROUND, Writer, library_files, longest_gap_ms
+from zcluster.cli.demo.task import count_words
 from zcluster.errors import NoQuorum, Unknown
 
 

@@ -10,8 +10,8 @@ import pytest
 from tests.skips import needs_proc
 from tests.unit.cli.conftest import Run
 from zcluster import platform
-from zcluster.cli import doctor
-from zcluster.cli.doctor import FAIL, OK, WARN
+from zcluster.cli.observe import doctor
+from zcluster.cli.observe.doctor import FAIL, OK, WARN
 
 
 def test_a_failed_check_is_8(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
 from zcluster.base.problems import Problem
-from zcluster.cli.status import status_text
+from zcluster.cli.observe.status import status_text
 from zcluster.errors import Conflict
 from zcluster.status.network import Network
 

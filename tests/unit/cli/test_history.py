@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
-from zcluster.cli.logs import Follower, Line, recent, tail
+from zcluster.cli.observe.logs import Follower, Line, recent, tail
 from zcluster.events import record
 
 
@@ -22,7 +22,7 @@ def logs(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("chunk_bytes", [1, 3, 4096])
 def test_tail_whole_lines(logs: Path, chunk_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.cli.logs.CHUNK_BYTES", chunk_bytes)
+    monkeypatch.setattr("zcluster.cli.observe.logs.CHUNK_BYTES", chunk_bytes)
     path = logs / "a.log"
     path.write_bytes(b"one\ntwo\nthree\nlast without end")
     assert tail(path, 0) == []
@@ -130,7 +130,7 @@ def test_interrupted_events_follow(run: Run, cluster: FakeCluster, monkeypatch: 
     def interrupted(seconds: float) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("zcluster.cli.logs.time.sleep", interrupted)
+    monkeypatch.setattr("zcluster.cli.observe.logs.time.sleep", interrupted)
     (cluster.directory / "logs").mkdir(parents=True)
     record(cluster.directory, "rolled_out")
     done = run("events", "-f", "--json")

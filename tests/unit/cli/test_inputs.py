@@ -94,8 +94,8 @@ def test_a_very_long_result_is_printed(run: Run, cluster: FakeCluster, options: 
 
 
 def test_an_endless_script_is_refused(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.cli.shell.SCRIPT_BYTES_MAX", 10_000)
-    monkeypatch.setattr("zcluster.cli.shell.choose_cluster", lambda *_: None)
+    monkeypatch.setattr("zcluster.cli.work.shell.SCRIPT_BYTES_MAX", 10_000)
+    monkeypatch.setattr("zcluster.cli.work.shell.choose_cluster", lambda *_: None)
     done = run("shell", input=io.BufferedReader(Endless(b"", b"pass\n", 100_000)))
     assert (done.exit_code, "too long for a script" in done.stderr) == (2, True)
 

@@ -6,8 +6,8 @@ import json
 
 from tests.unit.cli.conftest import a_status
 from zcluster.base.problems import ChangeStep, steps_text
-from zcluster.cli.status import status_text
-from zcluster.cli.top import shares_text
+from zcluster.cli.observe.status import status_text
+from zcluster.cli.observe.top import shares_text
 from zcluster.status.records import WorkerStatus
 from zcluster.status.replies import RouterReply
 

@@ -20,7 +20,7 @@ from zcluster.chaos.run import Done
 from zcluster.chaos.schedule import Fault
 from zcluster.checker.history import Operation, write_history
 from zcluster.checker.verdict import Verdict
-from zcluster.cli.chaos import done_line, outcome_fields, outcome_lines
+from zcluster.cli.faults.chaos import done_line, outcome_fields, outcome_lines
 from zcluster.cli.main import root
 from zcluster.cli.shared.app import App
 from zcluster.sim.run import Case, Outcome, run_case

@@ -17,7 +17,7 @@ from rich.console import Console
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
 from zcluster.base.problems import Fix, Problem
-from zcluster.cli.status import colored, draw_live, status_text
+from zcluster.cli.observe.status import colored, draw_live, status_text
 from zcluster.dashboard.server import WRITE_COMMAND
 from zcluster.dashboard.view import ACTIONS
 from zcluster.status.plain import plain
@@ -167,7 +167,7 @@ def test_watch_prints_changes(run: Run, cluster: FakeCluster, monkeypatch: pytes
             raise KeyboardInterrupt from None
 
     monkeypatch.setattr(cluster, "describe", describe)
-    monkeypatch.setattr("zcluster.cli.status.WATCH_S", 0.0)
+    monkeypatch.setattr("zcluster.cli.observe.status.WATCH_S", 0.0)
     done = run("status", "--watch")
     assert done.exit_code == 130
     assert done.stdout == status_text(a_status()) + "\n" + EXPECTED + "\n"
@@ -190,7 +190,7 @@ def statuses(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[Stat
         return coming.pop(0)
 
     monkeypatch.setattr(cluster, "describe", describe)
-    monkeypatch.setattr("zcluster.cli.status.WATCH_S", 0.0)
+    monkeypatch.setattr("zcluster.cli.observe.status.WATCH_S", 0.0)
     return coming
 
 

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import click
 import pytest
 
-from zcluster.cli import streams
-from zcluster.cli.streams import Appender, line_batches, parse_position
+from zcluster.cli.work import streams
+from zcluster.cli.work.streams import Appender, line_batches, parse_position
 from zcluster.errors import InvalidInput, NoQuorum, TooLarge, Unknown
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
-from zcluster.cli.submit import load_function, parse_argument
+from zcluster.cli.work.submit import load_function, parse_argument
 from zcluster.errors import Degraded, InvalidInput
 from zcluster.status.replies import RouterReply, Task
 

@@ -13,8 +13,8 @@ from rich.console import Console
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
 from zcluster import events
-from zcluster.cli.status import status_text
-from zcluster.cli.top import Meter, fill, frame, summary
+from zcluster.cli.observe.status import status_text
+from zcluster.cli.observe.top import Meter, fill, frame, summary
 from zcluster.errors import Degraded
 from zcluster.status.programs import program_name
 from zcluster.status.records import Status
@@ -44,10 +44,10 @@ def working(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluste
 
     task = {"function": "mine:nap", "client_pid": 300, "attempt": 1, "seconds": 2.04}
     monkeypatch.setattr(cluster, "describe", describe)
-    monkeypatch.setattr("zcluster.cli.top.INTERVAL_S", 0.0)
+    monkeypatch.setattr("zcluster.cli.observe.top.INTERVAL_S", 0.0)
     clock = {"monotonic": lambda: 50 + seconds, "sleep": time.sleep}
     monkeypatch.setattr(
-        "zcluster.cli.top.time", SimpleNamespace(**clock, strftime=time.strftime, localtime=time.localtime)
+        "zcluster.cli.observe.top.time", SimpleNamespace(**clock, strftime=time.strftime, localtime=time.localtime)
     )
     monkeypatch.setattr("zcluster.admin.inspect.revision", lambda *_: 1000 + int(500 * seconds))
 

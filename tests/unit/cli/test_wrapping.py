@@ -237,8 +237,8 @@ def test_inspect_wraps_all_but_logs(
 ) -> None:
     read = terminal("stdout", columns=50)
     monkeypatch.setattr("zcluster.admin.inspect.inspect", lambda *_: INSPECTED)
-    monkeypatch.setattr("zcluster.cli.logs.log_files", lambda *_: [])
-    monkeypatch.setattr("zcluster.cli.logs.recent", lambda *_: [Logged("n3", PROSE)])
+    monkeypatch.setattr("zcluster.cli.observe.logs.log_files", lambda *_: [])
+    monkeypatch.setattr("zcluster.cli.observe.logs.recent", lambda *_: [Logged("n3", PROSE)])
     assert root.main(["inspect", "n3"], standalone_mode=False) == 0
     *described, logged = read().splitlines()
     assert max(map(len, described)) <= 50

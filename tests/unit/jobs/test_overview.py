@@ -12,7 +12,7 @@ from tests.unit.cli.conftest import a_status
 from zcluster.base.histogram import TASKS_MS, Histogram
 from zcluster.base.problems import text
 from zcluster.base.types import SECOND
-from zcluster.cli.top import job_table
+from zcluster.cli.observe.top import job_table
 from zcluster.jobs.calls import overview as reading
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys, RunnerRecord, ScheduleRecord, SummaryRecord

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from zcluster.cli.main import root
-from zcluster.cli.mapreduce import CLASS_OPTIONS, HADOOP_OPTIONS, UNSUPPORTED_OPTIONS, translate
+from zcluster.cli.work.mapreduce import CLASS_OPTIONS, HADOOP_OPTIONS, UNSUPPORTED_OPTIONS, translate
 from zcluster.errors import InvalidInput, JobFailed
 from zcluster.mapreduce.streaming import properties
 from zcluster.mapreduce.streaming.aggregate import aggregate

@@ -9,9 +9,9 @@ from decimal import Decimal
 import numpy as np
 import pytest
 
-from zcluster.cli.call import _show, _wrapped
-from zcluster.cli.jobs_controls import parse_call
 from zcluster.cli.shared.app import App
+from zcluster.cli.work.call import _show, _wrapped
+from zcluster.cli.work.jobs_controls import parse_call
 from zcluster.jobs.model.shell_arguments import convert
 
 pytestmark = pytest.mark.medium

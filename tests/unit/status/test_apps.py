@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from tests.unit.cli.conftest import a_status
 from zcluster.admin import operations
 from zcluster.admin.apps import describe_apps
-from zcluster.cli.apps import _lines
-from zcluster.cli.status import status_text
+from zcluster.cli.observe.status import status_text
+from zcluster.cli.work.apps import _lines
 from zcluster.dashboard import view
 from zcluster.metrics.collect import _of_apps, families
 from zcluster.services import records

@@ -13,8 +13,8 @@ from tests.unit.cli.conftest import a_status
 from tests.unit.status.queues import queue
 from zcluster.admin import operations
 from zcluster.admin.report import NOT_READ, Stored
-from zcluster.cli.events import sentence
-from zcluster.cli.status import status_text
+from zcluster.cli.observe.events import sentence
+from zcluster.cli.observe.status import status_text
 from zcluster.coordination.steps import Steps
 from zcluster.dashboard.view import Language, describe
 from zcluster.errors import Compacted, Timeout

@@ -8,7 +8,7 @@ import pytest
 
 from zcluster.base import wire
 from zcluster.checker.verdict import check_record
-from zcluster.cli.logs import Line
+from zcluster.cli.observe.logs import Line
 from zcluster.testing.recording import Entry, history
 from zcluster.testing.report import OPERATIONS_SHOWN, complaint, log_lines, timeline
 

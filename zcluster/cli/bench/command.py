@@ -1,0 +1,251 @@
+"""The commands `bench kv`, `tasks` and `streams`, and their options. `bench_run` carries them out."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final
+
+import click
+
+from zcluster.cli.bench.compare import compare
+from zcluster.cli.bench.shared import (
+    BOTH,
+    OTHER_WORK,
+    Values,
+    distinct_values,
+    kv_options,
+    together,
+    use_settings_option,
+)
+from zcluster.cli.bench.sweep import sweep
+from zcluster.cli.main import VerbGroup
+from zcluster.cli.shared.app import App
+from zcluster.cli.shared.arguments import DURATION, NEW_FILE, Size, output_option, take_output
+from zcluster.cli.shared.signals import on_termination
+from zcluster.text.escaping import escape
+
+KILLS: Final = 5
+
+load_options = together(
+    click.option(
+        "--vary",
+        multiple=True,
+        metavar="NAME=a,b",
+        help="Compare values of a cluster's setting or of an option of the load, on temporary clusters. Repeat it for "
+        "all combinations. A single value applies to all. delay=0ms,5ms delays each message between nodes once.",
+    ),
+    use_settings_option,
+    click.option(
+        "--rounds",
+        type=int,
+        metavar="N",
+        help="Temporary clusters for each variant (default: 8 with --vary, 3 with --engine both, else 1).",
+    ),
+    click.option(
+        "--callers", type=int, metavar="N", help="Number of concurrent requests (default 16; with --rate, as needed)."
+    ),
+    click.option(
+        "--rate",
+        type=float,
+        metavar="R",
+        help="Open loop: send R requests per second, and measure latency from each request's scheduled time.",
+    ),
+    click.option(
+        "--duration", type=DURATION, metavar="TIME", help="How long to measure (default 10s; 2s with --vary)."
+    ),
+    click.option("--requests", type=int, metavar="N", help="Instead of --duration: measure N requests in total."),
+    click.option("--warmup", type=DURATION, metavar="TIME", help="Unmeasured start (default 1s; 500ms with --vary)."),
+    click.option(
+        "--slo",
+        multiple=True,
+        metavar="P=TIME",
+        help="Latency objective, such as p99=20ms; exit 8 if it is missed. Repeatable.",
+    ),
+    output_option,
+    click.option("--svg", type=NEW_FILE, callback=take_output, metavar="FILE", help="Draw the variants as bars."),
+    click.option(
+        "--timeline",
+        type=NEW_FILE,
+        callback=take_output,
+        metavar="FILE",
+        help="Draw throughput and latency over time as SVG, with each fault, election and checkpoint.",
+    ),
+)
+
+
+@click.group("bench", cls=VerbGroup)
+@click.pass_context
+def bench(ctx: click.Context) -> None:
+    """Measure throughput and latency, and compare settings.
+
+    `bench kv`, `tasks` and `streams` measure the running cluster. With --vary NAME=a,b, they compare any setting or
+    option on temporary clusters, and call each value faster, slower or undecided. A value takes about 25 s.
+
+    \b
+    Raft or Paxos?
+      zcluster bench kv --vary engine=raft,paxos
+    What do five nodes cost?
+      zcluster bench kv --vary nodes=3,5 --svg nodes.svg
+    What do buffered writes gain?
+      zcluster bench kv --vary durability=fsync,buffered
+    Do checkpoints cause stalls?
+      zcluster bench kv --engine raft --value-size 4K --timeline stalls.svg
+    Which policy suits my task, resize(640) in work.py?
+      zcluster bench tasks --function work:resize --arg 640 --vary balance=all
+    """
+    import logging
+
+    from zcluster.bench.other_work import OtherWork
+    from zcluster.bench.scratch import LOGGER
+
+    class Fitting(logging.Formatter):
+        def format(self, record: logging.LogRecord) -> str:
+            return ctx.ensure_object(App).fit(record.getMessage(), sys.stderr)
+
+    ctx.meta[OTHER_WORK] = OtherWork()
+    ctx.with_resource(on_termination())
+    to_stderr = logging.StreamHandler()
+    to_stderr.setFormatter(Fitting())
+    LOGGER.addHandler(to_stderr)
+    ctx.call_on_close(lambda: LOGGER.removeHandler(to_stderr))
+
+
+bench.add_command(sweep)
+bench.add_command(compare)
+
+
+def _run(kind: str, parameters: dict[str, Any]) -> None:
+    from zcluster.cli.bench.run import run
+
+    ctx = click.get_current_context()
+    ctx.exit(run(ctx.ensure_object(App), kind, parameters))
+
+
+def _last_value(ctx: click.Context, parameter: click.Parameter, given: tuple[Any, ...]) -> Any:
+    """Return the last value of an option, with a warning if it replaces another."""
+    if not given:
+        return None
+    if len(set(given)) > 1:
+        option = parameter.opts[-1]
+        ctx.ensure_object(App).say(
+            escape(
+                f"Only {option} {given[-1]} is used; to compare: --vary {parameter.name}={','.join(map(str, given))}"
+            )
+        )
+    return given[-1]
+
+
+@bench.command("kv")
+@load_options
+@click.option(
+    "--processes", type=int, metavar="N", help="Instead of --callers: N processes with one blocking caller each."
+)
+@kv_options
+@click.option(
+    "--engine",
+    type=Values(click.Choice(["raft", "paxos", BOTH])),
+    multiple=True,
+    callback=distinct_values,
+    metavar="[raft|paxos|both]",
+    help="Measure temporary clusters with this consensus engine; `both` compares the two.",
+)
+@click.option(
+    "-n",
+    "--nodes",
+    type=int,
+    multiple=True,
+    callback=_last_value,
+    metavar="N",
+    help="With --engine or --vary: number of nodes (default 3).",
+)
+@click.option(
+    "--durability",
+    multiple=True,
+    callback=_last_value,
+    metavar="MODE",
+    help="With --engine or --vary: fsync (default), buffered[:10ms], interval:10ms, none.",
+)
+@click.option(
+    "--transport",
+    multiple=True,
+    callback=_last_value,
+    metavar="KIND",
+    help="With --engine or --vary: ipc (default), tcp.",
+)
+@click.option(
+    "--failover",
+    type=int,
+    is_flag=False,
+    flag_value=KILLS,
+    metavar="[N]",
+    help="With --engine or --vary: also kill the leader N times per round (default 5), and time each outage.",
+)
+def kv(**parameters: Any) -> None:
+    """Measure durable writes (and reads) of random keys.
+
+    --callers are coroutines in one process, whose requests share messages. For the load of a web server with many
+    worker processes, use --processes, such as 4, 16 or 64.
+
+    By default the running cluster is measured. The keys are created under zcluster-bench/ and removed at the end, also
+    after Ctrl-C.
+
+    With --vary or --engine, temporary clusters are started and removed afterwards. Ctrl-C shows the results so far.
+
+    With --json, the top-level figures are the first variant's. All are under `variants`, and with `--engine both` also
+    under `engines`.
+    """
+    _run("kv", parameters)
+
+
+@bench.command("tasks")
+@load_options
+@click.option(
+    "--balance",
+    type=Values(click.STRING),
+    multiple=True,
+    callback=distinct_values,
+    metavar="POLICY,…",
+    help="Compare these policies: built-in ones, `all` of them, or module:function. A single one is compared with all.",
+)
+@click.option(
+    "-w",
+    "--workers",
+    type=int,
+    metavar="N",
+    help="With --balance or --vary: workers per node (default: 4 on one node, or 1 if you choose the nodes).",
+)
+@click.option(
+    "--function",
+    metavar="MODULE:FUNCTION",
+    help="Measure your own task, such as work.py:f, beside a plain loop. Its output is dropped.",
+)
+@click.option(
+    "--arg", multiple=True, metavar="VALUE", help="An argument of --function: JSON, or else text. Repeatable."
+)
+def tasks(**parameters: Any) -> None:
+    """Measure no-op tasks or your own function, or compare balancing policies.
+
+    Without --function, the result shows each worker's share of the tasks, and their path: through the router, or direct
+    to a lent worker.
+
+    Policies are compared if you pass --balance, such as --balance all, or if the cluster has a policy of your own. Each
+    policy then gets a temporary cluster, the same sequence of sleeping tasks of mixed lengths, and no-op tasks one at a
+    time. The exit code is 8 if a policy fails. With --json, each policy's figures are under `policies`. The top-level
+    figures and --slo are the first policy's.
+
+    --vary balance=all measures the same mixed tasks, or --function, in enough rounds for a verdict.
+    """
+    _run("tasks", parameters)
+
+
+@bench.command("streams")
+@load_options
+@click.option("--value-size", type=Size(), metavar="SIZE", help="Size of each record, such as 4K (default 256).")
+@click.option("--batch", type=int, metavar="N", help="Records in each append (default 100, or 1 MiB if that is less).")
+def streams(**parameters: Any) -> None:
+    """Measure durable appends to a stream from concurrent callers, and then how fast one reader gets the records.
+
+    Latency, throughput and --rate count appends; the verdicts of --vary count records. The stream is created under
+    zcluster-bench/, keeps at most 256 MiB, and is deleted at the end, also after Ctrl-C.
+    """
+    _run("streams", parameters)

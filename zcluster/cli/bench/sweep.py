@@ -1,0 +1,271 @@
+"""The command `bench sweep`: one throughput-latency curve of the running cluster, or several of temporary ones."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from zcluster.cli.bench.shared import (
+    BOTH,
+    POLICY_WORKERS,
+    SETTING_OPTIONS,
+    Values,
+    check_belongs_together,
+    distinct_values,
+    kv_options,
+    no_result,
+    reason,
+    report_caveats,
+    report_other_work,
+    report_stalls,
+    result_warnings,
+    use_settings_option,
+    why_nothing,
+    write_picture,
+)
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import CHECK_FAILED, App, check_reader, pass_app
+from zcluster.cli.shared.arguments import (
+    DURATION,
+    NEW_FILE,
+    output_option,
+    take_output,
+    write_result,
+)
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import plural
+
+if TYPE_CHECKING:
+    from zcluster.bench import Progress
+    from zcluster.bench.loops import OnProgress
+    from zcluster.bench.sweep import Curve
+    from zcluster.bench.variants import Variant
+
+F = TypeVar("F", bound=Callable[..., Any])
+CURVES_MAX: Final = 6
+STEP_S: Final = 2.0
+CALLERS: Final = "1, 2, 4, …"
+
+
+def _setting(*flags: str, kind: click.ParamType[Any] = click.STRING, metavar: str, text: str) -> Callable[[F], F]:
+    """Return a click option for a cluster setting that takes several values, repeated or separated by commas."""
+    return click.option(*flags, type=Values(kind), multiple=True, callback=distinct_values, metavar=metavar, help=text)
+
+
+@verb("sweep")
+@click.argument("what", type=click.Choice(["kv", "tasks"]), default="kv", metavar="[kv|tasks]")
+@click.option("--callers-max", type=int, default=4096, metavar="N", help="Maximum number of callers (default 4096).")
+@click.option("--duration", type=DURATION, metavar="TIME", help="How long to measure each step (default 2s).")
+@click.option("--requests", type=int, metavar="N", help="Instead of --duration: N requests a step, at most N callers.")
+@click.option(
+    "--warmup",
+    type=DURATION,
+    default=0.5,
+    metavar="TIME",
+    help="Warm-up time of each step, not measured (default 500ms).",
+)
+@kv_options
+@output_option
+@click.option("--svg", type=NEW_FILE, callback=take_output, metavar="FILE", help="Draw the curves to FILE as SVG.")
+@_setting("--engine", kind=click.Choice(["raft", "paxos", BOTH]), metavar="NAME,…", text="raft (default), paxos, both.")
+@_setting("-n", "--nodes", kind=click.INT, metavar="N,…", text="Number of nodes (default 3; 1 with --balance).")
+@_setting("--durability", metavar="MODE,…", text="fsync (default), buffered[:10ms], interval:10ms, none.")
+@_setting("--transport", metavar="KIND,…", text="ipc (default), tcp.")
+@_setting("--balance", metavar="POLICY,…", text="With tasks: balancing policies, or all. The tasks have mixed lengths.")
+@_setting(
+    "-w", "--workers", kind=click.INT, metavar="N,…", text="With tasks: workers per node (default 1; 4 with --balance)."
+)
+@use_settings_option
+@pass_app
+@click.pass_context
+def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
+    """Measure throughput against latency with 1, 2, 4, … callers, until two steps in a row gain less than 5%.
+
+    By default the running cluster is measured. With --engine, --balance or several values of a setting, each
+    combination gets a temporary cluster and a curve in the same plot. The clusters take turns at each step.
+
+    \b
+    zcluster bench sweep --engine raft,paxos --svg engines.svg
+    zcluster bench sweep --nodes 3,5 --svg nodes.svg
+    zcluster bench sweep tasks --balance round_robin,random --svg policies.svg
+
+    The loop is closed: each caller waits for its response before it sends the next request, so each step is a load that
+    the cluster can sustain. Use an open loop (bench kv --rate) to see how a stall delays the requests that arrive in
+    it.
+
+    The plot marks the saturation: the load beyond which only latency grows. The knee is the step with the highest ratio
+    of throughput to latency (p50). A curve that still rises has neither. Ctrl-C shows the completed steps.
+    """
+    from zcluster.bench.loops import result_so_far
+    from zcluster.cli.bench.plan import given_options
+    from zcluster.errors import Error
+
+    options = given_options(given) | {"callers": given["callers_max"]}
+    if "requests" in options:
+        options["callers"] = min(options["callers"], options["requests"])
+    else:
+        options.setdefault("duration", STEP_S)
+    variants = _variants(app, what, options)
+    curves: list[Curve] = []
+    cut_short: BaseException | None = None
+    try:
+        if variants:
+            _measure_temporary(app, variants, curves)
+        else:
+            _measure_running(app, what, options, curves)
+    except (KeyboardInterrupt, Error) as error:
+        if not any(curve.steps for curve in curves):
+            if (partial := result_so_far(error)) is None:
+                raise
+            curves[0].steps.append(partial)
+        cut_short = error
+    measured = [curve for curve in curves if curve.steps]
+    failures = _failures(measured)
+    _report(app, what, given, measured, failures, cut_short, is_temporary=bool(variants))
+    if cut_short is not None:
+        raise cut_short  # what there is has been said: this adds the reason, and the exit code
+    for failure in failures:
+        app.error(escape(failure))
+    if failures:
+        ctx.exit(CHECK_FAILED)
+
+
+def _variants(app: App, what: str, options: dict[str, Any]) -> list[Variant]:
+    """Return the variants for temporary clusters, or none for the running one.
+
+    Raises:
+        click.UsageError: The options do not fit together.
+    """
+    from zcluster.cli.bench.plan import choices_of, make_variants
+
+    if what == "kv" and options.keys() & {"balance", "workers"}:
+        raise click.UsageError("--balance and --workers apply only to tasks; use: bench sweep tasks")
+    for name in ("read_ratio", "value_size", "keys", "distribution", "consistency"):
+        if what == "tasks" and name in options:
+            raise click.UsageError(f"--{name.replace('_', '-')} applies only to kv: tasks do not read or write values")
+    choices = choices_of(options)
+    varying = [name for name, values in choices.items() if len(values) > 1]
+    is_temporary = "engine" in choices or "balance" in choices or bool(varying)
+    check_belongs_together(app, is_temporary, options)
+    if not is_temporary:
+        if "workers" in options:
+            raise click.UsageError("--workers applies only to temporary clusters: add --engine or --balance")
+        return []
+    usual = {"nodes": 1, "workers": POLICY_WORKERS} if "balance" in options else {"workers": int(what == "tasks")}
+    variants = make_variants(what, options, choices, **usual)
+    if len(variants) > CURVES_MAX:
+        raise click.UsageError(f"a plot has at most {CURVES_MAX} curves; give fewer values of {' or '.join(varying)}")
+    return variants
+
+
+def _progress_of(app: App, label: str) -> OnProgress:
+    """Return a callback that redraws a step's progress, and raises `BrokenPipeError` if the output has no reader."""
+    from zcluster.bench.report import progress_line
+
+    def on_progress(progress: Progress) -> None:
+        check_reader()
+        app.transient(f"   {label} {progress_line(progress)}")
+
+    return on_progress
+
+
+def _measure_running(app: App, what: str, options: dict[str, Any], curves: list[Curve]) -> None:
+    """Add the running cluster's curve to `curves`, and show each step as soon as it is measured."""
+    from zcluster.bench import header
+    from zcluster.bench.sweep import STEP_TITLES, Curve, run_sweep, step_line
+    from zcluster.bench.variants import settings_of
+    from zcluster.cli.bench.plan import load_and_work
+    from zcluster.cli.bench.run import examine_running
+
+    load, work = load_and_work(what, options)
+    curve = Curve("")
+    curves.append(curve)
+    with app.connect(workers=what == "tasks") as client:
+        work, curve.caveats = examine_running(app, client, options, load, work)
+        app.explain(header(CALLERS, settings_of(client, load, work)))
+        app.show(STEP_TITLES)
+        app.transient("   warming up …")
+        for step in run_sweep(client, load, work, load.callers, _progress_of(app, "")):
+            curve.add(step, app.cluster().directory)
+            app.show(step_line(step))
+            app.transient("   next step …")
+
+
+def _measure_temporary(app: App, variants: list[Variant], curves: list[Curve]) -> None:
+    """Add a curve for each variant to `curves`, and show each step as soon as it is measured."""
+    from zcluster.bench import header
+    from zcluster.bench.report import shared_settings
+    from zcluster.bench.sweep import STEP_TITLES, run_variants, step_line
+
+    def starts(curve: Curve) -> OnProgress:
+        app.transient(f"   starting a cluster {curve.label} …")
+        return _progress_of(app, curve.label)
+
+    for number, curve in enumerate(run_variants(variants, curves, starts)):
+        step = curve.steps[-1]
+        if number == 0:
+            of_variants = [
+                step.settings | {name: getattr(variant.settings, name) for name in SETTING_OPTIONS}
+                for variant in variants
+            ]
+            app.explain(header(CALLERS, shared_settings(of_variants)))
+            app.show(STEP_TITLES)
+        app.show(step_line(step, curve.label))
+        app.transient("   next step …")
+
+
+def _failures(curves: Sequence[Curve]) -> list[str]:
+    """Return a sentence for each step that has completed nothing, and each policy that has failed."""
+    from zcluster.config import FALLBACK_BALANCE
+
+    failures = []
+    for curve in curves:
+        prefix = ""
+        if curve.label:
+            prefix = f"{curve.label}: "
+        last = curve.steps[-1]
+        if not last.operations:
+            failures.append(f"{prefix}with {plural(last.callers, 'caller')} {why_nothing(last)}")
+        if curve.policy_error:
+            consequence = f"its figures are partly those of {FALLBACK_BALANCE}"
+            failures.append(f"{prefix}the policy failed, so {consequence}: {curve.policy_error}")
+    return failures
+
+
+def _report(
+    app: App,
+    what: str,
+    given: dict[str, Any],
+    curves: Sequence[Curve],
+    failures: Sequence[str],
+    cut_short: BaseException | None,
+    *,
+    is_temporary: bool,
+) -> None:
+    """Show the plot and the knees, and write the files. A sweep that has completed nothing replaces no file."""
+    from zcluster.bench.plot import to_svg, to_text
+    from zcluster.bench.report import shared_settings, subject
+    from zcluster.bench.sweep import curves_to_json, stall_warnings, summary_lines
+
+    encoded = curves_to_json(curves) | report_stalls(app, stall_warnings(curves)) | report_other_work(app, is_temporary)
+    encoded |= report_caveats(app, {curve.label: curve.caveats for curve in curves})
+    if cut_short is not None:
+        encoded |= {"partial": True, "error": reason(cut_short)}
+    elif not all(curve.steps[-1].operations for curve in curves):
+        encoded["error"] = no_result("; ".join(failures))
+    if any(curve.steps[0].operations for curve in curves):
+        write_result(given["output"], encoded)
+        if given["svg"] is not None:
+            settings = shared_settings([curve.steps[0].settings for curve in curves])
+            conditions = f"{subject(settings)} · {settings['cores']} cores"
+            warnings = [*result_warnings(encoded), *failures]
+            if cut_short is not None:
+                warnings.append(f"the sweep is incomplete: {reason(cut_short)['message']}")
+            write_picture(
+                app, given["svg"], to_svg(curves, f"Throughput and latency: zcluster {what}", conditions, warnings)
+            )
+        app.show("\n".join(["", *to_text(curves), ""]))
+        app.explain("\n".join(summary_lines(curves)))
+    app.emit(encoded)

@@ -1,0 +1,264 @@
+"""The `up` command, which starts a cluster. `up_foreground` implements --foreground."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zcluster.cli.lifecycle.up_foreground import run_in_foreground
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.archiving import tell_of_backups, watching_previous_archive
+from zcluster.cli.shared.arguments import DURATION, Size, quota_option
+from zcluster.cli.shared.cores import AUTO, parse_workers, tell_of_unused_cores, workers_per_node
+from zcluster.cli.shared.settings import (
+    BALANCE_CHOICES,
+    cluster_settings,
+    gather,
+    parse_value,
+    warn_of_misspelt_variables,
+    warn_of_unused,
+)
+from zcluster.cli.shared.startup import StepReporter, show_ending
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+    from zcluster.system.shared_data import Addresses
+
+
+SETTING_FLAGS: Final = (
+    "nodes",
+    "workers",
+    "engine",
+    "accept_quorum",
+    "durability",
+    "checkpoint_bytes",
+    "checkpoint_seconds",
+    "balance",
+    "transport",
+    "group",
+    "preferred_leader",
+    "quota_bytes",
+    "gateway",
+    "gateway_host",
+    "archive",
+    "archive_env_file",
+)
+
+
+@verb("up")
+@click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default 3).")
+@click.option(
+    "-w",
+    "--workers",
+    type=parse_workers,
+    metavar="N",
+    help="Workers per node (default 1); auto: one for each usable core, spread over the nodes.",
+)
+@click.option("--engine", metavar="NAME", help="Consensus protocol: raft (default) or paxos.")
+@click.option(
+    "--accept-quorum",
+    type=int,
+    metavar="N",
+    help="Paxos only: number of nodes that must accept a write (default: a majority).",
+)
+@click.option(
+    "--durability",
+    metavar="MODE",
+    help="When writes are synced to disk: fsync (default; before each answer), buffered[:10ms] (in the background), "
+    "interval:10ms (writes wait for each sync), none. Without fsync, a power cut can lose the latest writes.",
+)
+@click.option(
+    "--checkpoint-bytes",
+    type=Size(),
+    metavar="SIZE",
+    help="Write a checkpoint, and trim the log, after this much log (default 8M).",
+)
+@click.option(
+    "--checkpoint-seconds",
+    metavar="TIME",
+    help="Also write a checkpoint this often, if anything has changed (default 300); 0: by size only.",
+)
+@click.option(
+    "--balance",
+    metavar="POLICY",
+    help=f"How the router spreads tasks over workers: {BALANCE_CHOICES}. The default, auto, is the fastest for "
+    "very short tasks; any other policy places every task.",
+)
+@click.option("--transport", metavar="KIND", help="Socket type: ipc (default), tcp.")
+@click.option(
+    "--group",
+    metavar="GROUP",
+    help="Unix group, by name or number, whose members may connect. They can run code as you (default: none).",
+)
+@click.option(
+    "--preferred-leader", metavar="NODE", help="Node that takes the leadership whenever it can (default: none)."
+)
+@quota_option
+@click.option("--gateway", type=int, metavar="PORT", help="Keep an HTTP gateway alive on this port; 0 switches it off.")
+@click.option("--gateway-host", metavar="ADDRESS", help="Address on which the gateway listens (default 127.0.0.1).")
+@click.option(
+    "--archive", metavar="PLACE", help="Copy every write to this directory or s3://BUCKET/PREFIX; '' switches it off."
+)
+@click.option(
+    "--archive-env-file",
+    metavar="FILE",
+    help="Give the archive's AWS_* variables in FILE to the archiver alone, at each start; '': use the shell's again.",
+)
+@click.option(
+    "--kv", metavar="ADDRESS", help="From now on, keep the data at postgresql://… or etcd://…, for several hosts."
+)
+@click.option("--streams", metavar="ADDRESS", help="With --kv etcd://…: keep the streams in NATS, at nats://….")
+@click.option(
+    "--own-data", is_flag=True, help="Undo --kv and --streams: use the data of the cluster's own nodes again."
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default=30.0,
+    metavar="TIME",
+    help="How long to wait for the cluster to be ready (default 30s). A store that is still loading then only "
+    "causes a warning.",
+)
+@click.option(
+    "-f",
+    "--foreground",
+    is_flag=True,
+    help="Stay in the foreground and show the logs. Ctrl-C stops the cluster; a second Ctrl-C kills it.",
+)
+@click.option(
+    "--config",
+    "config_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Read settings from FILE instead of ./zcluster.toml.",
+)
+@pass_app
+def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, **flags: Any) -> None:
+    """Start a cluster, unless it is already running, and wait until it is ready.
+
+    On a running cluster, `up` starts the nodes that were killed or stopped and resumes paused ones. If the flags
+    differ from the cluster's settings, it shows the difference and exits 6. A new cluster also gets settings from
+    ZCLUSTER_<SETTING>, ./zcluster.toml and $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
+    An existing cluster keeps its own, with a warning where they differ; to change one: zcluster config set.
+
+    The cluster remembers --kv and --streams. New addresses restart it, and copy no data.
+
+    With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed. The command also
+    stays if some nodes cannot start, as long as the others serve.
+    """
+    if flags["checkpoint_seconds"] is not None:
+        flags["checkpoint_seconds"] = parse_value("checkpoint_seconds", flags["checkpoint_seconds"])
+    data = None
+    if flags["kv"] is not None or flags["streams"] is not None or flags["own_data"]:
+        from zcluster.cli.lifecycle.up_data import plan_change
+
+        data = plan_change(app, flags["kv"], flags["streams"], flags["own_data"])
+
+    def start() -> Cluster:
+        given, unused = _settings(app, flags, config_file)
+        return _start(app, given, unused, wait_s, foreground, data)
+
+    if foreground:
+        from zcluster.config import find_directory
+        from zcluster.system.guests import require_owner
+
+        require_owner(find_directory(app.name).absolute(), "run it in the foreground")
+        run_in_foreground(app, start)
+        return
+    try:
+        start()
+    except KeyboardInterrupt:
+        app.clear_transient()
+        app.say(f"interrupted; processes that were started keep running: {app.command} status, {app.command} down")
+        raise
+
+
+def _start(
+    app: App, given: dict[str, Any], unused: list[str], wait_s: float, foreground: bool, data: Addresses | None
+) -> Cluster:
+    """Start the cluster unless it is running, and print the steps and the summary."""
+    began = time.monotonic()
+    app.transient(f'   starting cluster "{app.name}" …')
+    from zcluster.admin import lifecycle
+
+    with watching_previous_archive(app) as previous_archive:
+        cluster, report = lifecycle.up(
+            app.name, given, wait_s, StepReporter(app), measured=app.json, data=data, accepts_failed_nodes=foreground
+        )
+    if "balance" not in given and not report["already_running"]:
+        _warn_of_lost_policy(app, cluster)
+    if given.get("balance") not in (None, cluster.spec.settings.balance):
+        app.warn(
+            f"the running cluster keeps the policy {cluster.spec.settings.balance}. To have {given['balance']} place "
+            f"every task: {app.command} config set balance {given['balance']}"
+        )
+        unused = [*unused, "balance"]
+    if not report["already_running"]:
+        _tell_of_group(app, cluster)
+        if "workers" not in given and cluster.spec.settings.workers == 1:
+            tell_of_unused_cores(app, cluster.spec.settings.nodes)
+    if not report["already_running"] and data is None and cluster.spec.shares_data:
+        from zcluster.cli.lifecycle.up_data import warn_if_unusable
+
+        warn_if_unusable(app, cluster)
+    if report.get("archive") and cluster.spec.settings.archive != previous_archive:
+        tell_of_backups(app, cluster.spec)
+    app.emit({**report, "unused_settings": unused})
+    show_ending(app, cluster, report, time.monotonic() - began, foreground)
+    return cluster
+
+
+def _tell_of_group(app: App, cluster: Cluster) -> None:
+    """Say who is admitted, and warn if a directory above the cluster keeps them out."""
+    from zcluster.base.permissions import closed_parent
+
+    spec = cluster.spec
+    group = spec.settings.group
+    if not group:
+        return
+    app.say(f"the members of group {group} may connect, and can run code as this user")
+    closed = closed_parent(spec.path, group) or closed_parent(Path(spec.socket_directory), group)
+    if closed:
+        app.say(f"warning: they may not enter {closed}; change its mode, or move ZCLUSTER_HOME out of it")
+
+
+def _warn_of_lost_policy(app: App, cluster: Cluster) -> None:
+    """Warn if a user's balancing policy from an earlier start can no longer be imported."""
+    from zcluster.config import BALANCERS, FALLBACK_BALANCE
+    from zcluster.errors import InvalidInput
+
+    spec = cluster.spec
+    if spec.settings.balance in BALANCERS:
+        return
+    from zcluster.tasks.balancing import check_policy
+
+    try:
+        check_policy(spec.settings.balance, spec.balance_paths)
+    except InvalidInput as error:
+        app.say(f"warning: {error}. {FALLBACK_BALANCE} places the tasks instead; see: {app.command} status")
+
+
+def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> tuple[dict[str, Any], list[str]]:
+    """Return the settings for `lifecycle.up`, and the names of those that it does not get although they differ.
+
+    A new cluster gets all settings, and an existing one only the explicit ones.
+    """
+    from zcluster.config import Settings, find_directory
+
+    fits_cores = flags["workers"] == AUTO
+    if fits_cores:
+        flags = flags | {"workers": None}  # until the number of nodes is known
+    found = gather({name: flags[name] for name in SETTING_FLAGS}, config_file=config_file)
+    warn_of_misspelt_variables(app)
+    exists = os.path.exists(find_directory(app.name) / "cluster.json")
+    given = {key: sourced.value for key, sourced in found.items() if sourced.explicit or not exists}
+    if fits_cores:
+        settings = cluster_settings(app) | given
+        given["workers"] = workers_per_node(settings.get("nodes", Settings().nodes))
+    return given, warn_of_unused(app, found, overridden=given)

@@ -1,0 +1,373 @@
+"""The `events` command, and the sentence that describes each kind of event.
+
+    2026-11-24 16:47:44.356     +0.004  n2        leads term 2 after n1; at most 31.1 ms without service
+
+An unknown or malformed event is printed with its raw fields.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zcluster.base.problems import older_copy_text
+from zcluster.cli.main import verb
+from zcluster.cli.observe.logs import Follower
+from zcluster.cli.shared.app import INTERRUPTED, App, pass_app
+from zcluster.text import engine_words as words
+from zcluster.text.escaping import escape
+
+if TYPE_CHECKING:
+    from zcluster.events import Event
+
+
+@verb("events")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option(
+    "-n",
+    "--lines",
+    "count",
+    type=click.IntRange(0),
+    default=50,
+    metavar="N",
+    help="Number of recent events to show (default 50).",
+)
+@pass_app
+def events(app: App, follow: bool, count: int) -> None:
+    """Show the cluster's events: starts and exits, elections, leaders, faults, membership changes, checkpoints.
+
+    The line for a new leader includes the time without service, as that leader measured it. With -f and --json, each
+    event is printed as one JSON object per line, with `time_ms`, `event` and the event's own fields.
+    """
+    from zcluster.events import FILE, parse, read
+
+    cluster = app.cluster_with_files("read its logs")
+    if app.json and not follow:
+        app.emit({"cluster": cluster.name, "events": read(cluster.directory, count)})
+        return
+    follower = Follower({"": cluster.directory / FILE}) if follow else None  # first: nothing is lost in between
+    teller = Teller(cluster.spec.settings.engine)
+    found = read(cluster.directory, count)
+    _show_event(app, found, teller)
+    if not found and count and not follow:
+        app.say("no events yet")
+    if follower is not None:
+        try:
+            for batch in follower.lines():
+                parsed = [parse(line.text) for line in batch]
+                _show_event(app, [event for event in parsed if event is not None], teller)
+        except KeyboardInterrupt:  # the normal way to stop: a JSON reader must not get an error among the events
+            sys.exit(INTERRUPTED)
+
+
+def _show_event(app: App, found: list[Event], teller: Teller) -> None:
+    """Print a batch of events, each as a line of text or of JSON, and flush the output."""
+    from zcluster.events import encode
+
+    for event in found:
+        click.echo(encode(event).decode().rstrip("\n") if app.json else app.fit(teller.line(event), sys.stdout))
+    sys.stdout.flush()
+
+
+# -- events as people read them ---------------------------------------------------------------------------------------
+def who(event: Event) -> str:
+    """The process or node that an event is about."""
+    return escape(str(event.get("process") or event.get("node") or ""))
+
+
+def sentence(event: Event, engine: str = words.RAFT) -> str:
+    """Describe an event, without its time and subject: `leads term 5 after n1; at most 12.9 ms without service`.
+
+    With Paxos: `proposes under ballot 7.2 after n1`.
+    """
+    known = _SENTENCES.get(event["event"])
+    if known is not None:
+        with suppress(KeyError, TypeError, ValueError, AttributeError):  # a newer or a foreign line: show what there is
+            return escape(known({**event, _ENGINE: engine}))
+    shown = [f"{k} {_value(v)}" for k, v in event.items() if k not in _FRAME]
+    return escape(", ".join([event["event"].replace("_", " "), *shown]))
+
+
+_ENGINE: Final = "engine"
+_FRAME: Final = frozenset({"time_ms", "monotonic_ns", "event", "node", "process", "pid"})
+
+
+def _value(value: Any) -> str:
+    if isinstance(value, list):
+        return " ".join(str(each) for each in value) or "none"
+    return str(value)
+
+
+# -- processes and leaders --------------------------------------------------------------------------------------------
+def _term(event: Event) -> str:
+    """Return `term 5`, or `ballot 7.2` with Paxos."""
+    engine = event[_ENGINE]
+    return words.term_phrase(engine, event["term"])
+
+
+def _started(event: Event) -> str:
+    if event.get("pid"):
+        return f"started, pid {event['pid']}"
+    return "started"
+
+
+def _replica_started(event: Event) -> str:
+    text = f"replica ready, incarnation {event['incarnation']}, log up to {event['last_index']}"
+    if event.get("damage"):
+        text += f"; damaged: {event['damage']}"
+    return text
+
+
+def _resumed(event: Event) -> str:
+    paused_ms = event.get("paused_ms")
+    if paused_ms is None:
+        return "resumed"
+    return f"resumed, after {paused_ms / 1000:.3f} s"
+
+
+def _leads(event: Event) -> str:
+    """Return `leads term 5`, or `proposes under ballot 7.2`."""
+    if event[_ENGINE] == words.PAXOS:
+        return f"proposes under {_term(event)}"
+    return f"leads {_term(event)}"
+
+
+def _leader(event: Event) -> str:
+    text = _leads(event)
+    if event.get("resumed"):
+        text = f"serves again in {_term(event)}"
+    previous = event.get("previous")
+    if previous is not None:
+        if previous == event.get("node"):
+            previous = "itself"
+        text += f" after {previous}"
+        if event.get("since_exit_ms") is not None:
+            text += f", which exited {event['since_exit_ms']:.1f} ms earlier"
+    outage_ms = event.get("without_service_ms")
+    if outage_ms is not None:
+        text += f"; at most {outage_ms:.1f} ms without service"
+    return text
+
+
+def _stepped_down(event: Event) -> str:
+    text = f"no longer {_leads(event)}"
+    unserved_ms = event.get("unserved_ms")
+    if unserved_ms is not None:
+        text += f"; it had not served for {unserved_ms:.1f} ms"
+    return text
+
+
+def _membership(event: Event) -> str:
+    text = f"members: {_value(sorted(event['voters']))}"  # by name, not by replica id
+    if event.get("learners"):
+        text += f"; learners: {_value(sorted(event['learners']))}"
+    return text
+
+
+# -- faults of the network --------------------------------------------------------------------------------------------
+def _until(event: Event) -> str:
+    """Return the suffix that tells how long a fault lasts, or "" if it has no time limit."""
+    seconds = event.get("seconds")
+    if seconds is None:
+        return ""
+    return f", for {seconds:g} s"
+
+
+def _whom(event: Event) -> str:
+    """Name the nodes that a fault affects, unless the event's line already begins with its one node."""
+    if event.get("node"):
+        return ""
+    return f"{_value(event['nodes'])} "
+
+
+def _partition(event: Event) -> str:
+    return f"fault: {'; '.join(event['text'])}{_until(event)}"
+
+
+def _slow(event: Event) -> str:
+    delay_ms = event["delay_ms"]
+    whom = _whom(event)
+    if not delay_ms:
+        return f"{whom}no longer slow"
+    return f"fault: {whom}slow, {delay_ms:g} ms each way{_until(event)}"
+
+
+def _flaky(event: Event) -> str:
+    shares = [(event["loss"], "lost"), (event["duplicate"], "twice")]
+    parts = [f"{100 * share:g}% {what}" for share, what in shares if share]
+    whom = _whom(event)
+    if not parts:
+        return f"{whom}no longer flaky"
+    return f"fault: {whom}flaky, {', '.join(parts)}{_until(event)}"
+
+
+def _heal(event: Event) -> str:
+    untold = event.get("untold")
+    if untold:
+        return f"the network is healed, but {_value(untold)} could not be reached"
+    return "the network is healed"
+
+
+def _network_over(event: Event) -> str:
+    left = event["left"]
+    if not left:
+        now = "no network faults remain"
+    elif left == 1:
+        now = f"{left} more remains"
+    else:
+        now = f"{left} more remain"
+    return f"a network fault ended because {event['why']}; {now}"
+
+
+# -- chaos ------------------------------------------------------------------------------------------------------------
+def _chaos(event: Event) -> str:
+    return f"chaos started: {event['faults']} faults in {event['seconds']:g} s, seed {event['seed']}"
+
+
+def _chaos_fault(event: Event) -> str:
+    return f"chaos {event['number']}: {event['text']} for {event['lasts_s']:.1f} s"
+
+
+def _chaos_measured(event: Event) -> str:
+    text = f"chaos {event['number']}: {event['without_write_ms']:,.0f} ms without an acknowledged write"
+    if event.get("problem"):
+        text += f"; {event['problem']}"
+    return text
+
+
+def _chaos_ended(event: Event) -> str:
+    text = f"chaos ended: {event['faults']} faults in {event['seconds']:.1f} s"
+    if event.get("stopped"):
+        text += f", {event['stopped']}"
+    text += f"; the client history is {event['verdict'].replace('_', ' ')}, {event['operations']:,} operations"
+    problems = event.get("problems") or []
+    return "; ".join([text, *problems])
+
+
+# -- changes, copies --------------------------------------------------------------------------------------------------
+def _node_phase(event: Event) -> str:
+    phases = {"joining": "responds and will join", "member": "became a voter", "leaving": "will leave"}
+    return phases.get(event["phase"], str(event["phase"]))
+
+
+def _backup(event: Event) -> str:
+    held = f"{event['keys']:,} keys, up to entry {event['index']:,}"
+    return f"backed up to {event['file']}: {held}, in {event['seconds']:.2f} s"
+
+
+def _recovered(event: Event) -> str:
+    return (
+        f"a new cluster was created from the data of {event['node']}, up to entry {event['index']:,}; the old one is "
+        f"kept as {event['kept']}"
+    )
+
+
+_REPLACED: Final = {"sockets_removed": "its sockets were removed", "python_gone": "its Python executable was removed"}
+_SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
+    "started": _started,
+    "died": lambda e: f"process ended: {e['reason']}",
+    "killed": lambda e: f"fault: {e['signal']} sent",
+    "signalled": lambda e: f"fault: {e['signal']} sent",
+    "paused": lambda e: "fault: paused",
+    "resumed": _resumed,
+    "stop_asked": lambda e: "stop requested",
+    "stop_overdue": lambda e: "did not stop in time: SIGKILL sent",
+    "replaced": lambda e: f"restarted: {_REPLACED[e['code']]}",
+    "start_failed": lambda e: f"cannot start processes: {e['reason']}",
+    "write_failed": lambda e: f"cannot write cluster.json: {e['reason']}",
+    "owner_gone": lambda e: "the program that owns the cluster has exited",
+    "log_trimmed": lambda e: f"{e['file']} was full, and was rotated",
+    "restart_asked": lambda e: "restart requested",
+    "adopted": lambda e: f"adopted by a new supervisor, pid {e['pid']}",
+    "deployed": lambda e: f"deployed {e['module']}",
+    "deploy_failed": lambda e: f"{e['module']} was not deployed: {e['reason']}",
+    "undeployed": lambda e: f"undeployed {e['module']}",
+    "balance_failed": lambda e: f"{e['policy']} {'failed' if e['active'] else 'is out of service'}: {e['reason']}",
+    "replica_started": _replica_started,
+    "election": lambda e: f"{'prepares' if e[_ENGINE] == words.PAXOS else 'stands for election in'} {_term(e)}",
+    "leader": _leader,
+    "stepped_down": _stepped_down,
+    "hands_over": lambda e: f"hands over leadership: {e['why']}",
+    "transfer": lambda e: f"was asked to take over from {e['previous']}",
+    "transfer_failed": lambda e: f"did not take over: {e['reason']}",
+    "peer_exited": lambda e: f"noticed that {e['peer']} exited",
+    "membership": _membership,
+    "setting_changed": lambda e: f"{e['setting']} changed from {e['previous']!r} to {e['value']!r}",
+    "change_asked": lambda e: f"requested: {e['what']}",
+    "change_done": lambda e: f"done: {e['what']}, in {e['seconds']:.1f} s",
+    "change_not_done": lambda e: str(e["reason"]),
+    "node_created": lambda e: f"created as replica {e['replica_id']}",
+    "node_phase": _node_phase,
+    "node_removed": lambda e: "removed with its data",
+    "partition": _partition,
+    "slow": _slow,
+    "flaky": _flaky,
+    "heal": _heal,
+    "network_over": _network_over,
+    "chaos": _chaos,
+    "chaos_fault": _chaos_fault,
+    "chaos_measured": _chaos_measured,
+    "chaos_ended": _chaos_ended,
+    "chaos_failed": lambda e: "; ".join([f"chaos was aborted: {e['reason']}", *(e.get("problems") or [])]),
+    "backup": _backup,
+    "archive_history": lambda e: f"begins the history {e['history']} in the archive: {e['reason']}",
+    "archive_base": lambda e: f"archived a base at entry {e['index']:,} ({e['code']})",
+    "archive_gap": lambda e: f"GAP in the archive: the entries after {e['after']:,} left the log before their upload",
+    "archive_trimmed": lambda e: f"the archive now begins at entry {e['index']:,}",
+    "archive_damaged": lambda e: f"the archive is DAMAGED: {e['reason']}",
+    "archive_failed": lambda e: f"cannot archive, and will try again: {e['reason']}",
+    "archive_resumed": lambda e: "archiving works again",
+    "restored": lambda e: (
+        f"restored from the backup {e['file']} of {e['of']}: {e['keys']:,} keys, up to entry {e['index']:,}"
+    ),
+    "recovered": _recovered,
+    "set_aside": lambda e: f"a new cluster was created from the data of {e['node']}; this one is kept as {e['kept']}",
+    "diverged": lambda e: f"STATES DIFFER at entry {e['index']:,}: mismatch on {_value(e['odd'])}",
+    "checkpoint": lambda e: f"wrote a checkpoint at {e['index']:,}, {e['bytes']:,} bytes",
+    "checkpoint_damaged": lambda e: f"checkpoint at {e['index']:,} is DAMAGED, and will be replaced: {e['reason']}",
+    "checkpoint_failed": lambda e: f"checkpoint at {e['index']:,} failed: {e['reason']}",
+    "checkpoint_sent": lambda e: f"checkpoint to {e['to']}: {'delivered' if e['delivered'] else 'not delivered'}",
+    "checkpoint_received": lambda e: f"received the checkpoint at {e['index']:,} from {e['from']}",
+    "file_damaged": lambda e: f"a stream segment is DAMAGED, and will be fetched from another node: {e['reason']}",
+    "file_repaired": lambda e: f"repaired the stream segment {e['file']}",
+    "file_lost": lambda e: f"NO NODE has an intact copy of the stream segment {e['file']}",
+    "file_failed": lambda e: f"cannot write a stream segment, and will try again: {e['reason']}",
+    "disk_low": lambda e: f"the disk is nearly full, with {e['free_bytes']:,} bytes free: appends are refused",
+    "slow_sync": lambda e: f"the disk took {e['ms']:.0f} ms to sync",
+    "copy_not_restored": lambda e: "a copy was put over its files, and newer ones are still in force",
+    "older_copy": lambda e: older_copy_text(rolled_back=e["rolled_back"]),
+    "repaired": lambda e: "repaired: its log is complete again",
+    "draining": lambda e: "stopping: handing over leadership and writing a checkpoint",
+    "stopped": lambda e: "stopped cleanly",
+    "down": lambda e: "the cluster is shutting down",
+}
+
+
+class Teller:
+    """Formats consecutive events as lines: the time, the seconds since the previous event, the process, a sentence.
+
+    Args:
+        engine: chooses between the vocabularies of Raft and Paxos.
+    """
+
+    def __init__(self, engine: str = words.RAFT) -> None:
+        self._engine = engine
+        self._before: int | None = None
+
+    def line(self, event: Event) -> str:
+        """Format an event, and remember its time for the gap that the next line shows."""
+        ms = event["time_ms"]
+        clock = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(ms / 1000)) + f".{ms % 1000:03d}"
+        now = event.get("monotonic_ns")
+        gap = ""
+        if type(now) is not int:
+            now = None
+        elif self._before is not None and now >= self._before:
+            gap = f"+{(now - self._before) / 1e9:.3f}"
+        self._before = now
+        return f"{clock}  {gap:>9}  {who(event):<9} {sentence(event, self._engine)}".rstrip()
