@@ -222,7 +222,7 @@ class Restored(NamedTuple):
 
 
 def restore_here(archive: str, puts: int) -> Restored:
-    from zcluster.admin.restore import restore
+    from zcluster.admin.restoring.restore import restore
     from zcluster.archive.history import Moment
 
     seeded_at = []

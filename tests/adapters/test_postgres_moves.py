@@ -23,7 +23,7 @@ from tests.e2e.gateway.calling import needs_gateway
 from tests.polling import until
 from zcluster import config, moving
 from zcluster.admin.cluster import Cluster
-from zcluster.admin.restore import check_backup, seed_from_backup
+from zcluster.admin.restoring.restore import check_backup, seed_from_backup
 from zcluster.coordination import Lock
 from zcluster.moving import restoring
 from zcluster.objects import Replicated, snapshot
@@ -99,7 +99,7 @@ def test_generated_data_makes_the_round_trip_through_a_pooler(old, backup, pgbou
     monkeypatch.setattr("zcluster.moving.to_postgres.BATCH_ROWS", 7)
     monkeypatch.setattr("zcluster.adapters.postgres.dumping.PAGE_BYTES", 2000)
     monkeypatch.setattr("zcluster.adapters.postgres.dumping.PAGE_KEYS", 50)
-    monkeypatch.setattr("zcluster.admin.postgres_checkpoint.Settings", lambda: old.kv.backend.settings)
+    monkeypatch.setattr("zcluster.admin.backups.postgres_checkpoint.Settings", lambda: old.kv.backend.settings)
     model = generate(old, Random(seed))
     for key in ("", "k" * 3000 + "1", "k" * 3000 + "2"):
         old.kv.put(key, b"7")
@@ -378,7 +378,7 @@ def test_a_cluster_takes_what_only_postgres_has_allowed(backup, postgres, stack,
 
 
 def test_a_new_cluster_warns_if_its_quota_is_too_low(old, backup, tmp_path, monkeypatch):
-    monkeypatch.setattr("zcluster.admin.restore.default_quota", lambda nodes: 1000)
+    monkeypatch.setattr("zcluster.admin.restoring.restore.default_quota", lambda nodes: 1000)
     old.kv.put("large", bytes(2000))
     with pytest.warns(UserWarning, match="config set quota_bytes"):
         seed_from_backup(backup(), "copy", tmp_path / "copy", {})

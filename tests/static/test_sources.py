@@ -38,7 +38,7 @@ def test_sockets_are_made_in_one_place() -> None:
     makers = {name for name, what in found if what == "socket()"}
     plain = {
         "system/ports.py",
-        "admin/shared_descriptors.py",
+        "admin/deploying/shared_descriptors.py",
         "platform/peers.py",
         "tasks/worker/runner.py",
         "tasks/worker/runner_process.py",
@@ -65,7 +65,7 @@ def test_sockets_are_made_in_one_place() -> None:
     carriers = {f"shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
     carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
     observer = "adapters/dask.py"  # it only asks whether this process is a starting worker
-    assert users == {"sim/prove.py", "bench/processes.py", "admin/job_program.py", observer, *carriers}
+    assert users == {"sim/prove.py", "bench/processes.py", "admin/deploying/job_program.py", observer, *carriers}
 
 
 def test_no_other_module_uses_private_names_of_cloudpickle() -> None:

@@ -18,7 +18,7 @@ import msgspec
 from zcluster import config, events
 from zcluster.admin import selectors
 from zcluster.admin.access import Access, installed_version, is_older
-from zcluster.admin.archiving import prepare_restart
+from zcluster.admin.backups.archiving import prepare_restart
 from zcluster.admin.faults import (
     DIRECTIONS,
     NetworkFaults,
@@ -580,7 +580,7 @@ class Cluster(Access):
             InvalidInput: `node` is unknown, or `path` exists and is not a regular file.
             StorageError: The file cannot be written, as on a full disk.
         """
-        from zcluster.admin.backup import backup
+        from zcluster.admin.backups.backup import backup
 
         return msgspec.structs.asdict(backup(self, Path(path), node=node, force=force, timeout=timeout))
 

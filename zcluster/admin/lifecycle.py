@@ -18,7 +18,7 @@ from typing import Any, Final
 from zcluster import config
 from zcluster.admin import report
 from zcluster.admin.access import ANSWER_MARGIN_S, Control
-from zcluster.admin.archiving import (
+from zcluster.admin.backups.archiving import (
     ACCESS_SETTINGS,
     Warn,
     describe_other_server,

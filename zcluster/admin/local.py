@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypedDict, Unpack
 
 from zcluster.admin.access import Control
-from zcluster.admin.archiving import prepare_archive
+from zcluster.admin.backups.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import check_balance, create, ephemeral_directory
 from zcluster.admin.gateway import wait_gateway
@@ -281,7 +281,7 @@ def _restore(
     backup: str | os.PathLike[str], name: str, path: Path, given: dict[str, Any], *, ephemeral: bool = False
 ) -> ClusterSpec:
     """Create a stopped cluster from a backup, or from the latest state in an archive."""
-    from zcluster.admin.restore import seed_from_archive, seed_from_backup
+    from zcluster.admin.restoring.restore import seed_from_archive, seed_from_backup
     from zcluster.archive.history import Moment
     from zcluster.archive.target import as_archive
 

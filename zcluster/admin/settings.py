@@ -16,7 +16,13 @@ from typing import Any, Final, NamedTuple
 
 from zcluster import config
 from zcluster.admin import directory
-from zcluster.admin.archiving import ACCESS_SETTINGS, Warn, change_access, prepare_archive, refuse_with_shared_data
+from zcluster.admin.backups.archiving import (
+    ACCESS_SETTINGS,
+    Warn,
+    change_access,
+    prepare_archive,
+    refuse_with_shared_data,
+)
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway
 from zcluster.admin.operations import read_status, wait_workers

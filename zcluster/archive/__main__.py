@@ -24,9 +24,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from zcluster import config, events, platform
-from zcluster.admin import redeploy
 from zcluster.admin.access import Access
-from zcluster.admin.backup import backup
+from zcluster.admin.backups import redeploy
+from zcluster.admin.backups.backup import backup
 from zcluster.archive.archiver import FETCH_BYTES, Archiver
 from zcluster.archive.format import Base, Setup, base_name
 from zcluster.archive.host import NoRoom

@@ -10,10 +10,10 @@
     streams       the same for NATS and the records
 
 A restore only adds: it replaces no key and removes no record. So it cannot roll back data that programs have changed.
-The way back from PostgreSQL, `backup`, is in `admin.backup`, where `Cluster.backup` can reach it.
+The way back from PostgreSQL, `backup`, is in `admin.backups.backup`, where `Cluster.backup` can reach it.
 """
 
-from zcluster.admin.backup import backup_address as backup
+from zcluster.admin.backups.backup import backup_address as backup
 from zcluster.moving.restoring import Checked, Restored, check, restore
 from zcluster.storage.backup_file import Manifest
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
 from zcluster.adapters import ADAPTERS, check_stream_address, holds_streams, needs
-from zcluster.admin.restore import received
+from zcluster.admin.restoring.restore import received
 from zcluster.client.requests import timeout_ns
 from zcluster.config import Settings
 from zcluster.errors import DamagedBackup, Error, InvalidInput

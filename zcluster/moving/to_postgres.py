@@ -18,7 +18,7 @@ from zcluster.adapters.postgres.address import parse
 from zcluster.adapters.postgres.connection import Connection
 from zcluster.adapters.postgres.dumping import SchemaReader, StoredKey, StoredStream, begin, connected
 from zcluster.adapters.postgres.loading import Loader, check_writable
-from zcluster.admin.revived_tokens import tokens_in
+from zcluster.admin.restoring.revived_tokens import tokens_in
 from zcluster.base.wire import OP_GET_META
 from zcluster.errors import Conflict, Error, FormatTooNew, NoPermission, NotSupported, StorageError
 from zcluster.gateway.tokens import PREFIX

@@ -7,7 +7,7 @@
     a backup file (`from_backup`) or one replica's data (`rebuild`)  ->  SeedState  ->  the same store on every node
 
 The new cluster is a different one: the old clients' sessions end, and its log starts in FIRST_EPOCH. A running replica
-does none of this. The caller (`admin.backup`) decides which node to ask, when, and how to handle a refusal.
+does none of this. The caller (`admin.backups.backup`) decides which node to ask, when, and how to handle a refusal.
 """
 
 from __future__ import annotations

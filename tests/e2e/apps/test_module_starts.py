@@ -12,7 +12,7 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 from zcluster.api import Client
 from zcluster.errors import Timeout
 from zcluster.gateway import services as gateway_services

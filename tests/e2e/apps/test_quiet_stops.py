@@ -9,7 +9,7 @@ import pytest
 import zcluster
 from tests.polling import until
 from zcluster import events
-from zcluster.admin.deploy import deploy, undeploy
+from zcluster.admin.deploying.deploy import deploy, undeploy
 
 PARTS = """
 import atexit, os, pathlib, threading, time, zcluster

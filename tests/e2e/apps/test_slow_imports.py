@@ -12,7 +12,7 @@ import pytest
 import zcluster
 from tests.polling import until
 from tests.skips import linux_only
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 
 pytestmark = linux_only("spares")
 

@@ -22,7 +22,7 @@ from tests.e2e.cli.commands import z
 from tests.polling import until
 from zcluster import config
 from zcluster.admin import lifecycle
-from zcluster.admin.archive_base import take_base
+from zcluster.admin.backups.archive_base import take_base
 from zcluster.admin.cluster import Cluster
 from zcluster.archive.directory import MARKER
 from zcluster.archive.format import base_name, head_name, log_name

@@ -19,7 +19,7 @@ from tests.e2e.archive.model import TIMEOUT_S, archived_state, now_ms
 from tests.e2e.cli.commands import COMMAND, in_process, z
 from tests.polling import until
 from zcluster.admin import lifecycle
-from zcluster.admin.archive_base import report_damage, take_base
+from zcluster.admin.backups.archive_base import report_damage, take_base
 from zcluster.admin.cluster import Cluster
 from zcluster.archive.history import Moment
 from zcluster.errors import Degraded, InvalidInput, NotRunning, StorageError

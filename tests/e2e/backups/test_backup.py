@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from zcluster.admin import lifecycle, restore
+from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
+from zcluster.admin.restoring import restore
 from zcluster.base import wire
 from zcluster.storage.backup_file import Manifest
 from zcluster.system.ask import ask

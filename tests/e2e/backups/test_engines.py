@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from zcluster.admin import lifecycle, recover, restore
+from zcluster.admin import lifecycle
+from zcluster.admin.restoring import recover, restore
 
 OTHER = {"raft": "paxos", "paxos": "raft"}
 

@@ -11,8 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 import zcluster
-from zcluster.admin import lifecycle, recover
+from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
+from zcluster.admin.restoring import recover
 from zcluster.base import wire
 from zcluster.cli.main import root
 from zcluster.system.ask import ask

@@ -12,8 +12,9 @@ import pytest
 from tests.e2e.cli.commands import z
 from tests.e2e.judging import both_engines, state, wait_applied
 from tests.polling import eventually, until
-from zcluster.admin import lifecycle, recover
+from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
+from zcluster.admin.restoring import recover
 
 pytestmark = both_engines
 

@@ -8,7 +8,7 @@ import pytest
 
 import zcluster
 from tests.e2e.gateway.calling import EVERYTHING, free_port, new_caller
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "node"
 

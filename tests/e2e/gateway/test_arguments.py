@@ -21,7 +21,7 @@ import zcluster
 from tests.e2e.gateway.calling import free_port, needs_gateway
 from tests.e2e.gateway.nginx import MANUAL
 from tests.polling import until
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 from zcluster.gateway import app
 from zcluster.jobs.model.shell_arguments import ShellArgument
 from zcluster.services.records import FIGURES, ServiceFigures, decode_all

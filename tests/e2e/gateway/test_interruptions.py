@@ -18,7 +18,7 @@ from tests.adapters.mounted_gateway import hold_back_watches, mounted
 from tests.e2e.gateway.calling import EVERYTHING, free_port, needs_gateway, new_caller, with_data
 from tests.e2e.gateway.nginx import needs_nginx, nginx, recipe
 from tests.polling import until
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 from zcluster.gateway import tokens
 
 pytestmark = needs_gateway

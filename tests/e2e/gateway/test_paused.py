@@ -8,7 +8,7 @@ import zcluster
 from tests.e2e.gateway.calling import EVERYTHING, free_port, needs_gateway, new_caller
 from tests.polling import until
 from zcluster.actors import control
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 
 pytestmark = needs_gateway
 MODULE = """

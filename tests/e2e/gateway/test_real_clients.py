@@ -20,7 +20,7 @@ import zcluster
 from tests.e2e.browser import needs_browser, open_browser
 from tests.e2e.gateway.calling import free_port, needs_gateway, with_data
 from tests.e2e.gateway.nginx import needs_nginx, nginx, recipe
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 
 pytestmark = needs_gateway
 CLIENTS = Path(__file__).with_name("clients")

@@ -48,7 +48,7 @@ def consume(batch):
 """
 COUNT_VISITS = """
 import zcluster
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 
 with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as client:
     deploy(cluster, "visits")

@@ -20,7 +20,7 @@ from tests.e2e.gateway.calling import EVERYTHING, free_port, needs_gateway, new_
 from tests.e2e.memory import bulky
 from tests.e2e.memory.bulky import large
 from tests.polling import until
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 
 pytestmark = needs_gateway
 ROOT = Path(__file__).parents[3]

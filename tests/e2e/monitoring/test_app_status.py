@@ -12,7 +12,7 @@ import pytest
 import zcluster
 from tests.e2e.browser import needs_browser, open_browser
 from tests.polling import eventually, until
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 from zcluster.cli.observe.events import sentence
 from zcluster.dashboard.server import Dashboard
 from zcluster.dashboard.view import Language

@@ -11,8 +11,8 @@ import pytest
 
 import zcluster
 from tests.polling import eventually, until
-from zcluster.admin.apps import describe_apps
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.apps import describe_apps
+from zcluster.admin.deploying.deploy import deploy
 from zcluster.cli.work.apps import _lines
 from zcluster.status.records import MethodStatus
 from zcluster.system.process import log_path

@@ -7,7 +7,7 @@ import time
 import zcluster
 from zcluster.actors import control, link
 from zcluster.actors.connection import Hello
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 from zcluster.services.routing import Route
 
 TIMEOUT_S = 2

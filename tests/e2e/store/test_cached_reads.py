@@ -12,7 +12,8 @@ import pytest
 import zcluster
 from tests.e2e.node_programs import OLDER
 from tests.polling import until
-from zcluster.admin import lifecycle, recover, restore
+from zcluster.admin import lifecycle
+from zcluster.admin.restoring import recover, restore
 from zcluster.cached_reads import reader, table_file
 from zcluster.cached_reads.table import SINCE_VERSION, TABLE_BYTES
 from zcluster.client.lanes import Lanes

@@ -13,7 +13,7 @@ import pytest
 import zcluster
 from tests.polling import until
 from zcluster import events
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 from zcluster.cli.observe.logs import Follower, log_files
 
 LOGROTATE = shutil.which("logrotate", path=f"{os.environ['PATH']}:/usr/sbin")

@@ -19,7 +19,7 @@ import zcluster
 from tests.e2e.gateway.calling import Caller, free_port
 from tests.e2e.tracing.collector import collecting
 from tests.polling import until
-from zcluster.admin.deploy import deploy, undeploy
+from zcluster.admin.deploying.deploy import deploy, undeploy
 from zcluster.tracing.spans import Spans
 
 HERE = Path(__file__).parent

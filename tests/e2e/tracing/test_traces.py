@@ -16,7 +16,7 @@ import zcluster
 from tests.e2e.gateway.calling import EVERYTHING, free_port, new_caller
 from tests.e2e.tracing.collector import collecting
 from tests.polling import until
-from zcluster.admin.deploy import deploy
+from zcluster.admin.deploying.deploy import deploy
 
 HERE = Path(__file__).parent
 PARENT = "00f067aa0ba902b7"

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zcluster.admin import backup
+from zcluster.admin.backups import backup
 from zcluster.base import wire
 from zcluster.errors import Timeout
 

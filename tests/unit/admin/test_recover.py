@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from zcluster.admin import recover
+from zcluster.admin.restoring import recover
 from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, Configuration, Entry, SnapshotMeta, WriteBatch
 from zcluster.config import FORMAT, ClusterSpec, NodeSpec, Settings

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.skips import needs_proc
-from zcluster.admin.shared_descriptors import LISTENER, describe_new, open_descriptors
+from zcluster.admin.deploying.shared_descriptors import LISTENER, describe_new, open_descriptors
 
 SOCKETS = "/no/such/directory"
 

@@ -11,7 +11,8 @@ import pytest
 
 from tests.polling import until
 from zcluster import config
-from zcluster.admin import directory, recover
+from zcluster.admin import directory
+from zcluster.admin.restoring import recover
 from zcluster.errors import Conflict, InvalidInput
 from zcluster.system import fence
 from zcluster.tasks import shared_files

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from tests.unit.archive.recorder import Recorder
 from zcluster import config
 from zcluster.admin import directory
-from zcluster.admin.archive_check import doubt_before_purge
+from zcluster.admin.restoring.archive_check import doubt_before_purge
 from zcluster.cli.main import root
 from zcluster.system import archive_control, archive_progress
 
@@ -29,8 +29,8 @@ def archive(tmp_path):
 def spec(archive, tmp_path, monkeypatch):
     """A stopped cluster, whose archiver of 0.6.0 has finished."""
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr("zcluster.admin.archive_check.READING_S", 60)
-    monkeypatch.setattr("zcluster.admin.archive_check.PATIENCE_S", 60)
+    monkeypatch.setattr("zcluster.admin.restoring.archive_check.READING_S", 60)
+    monkeypatch.setattr("zcluster.admin.restoring.archive_check.PATIENCE_S", 60)
     spec = directory.create("shop", config.make_settings(archive=str(archive.root)))
     progress = archive_progress.ArchiveProgress(
         target=str(archive.root), history=archive.head.history, index=archive.applied.index, complete_ms=archive.now_ms

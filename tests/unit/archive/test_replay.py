@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.archive.recorder import HISTORY, START_MS, Recorder
-from zcluster.admin.restore import check_backup, seed_from_archive
+from zcluster.admin.restoring.restore import check_backup, seed_from_archive
 from zcluster.archive import format as layout
 from zcluster.archive import reading, retention
 from zcluster.archive.directory import DirectoryTarget

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.archive.generated import Generated
 from tests.unit.streams.leader import Leader
-from zcluster.admin.restore_keys import KeyRestore, SavedKey, SavedKeys, Written, saved_keys
+from zcluster.admin.restoring.restore_keys import KeyRestore, SavedKey, SavedKeys, Written, saved_keys
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import silent
 from zcluster.archive.replay import replayed

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from zcluster import config
 from zcluster.admin import directory, lifecycle
 from zcluster.admin.archive_report import describe_archive
-from zcluster.admin.archiving import prepare_archive
+from zcluster.admin.backups.archiving import prepare_archive
 from zcluster.cli.shared.settings import gather, parse_value
 from zcluster.errors import Conflict, InvalidInput
 from zcluster.status.archive import explain_archive

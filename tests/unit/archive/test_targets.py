@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zcluster.admin.archiving import prepare_archive
+from zcluster.admin.backups.archiving import prepare_archive
 from zcluster.archive.s3 import check_variables, split_address
 from zcluster.archive.target import open_target
 from zcluster.errors import InvalidInput, StorageError

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.archive.recorder import Recorder
-from zcluster.admin.archive_writers import Writer, check_writer
+from zcluster.admin.restoring.archive_writers import Writer, check_writer
 from zcluster.archive.reading import read_histories
 from zcluster.status.archive import ArchiveStatus
 from zcluster.system.archive_progress import ArchiveProgress

@@ -184,7 +184,7 @@ MANIFEST = Manifest(
 
 
 def test_backup_names_the_restore_command(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.admin.backup.backup", lambda *_, **__: MANIFEST)
+    monkeypatch.setattr("zcluster.admin.backups.backup.backup", lambda *_, **__: MANIFEST)
     monkeypatch.setattr(os, "nice", lambda by: by)
     assert run("backup", "on monday").stderr == "restore: zcluster -c NEW_NAME restore 'on monday'\n"
 
@@ -228,7 +228,7 @@ def test_interrupted_restore(run: Run, monkeypatch: pytest.MonkeyPatch, made: bo
             planted(MANIFEST)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("zcluster.admin.restore.restore", restore)
+    monkeypatch.setattr("zcluster.admin.restoring.restore.restore", restore)
     done = run("restore", "monday.zb")
     assert done.exit_code == 130
     assert ("the new cluster keeps running" in done.stderr) is made

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
-from zcluster.admin.recover import Finding, explain
+from zcluster.admin.restoring.recover import Finding, explain
 from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, KIND_NOOP, PAXOS, RAFT, Entry, Identity, WriteBatch
 from zcluster.config import FORMAT, ClusterSpec, NodeSpec, Settings

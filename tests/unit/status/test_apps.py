@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tests.unit.cli.conftest import a_status
 from zcluster.admin import operations
-from zcluster.admin.apps import describe_apps
+from zcluster.admin.deploying.apps import describe_apps
 from zcluster.cli.observe.status import status_text
 from zcluster.cli.work.apps import _lines
 from zcluster.dashboard import view

@@ -14,7 +14,7 @@ from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
-    from zcluster.admin.archive_writers import Writer
+    from zcluster.admin.restoring.archive_writers import Writer
     from zcluster.archive.history import History
     from zcluster.archive.target import Target
 
@@ -74,7 +74,7 @@ def archive(
 
 
 def _take_base(app: App) -> None:
-    from zcluster.admin.archive_base import take_base
+    from zcluster.admin.backups.archive_base import take_base
 
     base = take_base(app.cluster(), progress=progress_lines(app))
     app.emit({"archive": base.target, "history": base.history, "index": base.entry})
@@ -83,7 +83,7 @@ def _take_base(app: App) -> None:
 
 def _report_damage(app: App, writers: list[Writer], history: History, problem: str) -> None:
     from zcluster import config
-    from zcluster.admin.archive_base import report_damage
+    from zcluster.admin.backups.archive_base import report_damage
 
     for writer in (one for one in writers if one.is_current):
         cluster = writer.cluster
@@ -101,7 +101,7 @@ def _report_damage(app: App, writers: list[Writer], history: History, problem: s
 
 def _report_unreadable(writers: list[Writer], history: History, error: str) -> None:
     """Have the archiver read the history back and take a base, since an object may have gone to cold storage."""
-    from zcluster.admin.archive_base import report_damage
+    from zcluster.admin.backups.archive_base import report_damage
 
     for writer in writers:
         if writer.is_current:
@@ -110,8 +110,8 @@ def _report_unreadable(writers: list[Writer], history: History, error: str) -> N
 
 def _describe(app: App, target: Target, replays: bool) -> None:
     from zcluster import config
-    from zcluster.admin.archive_writers import check_writer, writers_of
     from zcluster.admin.directory import staging_directory
+    from zcluster.admin.restoring.archive_writers import check_writer, writers_of
     from zcluster.archive.reading import read_histories
     from zcluster.archive.replay import Source
     from zcluster.archive.verification import check_beside_retention, evident_problems, verify

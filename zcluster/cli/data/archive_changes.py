@@ -17,8 +17,8 @@ from typing import IO, Any, Final
 import click
 
 from zcluster import config
-from zcluster.admin.archive_writers import wait_for_archivers
 from zcluster.admin.directory import staging_directory
+from zcluster.admin.restoring.archive_writers import wait_for_archivers
 from zcluster.archive.changes import STATES_MAX, Change, Gap, Query, Undo, list_changes
 from zcluster.archive.history import EPOCH, History, Moment, time_text
 from zcluster.archive.reading import read_histories

@@ -78,7 +78,7 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
     zcluster backup - | gzip > monday.zb.gz
     zcat monday.zb.gz | zcluster -c copy restore -
     """
-    from zcluster.admin.restore import check_backup
+    from zcluster.admin.restoring.restore import check_backup
 
     if only_verify:
         manifest = check_backup(backup_source(file), partial(show_copying, app))
@@ -101,7 +101,7 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
 
 
 def _save(app: App, target: Path | BinaryIO, node: str | None, timeout: float | None, *, force: bool) -> Manifest:
-    from zcluster.admin import backup as saving
+    from zcluster.admin.backups import backup as saving
 
     reading = counted_progress(app)
     if app.name.startswith(POSTGRES_PREFIXES):

@@ -19,7 +19,7 @@ from zcluster.text.formatting import plain_table
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from zcluster.admin.recover import Finding
+    from zcluster.admin.restoring.recover import Finding
 
 
 @verb("recover")
@@ -48,7 +48,8 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     Use it also when a Paxos cluster with a custom accept quorum has lost too many nodes to elect a proposer, or when a
     cluster with weak durability (any but fsync) has lost a node whose vote it needs after a power failure.
     """
-    from zcluster.admin import recover, redeploy
+    from zcluster.admin.backups import redeploy
+    from zcluster.admin.restoring import recover
     from zcluster.cli.shared.startup import StepReporter, show_ending
     from zcluster.errors import InvalidInput
 

@@ -138,7 +138,7 @@ def restore(
 
 
 def _restore_whole(app: App, file: str, source: Path | BinaryIO | Moment, given: dict[str, Any], wait_s: float) -> None:
-    from zcluster.admin import redeploy
+    from zcluster.admin.backups import redeploy
     from zcluster.archive.history import Moment
     from zcluster.cli.shared.startup import show_ending
 
@@ -161,7 +161,7 @@ def _restore_cluster(
     app: App, source: Path | BinaryIO | Moment, given: dict[str, Any], wait_s: float, notes: Notes
 ) -> tuple[Cluster, dict[str, Any], Manifest]:
     """Create and start the new cluster, and show each step. After Ctrl-C, say so if the cluster keeps running."""
-    from zcluster.admin import restore
+    from zcluster.admin.restoring import restore
     from zcluster.archive.history import time_text
     from zcluster.cli.shared.startup import StepReporter
 
@@ -254,7 +254,7 @@ def _show_left_out(app: App, manifest: Manifest, settings: Settings) -> None:
 
 def show_inactive_deployments(app: App, directory: Path) -> None:
     """Print the `deploy` commands that a restored or recovered cluster needs, and any of their missing paths."""
-    from zcluster.admin import redeploy
+    from zcluster.admin.backups import redeploy
 
     for line in redeploy.advice(directory, app.command):
         app.explain(escape(line))

@@ -11,10 +11,10 @@ from typing import BinaryIO, Final
 import click
 
 from zcluster import config
-from zcluster.admin.archive_writers import wait_for_archivers
 from zcluster.admin.directory import staging_directory
-from zcluster.admin.restore import load_backup
-from zcluster.admin.restore_keys import Differences, KeyRestore, SavedKeys, Written, saved_keys
+from zcluster.admin.restoring.archive_writers import wait_for_archivers
+from zcluster.admin.restoring.restore import load_backup
+from zcluster.admin.restoring.restore_keys import Differences, KeyRestore, SavedKeys, Written, saved_keys
 from zcluster.archive.history import Moment, time_text
 from zcluster.archive.replay import locate, replay_to
 from zcluster.cli.data.backup import progress_lines, show_copying

@@ -11,7 +11,7 @@ from zcluster.text.escaping import escape
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from zcluster.admin.restore import Findings
+    from zcluster.admin.restoring.restore import Findings
     from zcluster.archive.history import Moment
     from zcluster.cli.shared.app import App
     from zcluster.storage.backup_file import Manifest

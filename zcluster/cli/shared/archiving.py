@@ -106,7 +106,7 @@ def warn_before_purge(app: App, name: str, timeout: float) -> None:
     if spec is None or not spec.settings.archive:
         return
     from zcluster.admin.access import Control
-    from zcluster.admin.archive_check import doubt_before_purge
+    from zcluster.admin.restoring.archive_check import doubt_before_purge
     from zcluster.errors import Error
     from zcluster.text.escaping import escape
 

@@ -12,7 +12,7 @@ from zcluster.text.escaping import escape
 from zcluster.text.formatting import count_text, nanoseconds_text, plural
 
 if TYPE_CHECKING:
-    from zcluster.admin.apps import AppInfo, ConsumerInfo
+    from zcluster.admin.deploying.apps import AppInfo, ConsumerInfo
     from zcluster.status.records import MethodStatus, ServiceStatus
 
 JOBS_SHOWN_MAX: Final = 20
@@ -22,7 +22,7 @@ JOBS_SHOWN_MAX: Final = 20
 @pass_app
 def apps(app: App) -> None:
     """Show each deployed module with its directory, Python, jobs, services and consumers, even in a stopped cluster."""
-    from zcluster.admin.apps import describe_apps
+    from zcluster.admin.deploying.apps import describe_apps
     from zcluster.status.plain import plain
 
     cluster = app.cluster()

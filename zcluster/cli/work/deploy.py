@@ -21,8 +21,8 @@ from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import plural, shorten
 
 if TYPE_CHECKING:
-    from zcluster.admin.job_runner import Signals
-    from zcluster.admin.reload import Reloader
+    from zcluster.admin.deploying.job_runner import Signals
+    from zcluster.admin.deploying.reload import Reloader
     from zcluster.apps.application import Application
     from zcluster.system.deployments import Declared, Deployment
 
@@ -158,8 +158,8 @@ def deploy(
     The code gets the environment of `zcluster up`, not that of this command. --env-file adds to it; the file is read at
     each start. Later deploys of MODULE keep --env-file, --expand-env, --workers, --max-jobs and --grace.
     """
-    from zcluster.admin.deploy import deploy as deploy_module
-    from zcluster.admin.deploy import deployment_of, kept_env_file, unshared_variables
+    from zcluster.admin.deploying.deploy import deploy as deploy_module
+    from zcluster.admin.deploying.deploy import deployment_of, kept_env_file, unshared_variables
     from zcluster.system.deployments import Deployment
 
     if env_file is not None and no_env_file:
@@ -290,9 +290,9 @@ def _run_in_foreground(
     """Run a module's job runner in this process until a signal. With `reload`, start again after each edit."""
     import msgspec
 
-    from zcluster.admin import job_program, job_runner
-    from zcluster.admin.job_environment import JobEnvironment
-    from zcluster.admin.reload import Reloader
+    from zcluster.admin.deploying import job_program, job_runner
+    from zcluster.admin.deploying.job_environment import JobEnvironment
+    from zcluster.admin.deploying.reload import Reloader
     from zcluster.apps.application import Application
     from zcluster.cli.shared.child_program import choose_cluster
     from zcluster.errors import Error, InvalidInput

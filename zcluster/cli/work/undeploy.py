@@ -17,7 +17,7 @@ def undeploy(app: App, modules: tuple[str, ...]) -> None:
 
     The work in hand finishes. Waiting jobs and records stay until their module is deployed again.
     """
-    from zcluster.admin.deploy import undeploy as undeploy_modules
+    from zcluster.admin.deploying.deploy import undeploy as undeploy_modules
 
     cluster = app.cluster()
     app.notice("   waiting for the job runners to hand over …")

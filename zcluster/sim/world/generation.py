@@ -110,7 +110,7 @@ class Generation:
         self._plan = plan
 
     def seed(self, origin: SeedState) -> None:
-        """Begin with a state, as `admin.restore` does.
+        """Begin with a state, as `admin.restoring.restore` does.
 
         Raises:
             Violation: The seeded stores do not continue at the index and log time of `origin`.

@@ -1,6 +1,6 @@
 """Backups of a simulated cluster, and the restores and recoveries that replace it.
 
-    back up    while it serves, by the steps of `admin.backup`: a barrier, asked of a node that believes it leads -> a
+    back up    while it serves, by the steps of `admin.backups.backup`: a barrier, asked of a node that believes it leads -> a
                checkpoint, asked of any node that is up -> its file, copied to a disk of its own
     restore    a backup, taken at any time -> any number of nodes, either engine
     recover    the majority is lost for good: the data of one node that is left -> a cluster of that node alone
@@ -305,7 +305,7 @@ class Restores:
         self._begin(nodes, generation.spec.settings.engine, origin, model, lineage)
 
     def _examine(self, generation: Generation, node: Node) -> tuple[RecoveredStore, Rebuilt | None, _Recorder]:
-        """Read a copy of what the node has left, as `admin.recover` does."""
+        """Read a copy of what the node has left, as `admin.restoring.recover` does."""
         disk = node.disk.copy(node.disk.random)
         settings = generation.spec.settings
         recorder = _Recorder(settings)

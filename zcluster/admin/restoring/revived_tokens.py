@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from zcluster.admin.archive_writers import local_clusters
+from zcluster.admin.restoring.archive_writers import local_clusters
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import Tell, silent
 from zcluster.archive.replay import Located, replay_to

@@ -27,9 +27,9 @@ from types import ModuleType
 from typing import Final, NamedTuple
 
 from zcluster import platform
-from zcluster.admin import shared_descriptors
-from zcluster.admin.known_import import KnownImport, change_times
-from zcluster.admin.shared_descriptors import LISTENER
+from zcluster.admin.deploying import shared_descriptors
+from zcluster.admin.deploying.known_import import KnownImport, change_times
+from zcluster.admin.deploying.shared_descriptors import LISTENER
 from zcluster.apps.consumers import Consumer
 from zcluster.apps.contents import Contents
 from zcluster.config import ClusterSpec

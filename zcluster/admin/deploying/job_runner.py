@@ -35,10 +35,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
+import zcluster
 from zcluster import platform
-from zcluster.admin import known_import
-from zcluster.admin.job_environment import JobEnvironment
-from zcluster.admin.job_program import Start, load, log_to_stderr
+from zcluster.admin.deploying import known_import
+from zcluster.admin.deploying.job_environment import JobEnvironment
+from zcluster.admin.deploying.job_program import Start, load, log_to_stderr
 from zcluster.api import new_client
 from zcluster.apps.application import Application
 from zcluster.config import load_spec, place_of
@@ -96,7 +97,7 @@ def import_traceback(error: BaseException) -> str:
     if isinstance(cause, NotReady):
         return cause.traceback
     described = traceback.TracebackException.from_exception(cause)
-    ours = (os.path.dirname(os.path.dirname(__file__)) + os.sep, "<frozen ")
+    ours = (os.path.dirname(zcluster.__file__) + os.sep, "<frozen ")
     described.stack[:] = [
         frame
         for frame in described.stack

@@ -6,7 +6,7 @@ import threading
 from contextlib import closing
 from typing import Final
 
-from zcluster.admin.archive_writers import absence_from
+from zcluster.admin.restoring.archive_writers import absence_from
 from zcluster.archive import place
 from zcluster.archive.format import base_name
 from zcluster.archive.history import History

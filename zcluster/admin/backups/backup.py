@@ -26,8 +26,8 @@ import msgspec
 import zcluster
 from zcluster import config, events
 from zcluster.adapters import ADAPTERS, holds_streams, needs
-from zcluster.admin import redeploy
 from zcluster.admin.access import Access
+from zcluster.admin.backups import redeploy
 from zcluster.admin.operations import ask_leader, resolve
 from zcluster.base import wire
 from zcluster.base.owned_files import ReadFile
@@ -178,7 +178,7 @@ def _from_postgres(
 ) -> Iterator[Saved]:
     timeout_ns(timeout)
     with needs(ADAPTERS["postgresql"]):
-        from zcluster.admin.postgres_checkpoint import checkpoint_of
+        from zcluster.admin.backups.postgres_checkpoint import checkpoint_of
     scratch = target.parent if isinstance(target, Path) else Path(tempfile.gettempdir())
     with checkpoint_of(address, host, scratch, timeout, reading, warn) as parts:
         yield Saved(*parts)

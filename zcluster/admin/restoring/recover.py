@@ -32,7 +32,7 @@ from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import staging_directory
 from zcluster.admin.operations import Progress
-from zcluster.admin.restore import Copying, seed_cluster
+from zcluster.admin.restoring.restore import Copying, seed_cluster
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.problems import text
 from zcluster.base.types import PAXOS, Index, Term

@@ -34,12 +34,13 @@ from typing import IO, Any, BinaryIO, Final, NamedTuple
 import msgspec
 
 from zcluster import config, events, platform
-from zcluster.admin import lifecycle, redeploy
-from zcluster.admin.archiving import prepare_archive
+from zcluster.admin import lifecycle
+from zcluster.admin.backups import redeploy
+from zcluster.admin.backups.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, remove_stale_staging, staging_directory
 from zcluster.admin.operations import Progress as Steps
-from zcluster.admin.revived_tokens import Revived, revived_tokens, tokens_at_end
+from zcluster.admin.restoring.revived_tokens import Revived, revived_tokens, tokens_at_end
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import Tell, silent
 from zcluster.archive.replay import locate, replay_to

@@ -1,0 +1,9 @@
+"""Get data back from a backup, an archive or a surviving node. Each file imports only those above it.
+
+archive_writers  check that the writes of this machine's clusters arrive in their archive
+archive_check    look at the archive before a purge
+revived_tokens   the removed tokens that a restore makes valid again
+restore_keys     put some keys of an earlier state back into a running cluster
+restore          create a cluster from a backup, atomically
+recover          create a cluster from one node's data after a majority is lost
+"""
