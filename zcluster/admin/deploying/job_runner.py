@@ -1,4 +1,4 @@
-"""`python -m zcluster.admin.job_runner CLUSTER_DIRECTORY NAME DEPLOYMENT`: the process of a deployed job runner.
+"""The process of a deployed job runner. Its entry point is `zcluster.admin.job_runner`.
 
 The process enters the deployment's directory and environment, loads its module (`job_program`), reports the outcome to
 the supervisor (see `supervisor.deploy`) and runs its jobs, services and consumers until it gets a signal:
@@ -10,11 +10,6 @@ the supervisor (see `supervisor.deploy`) and runs its jobs, services and consume
 """
 
 from __future__ import annotations
-
-import gc
-
-if __name__ == "__main__":
-    gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
 
 import atexit
 import logging
@@ -30,7 +25,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Final
+from typing import Final, NoReturn
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -304,13 +299,11 @@ class _ExitLimit:
             os._exit(self._exit_code)
 
 
-if __name__ == "__main__":
-    gc.freeze()
-    gc.unfreeze()  # now in the oldest generation. Frozen, they could keep a module's files from being closed at exit
-    gc.enable()
+def run_and_exit(arguments: list[str]) -> NoReturn:
+    """Call `main`, and end the process within EXIT_S of its return."""
     status = 1
     try:
-        status = main(sys.argv[1:])
+        status = main(arguments)
     finally:
         _ExitLimit(status).start()
     sys.exit(status)
