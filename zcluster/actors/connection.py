@@ -194,7 +194,7 @@ class Addresses(NamedTuple):
 
     Attributes:
         own: an address of `peers`, for the same user and network namespace.
-        file: a socket file for all other guests of the cluster.
+        file: a socket file for all other outsiders of the cluster.
     """
 
     own: str

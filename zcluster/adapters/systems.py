@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 from zcluster.adapters import ADAPTERS
 from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import InvalidInput, NotRunning, NotSupported
-from zcluster.system import fence, guests
+from zcluster.system import fence, outsiders
 from zcluster.system.node_failures import why_nodes_failed
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
@@ -227,7 +227,7 @@ def running_cluster(directory: str | Path) -> ClusterSystem:
         if failure:
             raise NotRunning(f"no node of cluster {spec.name!r} is running. {failure}")
         raise NotRunning(f"cluster {spec.name!r} is not running; start it: {command(spec.path)} up")
-    guests.require_reachable(spec)
+    outsiders.require_reachable(spec)
     return cluster_system(spec)
 
 

@@ -30,7 +30,7 @@ from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, LimitReached, NotRunning, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
-from zcluster.system import deployments, fence, guests, run_files
+from zcluster.system import deployments, fence, outsiders, run_files
 from zcluster.system import process as system
 from zcluster.system.archive_control import describe_incomplete
 from zcluster.system.ask import Connections, ask_status
@@ -104,7 +104,7 @@ class Control:
         """
         fence.check(self.directory)
         system.require_real_files()
-        guests.require_owner(self.directory, _MANAGE)
+        outsiders.require_owner(self.directory, _MANAGE)
         give_up = monotonic() + START_TIMEOUT_S
         while True:
             found = self.supervisor()
@@ -217,7 +217,7 @@ class Control:
         """Prepare a start, and return the result of `then`, which runs under the lock. False: it is running."""
         fence.check(self.directory)
         system.require_real_files()
-        guests.require_owner(self.directory, "start it")
+        outsiders.require_owner(self.directory, "start it")
         held: list[int] = []
         try:
             with suppress(OSError):  # the directory is not writable, which `prepare_start` reports
@@ -254,7 +254,7 @@ class Control:
         Raises:
             Error: The supervisor could not start.
         """
-        guests.require_owner(self.directory, "start it")
+        outsiders.require_owner(self.directory, "start it")
         began = monotonic()
         while True:
             try:
@@ -303,8 +303,8 @@ class Control:
             Timeout: No response came in time.
             Error: The supervisor has refused the request; its error is raised again here.
         """
-        if verb == "status" and guests.is_guest(self.directory):
-            return self._status_for_guest(timeout)
+        if verb == "status" and outsiders.is_outsider(self.directory):
+            return self._status_for_outsider(timeout)
         if verb in ("stop", "restart", "down"):
             timeout += self._extra_grace_s()
         give_up = monotonic() + timeout
@@ -347,7 +347,7 @@ class Control:
         """
         return SupervisorReply.read(self.call("status"))
 
-    def _status_for_guest(self, timeout: float) -> dict[str, Any]:
+    def _status_for_outsider(self, timeout: float) -> dict[str, Any]:
         """Ask for the status without starting or replacing a supervisor.
 
         Raises:
@@ -359,10 +359,10 @@ class Control:
         while monotonic() < give_up:
             if not self.running():
                 raise NotRunning(f"cluster {spec.name!r} is not running; its owner can start it")
-            guests.require_reachable(spec)
+            outsiders.require_reachable(spec)
             identity = run_files.read_run_file(self.directory, "supervisor")
             if identity is None or system.living(identity) is None:
-                guests.require_owner(self.directory, "replace its supervisor, which has died (`status` does that)")
+                outsiders.require_owner(self.directory, "replace its supervisor, which has died (`status` does that)")
             attempt_end = min(give_up, monotonic() + ANSWER_S)
             answer = self._exchange(spec, None, wire.encode(["status", {}]), attempt_end, lambda *_: give_up)
             if answer is not None:

@@ -35,7 +35,7 @@ from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum, NotSuppo
 from zcluster.platform.clock import monotonic
 from zcluster.status.plain import Json, plain
 from zcluster.status.records import Status
-from zcluster.system import deployments, guests, run_files
+from zcluster.system import deployments, outsiders, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import ask
 from zcluster.system.control import CHANGE_S
@@ -616,7 +616,7 @@ class Cluster(Access):
         from zcluster.api import new_client
 
         self.control.take_over()
-        guests.require_reachable(self.spec)
+        outsiders.require_reachable(self.spec)
         return new_client(self.spec)
 
     # -- waiting ------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from zcluster import config, platform
 from zcluster.base import permissions
 from zcluster.config import ClusterSpec, NodeSpec, Settings, load_spec, make_settings, save_spec
 from zcluster.errors import Conflict, Error, InvalidInput, NoPermission, NotRunning
-from zcluster.system import deployments, guests, run_files
+from zcluster.system import deployments, outsiders, run_files
 from zcluster.system import process as system
 from zcluster.system.ports import allocate
 from zcluster.system.setting_changes import NEVER, WHILE_STOPPED, check_preferred, with_changes
@@ -68,7 +68,7 @@ def create(name: str, settings: Settings, *, directory: Path | None = None, ephe
     if settings.group:
         permissions.group_id(settings.group)
     if directory is None:
-        guests.refuse_sudo(path)
+        outsiders.refuse_sudo(path)
     existed = path.exists()
     try:
         held = _lock_creation(path)
@@ -376,7 +376,7 @@ def staging_directory(parent: Path) -> Iterator[Path]:
         InvalidInput: It cannot be made.
     """
     if parent == config.home():
-        guests.refuse_sudo(parent)
+        outsiders.refuse_sudo(parent)
     try:
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         remove_stale_staging(parent)

@@ -46,7 +46,7 @@ from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, 
 from zcluster.platform.clock import monotonic
 from zcluster.status.plain import plain
 from zcluster.status.records import FORMAT, Status
-from zcluster.system import guests, run_files
+from zcluster.system import outsiders, run_files
 from zcluster.system import process as system
 from zcluster.system.cleanup import end_processes
 from zcluster.system.deployments import ARCHIVER
@@ -112,7 +112,7 @@ def up(
         tell("found" if found else "started", {"created": created})
         cluster = Cluster(directory)
         changes_archive = any(setting in changes for setting in ACCESS_SETTINGS)
-        changed = _bring_back(cluster, warn, changes_archive) if found and not guests.is_guest(directory) else {}
+        changed = _bring_back(cluster, warn, changes_archive) if found and not outsiders.is_outsider(directory) else {}
     except NotRunning:  # another process has just stopped or removed it
         again = partial(up, measured=measured, data=data, accepts_failed_nodes=accepts_failed_nodes)
         return again(name, settings_given, wait_s, progress)
@@ -144,7 +144,7 @@ def _find_or_start(directory: Path, settings_given: Mapping[str, Any], data: Add
 
 def _serve_gateway(cluster: Cluster, settings_given: Mapping[str, Any], *, found: bool) -> Any:
     """Wait for the gateway and return its status for JSON, or None if there is none. Start it if it was asked for."""
-    if settings_given.get("gateway") and found and not guests.is_guest(cluster.directory):
+    if settings_given.get("gateway") and found and not outsiders.is_outsider(cluster.directory):
         start_gateway(cluster.control)
     if not cluster.spec.settings.gateway:
         return None
@@ -183,7 +183,7 @@ def _apply(cluster: Cluster, changes: Mapping[str, Any], warn: Warn) -> None:
         if setting in changes:
             change_setting(cluster, setting, changes[setting], lambda name, seconds: None)
     if for_archive := {setting: changes[setting] for setting in ACCESS_SETTINGS if setting in changes}:
-        guests.require_owner(cluster.directory, "change its settings")
+        outsiders.require_owner(cluster.directory, "change its settings")
         change_archiver(cluster, for_archive, warn, may_move=False)
     if warning := describe_other_server(cluster.spec):
         warn(warning)
@@ -323,7 +323,7 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
         Degraded: The archive may lack the last writes; see `Cluster.down`.
     """
     directory = find_directory(name).absolute()
-    guests.require_owner(directory, "stop or remove it")
+    outsiders.require_owner(directory, "stop or remove it")
     if purge:
         remove_stale_staging(directory.parent)
     try:

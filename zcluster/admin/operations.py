@@ -27,7 +27,7 @@ from zcluster.status.judge import BUSY_ADVICE, judge_processes, may_have_quorum
 from zcluster.status.open_problems import explain_unrestored_copy
 from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
 from zcluster.status.replies import ChildProcess, RouterReply, SupervisorReply
-from zcluster.system import guests, receipt_ledger, run_files
+from zcluster.system import outsiders, receipt_ledger, run_files
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
@@ -107,7 +107,7 @@ def _describe_archive(spec: ClusterSpec, supervisor: SupervisorReply | None, rep
 
 def _measure(access: Access, status: Status) -> None:
     """Set the usage of each live process. From another container, where pids mean other processes, only its age."""
-    is_visible = not guests.is_unseen_by(access.directory, "supervisor")
+    is_visible = not outsiders.is_unseen_by(access.directory, "supervisor")
     processes: list[NodeStatus | ProcessStatus] = [*status.nodes, *status.workers, *status.routers]
     for process in processes:
         if process.pid is None:

@@ -33,7 +33,7 @@ from zcluster.machines.kv.limits import LIMITS_SINCE
 from zcluster.platform.clock import monotonic
 from zcluster.status.capacities import describe_due_restarts
 from zcluster.status.records import Status
-from zcluster.system import guests, run_files
+from zcluster.system import outsiders, run_files
 from zcluster.system.deployments import ARCHIVER, read_valid
 from zcluster.system.setting_changes import BY_RESTART, BY_SCALING, NEVER, WHILE_STOPPED, with_changes
 from zcluster.tasks.protocol import PROTOCOL
@@ -87,7 +87,7 @@ def change_setting(
         StorageError: The archive's new server or credentials do not work.
         Timeout: The value is stored, but not in force everywhere yet.
     """
-    guests.require_owner(cluster.directory, "change its settings")
+    outsiders.require_owner(cluster.directory, "change its settings")
     spec = cluster.spec
     if setting == "archive" and value and spec.shares_data:
         raise refuse_with_shared_data(cluster.directory)

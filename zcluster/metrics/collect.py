@@ -27,7 +27,7 @@ from zcluster.status.archive import ArchiveStatus
 from zcluster.status.records import MethodStatus, NodeStatus, ProcessStatus, Status, WorkerStatus
 from zcluster.status.replies import Durations, GatewayProcess, NodeReply, RouterReply
 from zcluster.status.shared_data import SharedData
-from zcluster.system import guests
+from zcluster.system import outsiders as guests
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
 from zcluster.tasks.queries import GetAccounts, ask_router

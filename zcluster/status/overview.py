@@ -178,7 +178,7 @@ def actors(directory: Path, *, ended: bool = False) -> list[ActorStatus]:
     """Describe the actors of the cluster in `directory`, the oldest first. `ended`: also those that died recently."""
     from zcluster.actors.hosting.files import ActorFiles
     from zcluster.actors.hosting.records import DEAD
-    from zcluster.system.guests import is_unseen_by
+    from zcluster.system.outsiders import is_unseen_by
     from zcluster.system.process import read_usage
 
     now = time.time()

@@ -22,7 +22,7 @@ from tests.polling import until
 from zcluster.admin.messages import nodes, recording
 from zcluster.admin.messages.recording import Messages
 from zcluster.base import wire
-from zcluster.system import guests
+from zcluster.system import outsiders
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "paxos.md"
 CALM = {"workers": 0, "election_timeout_ms": 10_000}
@@ -307,7 +307,7 @@ def test_guests_and_older_nodes_cannot_record(single: zcluster.LocalCluster, mon
     monkeypatch.setattr(wire, "MESSAGES", b"ignored, as by an older node")
     with pytest.raises(zcluster.NotSupported, match="older release"):
         settle(single)
-    monkeypatch.setattr(guests, "owner_of", lambda directory: os.geteuid() + 1)
+    monkeypatch.setattr(outsiders, "owner_of", lambda directory: os.geteuid() + 1)
     with pytest.raises(zcluster.NoPermission):
         settle(single)
     assert pipes(single) == []

@@ -11,7 +11,7 @@ from zcluster.admin.access import Access
 from zcluster.base.types import Index
 from zcluster.errors import Degraded, InvalidInput, NoQuorum, NotRunning, NotSupported, StorageError, Timeout
 from zcluster.platform.clock import monotonic
-from zcluster.system import archive_control, archive_progress, guests
+from zcluster.system import archive_control, archive_progress, outsiders
 from zcluster.system.archive_progress import ArchiveProgress
 from zcluster.system.deployments import ARCHIVER
 from zcluster.system.run_files import unwritable
@@ -99,7 +99,7 @@ def _require_archive(access: Access) -> str:
     command, target = config.command(access.directory), access.spec.settings.archive
     if not target:
         raise InvalidInput(f"cluster {access.name!r} has no archive; give it one: {command} config set archive PLACE")
-    guests.require_files(access.directory, "ask for a base")
+    outsiders.require_files(access.directory, "ask for a base")
     if not access.running:
         raise NotRunning(f"cluster {access.name!r} is stopped, so it cannot take a base; start it: {command} up")
     return target

@@ -41,7 +41,7 @@ from zcluster.storage import backup_file
 from zcluster.storage.backup_file import Manifest, Progress
 from zcluster.storage.checkpoint import CheckpointReader
 from zcluster.storage.disk import PosixDisk
-from zcluster.system import guests
+from zcluster.system import outsiders
 from zcluster.system.ask import ask
 from zcluster.system.shared_data import read_addresses
 
@@ -78,7 +78,7 @@ def backup(
     Args:
         target: the path of a new file, or a stream such as a pipe that is open for writing.
     """
-    guests.require_files(access.directory, "back it up")
+    outsiders.require_files(access.directory, "back it up")
     address = read_addresses(access.spec).kv
     if address and not holds_streams(address):
         raise _refusal(f"cluster {access.spec.name!r} keeps its data in etcd and NATS, which a backup cannot read")

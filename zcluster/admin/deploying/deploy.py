@@ -18,7 +18,7 @@ from zcluster.api import Client
 from zcluster.base.problems import ChangeStep
 from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
 from zcluster.platform.clock import monotonic
-from zcluster.system import deployments, guests, run_files
+from zcluster.system import deployments, outsiders, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.env_file import read_env_file
 from zcluster.system.process import read_environment
@@ -169,7 +169,7 @@ def undeploy(cluster: Cluster, modules: Sequence[str] = ()) -> list[str]:
         InvalidInput: A module is not deployed.
         Conflict: A deploy is under way, or the cluster is starting or stopping.
     """
-    guests.require_owner(cluster.directory, "undeploy a module")
+    outsiders.require_owner(cluster.directory, "undeploy a module")
     modules = [locate_module(module)[0] for module in modules]
     if not cluster.running:
         return _undeploy_stopped(cluster.directory, modules)

@@ -23,7 +23,7 @@ from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.errors import Conflict, NotRunning, StorageError
 from zcluster.guest.unfaked import os
 from zcluster.platform.clock import monotonic_ns
-from zcluster.system import guests
+from zcluster.system import outsiders
 
 NOTES_MAX: Final = 100_000
 """Beyond this many notes, a recording keeps only the rare ones, and at most as many of those."""
@@ -74,7 +74,7 @@ class Messages(ABC):
     def __enter__(self) -> Self:
         cluster = self._cluster
         command = config.command(cluster.directory)
-        guests.require_owner(cluster.directory, "record its messages")
+        outsiders.require_owner(cluster.directory, "record its messages")
         if self._reader.ident is not None:
             raise Conflict("this recording has been used; call messages() again for a new one")
         if not cluster.running:

@@ -47,7 +47,7 @@ from zcluster.storage.files import FILES, file_name
 from zcluster.storage.recover import WAL, RecoveredStore
 from zcluster.storage.wal import read_watermark
 from zcluster.storage.witness import WITNESSES, ForkedCopy, is_behind
-from zcluster.system import deployments, guests
+from zcluster.system import deployments, outsiders
 from zcluster.system.process import boot_id
 from zcluster.system.shared_data import read_addresses
 from zcluster.text.formatting import plural
@@ -151,7 +151,7 @@ def force_new(
         Conflict: The cluster is running, or its directory is a mount point. Nothing has changed.
         StorageError: The node's data cannot be read. Nothing has changed.
     """
-    guests.require_owner(cluster.directory, "recover it")
+    outsiders.require_owner(cluster.directory, "recover it")
     replica_id = cluster.spec.replica_id(node)
     _refuse_running(cluster)
     if os.path.ismount(cluster.directory):

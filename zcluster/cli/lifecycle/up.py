@@ -166,7 +166,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
 
     if foreground:
         from zcluster.config import find_directory
-        from zcluster.system.guests import require_owner
+        from zcluster.system.outsiders import require_owner
 
         require_owner(find_directory(app.name).absolute(), "run it in the foreground")
         run_in_foreground(app, start)

@@ -14,7 +14,7 @@ from zcluster.cli.shared.app import App
 from zcluster.errors import Error, InvalidInput, NotRunning
 from zcluster.moving import mark
 from zcluster.system import libpq_variables
-from zcluster.system.guests import require_owner
+from zcluster.system.outsiders import require_owner
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
 from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets
 from zcluster.text.formatting import plural

@@ -164,7 +164,7 @@ class App:
         Raises:
             NoPermission: Raised for a member of its group.
         """
-        from zcluster.system.guests import require_files
+        from zcluster.system.outsiders import require_files
 
         cluster = self.cluster()
         require_files(cluster.directory, action)
@@ -217,7 +217,7 @@ class App:
         """Connect without importing `admin`, which only a cluster without a working supervisor needs."""
         from zcluster.api import new_client
         from zcluster.config import find_directory, load_spec
-        from zcluster.system import fence, guests, run_files
+        from zcluster.system import fence, outsiders, run_files
 
         directory = find_directory(self.cluster_given).absolute()
         fence.check(directory)
@@ -227,7 +227,7 @@ class App:
         self._notice_wait(spec.name, waits_for)
         if not spec.shares_data:
             self.connected_to = directory
-        guests.require_reachable(spec)
+        outsiders.require_reachable(spec)
         return new_client(spec)
 
     def check_streams(self) -> None:

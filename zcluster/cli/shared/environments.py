@@ -35,10 +35,10 @@ def warn_of_temporary_environment(app: App, directory: Path) -> None:
 
 def warn_of_deleted_environment(app: App, directory: Path) -> None:
     """Warn if the cluster's Python is gone. Call this before any request, which would replace the supervisor."""
-    from zcluster.system import guests
+    from zcluster.system import outsiders
 
     python = _cluster_python(directory)
-    if os.path.isabs(python) and not os.path.exists(python) and not guests.is_guest(directory):
+    if os.path.isabs(python) and not os.path.exists(python) and not outsiders.is_outsider(directory):
         app.say(escape(f"warning: the cluster's Python, {python}, was deleted; the cluster moves to {sys.executable}"))
 
 

@@ -20,7 +20,7 @@ from zcluster.client.lookup import find_successor, why_silent
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import Conflict, Error, Timeout
 from zcluster.platform.clock import monotonic_ns
-from zcluster.system import guests
+from zcluster.system import outsiders as guests
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import AwaitedNumbers, Call
 from zcluster.tasks.client.cancellation import Cancellations

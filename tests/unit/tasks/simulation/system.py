@@ -251,7 +251,7 @@ BY_IDENTITY = [
     (zmq, stand_in(zmq, Again=zmq.Again, Context=Absent, ZMQError=zmq.ZMQError)),
 ]
 BY_NAME = {
-    **dict.fromkeys(["Security", "guests", "log_streams", "shared_files"], Absent()),
+    **dict.fromkeys(["Security", "outsiders", "log_streams", "shared_files"], Absent()),
     **dict.fromkeys(["exit_with_owner", "find_successor", "notify", "prepare_client", "remove_abandoned"], nothing),
     **dict.fromkeys(["serve_authentication", "share", "show_name", "why_silent"], nothing),
     "AdaptiveSpin": lambda: SimpleNamespace(poll=lambda poller, left_ns, now: poller.poll(left_ns / SECOND)),

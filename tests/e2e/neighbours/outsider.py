@@ -22,13 +22,13 @@ def use_from_task() -> tuple[object, bool]:
 if __name__ == "__main__":
     client = zcluster.connect(sys.argv[1])
     for number in range(20):  # enough for datagrams and loans
-        client.kv.put("guest", b"%d" % number)
+        client.kv.put("outsider", b"%d" % number)
         assert client.submit(abs, -number).result(30) == number
-    client.stream("guests").append(b"here")
+    client.stream("outsiders").append(b"here")
     client.jobs.enqueue("shop:send")
     large = client.submit(bytes.upper, b"x" * (3 << 20)).result(30)
     counter = client.actor(Counter)
     from_task, sees_parent = client.submit(use_from_task).result(30)
     counts = [handle.add().result(30) for handle in (counter, counter, from_task)]
-    print(client.kv.get("guest").decode(), large.count(b"X"), counts, sees_parent, flush=True)
+    print(client.kv.get("outsider").decode(), large.count(b"X"), counts, sees_parent, flush=True)
     sys.stdin.read()

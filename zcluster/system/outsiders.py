@@ -1,6 +1,6 @@
-"""Guests of a cluster: processes of another user than its owner, root included, or of another PID namespace.
+"""Outsiders of a cluster: processes of another user than its owner, root included, or of another PID namespace.
 
-A guest may connect and observe. It must not start, signal or adopt the cluster's processes, because it cannot see
+An outsider may connect and observe. It must not start, signal or adopt the cluster's processes, because it cannot see
 them, nor write the cluster's files, because the owner could not open them afterwards.
 """
 
@@ -18,7 +18,7 @@ from zcluster.system.process import living
 from zcluster.transport.marks import is_foreign
 
 
-def is_guest(directory: Path) -> bool:
+def is_outsider(directory: Path) -> bool:
     return _other_owner(directory) is not None or runs_in_other_container(directory)
 
 
@@ -45,7 +45,7 @@ def _other_owner(directory: Path) -> int | None:
 
 
 def require_owner(directory: Path, action: str) -> None:
-    """Refuse a guest. `action` completes "only the owner can …".
+    """Refuse an outsider. `action` completes "only the owner can …".
 
     Raises:
         NoPermission: The cluster runs in another container, or belongs to another user.
@@ -90,13 +90,13 @@ def refuse_sudo(directory: Path) -> None:
 
 
 def require_reachable(spec: config.ClusterSpec) -> None:
-    """Check that a guest can use the sockets of a running cluster.
+    """Check that an outsider can use the sockets of a running cluster.
 
     Raises:
-        NoPermission: This process is a guest, and cannot enter the directory of the sockets.
+        NoPermission: This process is an outsider, and cannot enter the directory of the sockets.
     """
     sockets = spec.socket_directory
-    if spec.settings.transport == "ipc" and not os.access(sockets, os.X_OK) and is_guest(spec.path):
+    if spec.settings.transport == "ipc" and not os.access(sockets, os.X_OK) and is_outsider(spec.path):
         raise NoPermission(
             f"cluster {spec.name!r} is running, but its sockets in {sockets} cannot be reached by this user or from "
             f"this container. Start it with `up --group GROUP`, or with {config.SOCKETS_VARIABLE} on a shared volume"

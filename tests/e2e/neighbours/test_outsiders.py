@@ -42,8 +42,8 @@ class Machine:
         self.cluster = self.home / "default"
         self.home.mkdir()
         os.chown(self.home, OWNER.id, OWNER.id)
-        shutil.copy(Path(__file__).with_name("guest.py"), root)
-        for path in (root, self.home, root / "guest.py"):
+        shutil.copy(Path(__file__).with_name("outsider.py"), root)
+        for path in (root, self.home, root / "outsider.py"):
             path.chmod(0o755)
 
     def start(self, user: User, *words: str, inside: Sequence[str] = (), **variables: str) -> subprocess.Popen[str]:
@@ -125,7 +125,7 @@ def test_a_bad_group_creates_nothing(group: str, tmp_path: Path, monkeypatch: py
 
 
 def test_a_member_uses_every_feature_but_cannot_manage(machine: Machine) -> None:
-    assert machine.run(MEMBER, "guest.py", "default") == SEEN
+    assert machine.run(MEMBER, "outsider.py", "default") == SEEN
     assert json.loads(machine.z(MEMBER, "status --json"))["leader"] == "n1"
     for line in ("down", "logs"):
         assert "only the owner can" in machine.z(MEMBER, line, code=2)
@@ -144,7 +144,7 @@ def test_a_member_has_cached_reads_but_cannot_write_their_table(machine: Machine
 
 
 def test_a_user_outside_the_group_is_locked_out(machine: Machine) -> None:
-    assert "--group" in machine.z(STRANGER, "get guest", code=2)
+    assert "--group" in machine.z(STRANGER, "get outsider", code=2)
     assert json.loads(machine.z(STRANGER, "ls --json"))["clusters"][0]["state"] == "no permission"
     socket = f"{load_spec(machine.cluster).socket_directory}/n1.client"
     program = f"import socket; socket.socket(socket.AF_UNIX).connect({socket!r})"
@@ -166,12 +166,12 @@ def test_root_leaves_nothing_that_locks_the_owner_out(machine: Machine) -> None:
 def test_a_container_uses_every_feature_and_its_death_is_noticed(machine: Machine, container: Sequence[str]) -> None:
     spec = load_spec(machine.cluster)
     until(lambda: not list_actors(spec))
-    with machine.start(ROOT, "guest.py", "default", inside=container) as guest:
+    with machine.start(ROOT, "outsider.py", "default", inside=container) as outsider:
         try:
-            assert guest.stdout is not None and guest.stdout.readline() == SEEN, guest.communicate()
+            assert outsider.stdout is not None and outsider.stdout.readline() == SEEN, outsider.communicate()
             assert len(list_actors(spec)) == 2
         finally:
-            guest.kill()
+            outsider.kill()
     until(lambda: not list_actors(spec))
     until(lambda: not list(Path(spec.socket_directory).glob("actor-*")))
 
