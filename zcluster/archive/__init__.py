@@ -14,6 +14,6 @@
     healing, audit          when and how lost or damaged objects are found
     inventory, repair       what each object should look like, and the head without the lost ones
 
-Only committed entries are archived. Consensus and the write path know nothing of an archive. `admin.restoring.restore` makes a
-cluster of a replayed state, and `admin.restoring.restore_keys` puts some of its keys into a running one.
+Only committed entries are archived. Consensus and the write path know nothing of an archive. `admin.restoring`
+makes a cluster of a replayed state, or puts some of its keys into a running one.
 """

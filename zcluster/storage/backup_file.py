@@ -61,8 +61,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         size_bytes, blake2b: Of the checkpoint in it.
         files, files_bytes: The number and total size of the files behind the checkpoint, such as stream segments.
-        deployments: The modules that were deployed, see `admin.backups.redeploy`. None in the backups of earlier releases,
-            which also ignore this field when they read one.
+        deployments: The modules that were deployed, see `admin.backups.redeploy`. None in the backups of
+            earlier releases, which also ignore this field when they read one.
     """
 
     format: int = 1

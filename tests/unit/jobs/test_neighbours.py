@@ -22,7 +22,7 @@ PAUSED = QueueKeys("home").paused
 
 
 class Queues:
-    """Two job runners in three queues. Both serve "home", one serves "urgent", and they are guests elsewhere."""
+    """Two job runners in three queues. Both serve "home", one serves "urgent", and they are adopters elsewhere."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -33,11 +33,11 @@ class Queues:
         self.runs: list[tuple[Scheduler, str]] = []
         for started, (name, served) in enumerate({"a": QUEUES[:1], "b": QUEUES[:2]}.items()):
             for queue in QUEUES:
-                self.join(name, started, queue, is_guest=queue not in served)
+                self.join(name, started, queue, is_adopter=queue not in served)
             self.boards[name].all_have_joined()
 
-    def join(self, name: str, started: int, queue: str, is_guest: bool) -> None:
-        functions, adopts = ({}, frozenset("f")) if is_guest else ({"f": ("home", 0)}, frozenset())
+    def join(self, name: str, started: int, queue: str, is_adopter: bool) -> None:
+        functions, adopts = ({}, frozenset("f")) if is_adopter else ({"f": ("home", 0)}, frozenset())
         identity = RunnerRecord(FORMAT, started, 0, "", (), functions, present=False, adopts=adopts)
         deployed = {"f": Deployed.of(SPEC, queue)}
         self.unseen[Scheduler(queue, name, identity, deployed, workers=4, operations_max=20, attempts_max=3)] = []

@@ -1,4 +1,4 @@
-"""The commands `bench kv`, `tasks` and `streams`, and their options. `bench_run` carries them out."""
+"""The commands `bench kv`, `tasks` and `streams`, and their options. `run` carries them out."""
 
 from __future__ import annotations
 

@@ -101,11 +101,11 @@ def live_runners(keys: QueueKeys, directory: str) -> Steps[dict[str, RunnerRecor
     return {runner_id: record for _, runner_id, record in sorted(runners)}
 
 
-def _deployed(runners: Runners, with_guests: bool = True) -> set[str]:
+def _deployed(runners: Runners, with_adopters: bool = True) -> set[str]:
     """Return the names of the functions that these job runners have, without counting those that are draining."""
     functions: set[str] = set()
     for record in runners.values():
-        if not record.draining and (with_guests or not record.adopts):
+        if not record.draining and (with_adopters or not record.adopts):
             functions.update(record.functions, record.adopts)
     return functions
 
@@ -139,7 +139,7 @@ def waiting_for(
     """Return a sentence that says why a job waits. `start`: the result of `start_of` for its function."""
     if record.state != "waiting":
         return ""
-    deployed = _deployed(runners, with_guests=record.adoptable)
+    deployed = _deployed(runners, with_adopters=record.adoptable)
     wait = record.wait
     if start is not None and record.function not in deployed:
         return start.reason()
@@ -253,7 +253,7 @@ def _queue_info(keys: QueueKeys, directory: str, starts: ModuleStarts) -> Steps[
     runners = yield from live_runners(keys, directory)
     stored = yield from stored_summary(keys)
     deployed = _deployed(runners)
-    adopted = deployed - _deployed(runners, with_guests=False)
+    adopted = deployed - _deployed(runners, with_adopters=False)
     counted = None
     if not deployed or _count_jobs(stored) <= EXACT_MAX:
         counted = yield from _count_records(keys)

@@ -199,7 +199,7 @@ class Backlog:
     Args:
         skip_delays: treat every delay, back-off and sleep as over. Timeouts of waits for a signal still apply.
         expires: function -> its `expires`.
-        is_guest: only adoptable jobs become ready.
+        is_adopter: only adoptable jobs become ready.
 
     Attributes:
         active: the jobs that have a job runner, by id.
@@ -219,7 +219,7 @@ class Backlog:
     """
 
     def __init__(
-        self, skip_delays: bool = False, expires: Mapping[str, int] | None = None, is_guest: bool = False
+        self, skip_delays: bool = False, expires: Mapping[str, int] | None = None, is_adopter: bool = False
     ) -> None:
         self.jobs: dict[str, Entry] = {}
         self.active: dict[str, Entry] = {}
@@ -240,7 +240,7 @@ class Backlog:
         self.follows_arrival = False
         self._countdowns: list[Countdown] = []  # a heap
         self._last_place = self._last_moved_place = 0
-        self._is_guest = is_guest
+        self._is_adopter = is_adopter
         self._unadopted: Counter[str] = Counter()
         self._skip_delays = skip_delays
         self._expires = expires or {}
@@ -529,7 +529,7 @@ class Backlog:
         record = entry.record
         if entry.delayed or record.runner or record.state != "waiting":
             return False
-        is_withheld = record.function in self.withheld if record.adoptable else self._is_guest
+        is_withheld = record.function in self.withheld if record.adoptable else self._is_adopter
         if is_withheld or (record.routing is not None and self.is_for_others(record)):
             return False
         if not record.key:

@@ -280,7 +280,7 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
         hidden: those of its functions that have `hide_arguments`.
         level: see LEVEL.
         limited: those of its functions that have `concurrency`.
-        adopts: the functions that it may run as a guest in this queue; see `adoption`. A guest has no `functions`.
+        adopts: the functions that it may adopt in this queue; see `adoption`. An adopter has no `functions`.
         paced: those of its functions that have a `rate`.
         site: names its host's cluster if the store is elsewhere; see `presence.site_of`. Empty on Dask and Ray.
         version: a hash of its code, if it has a `site`; see `versions`.
@@ -328,11 +328,11 @@ def owners(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
 
     The oldest job runner of the module that defines a function runs it. If all only import the function, the newest
     one does. Either way, a deploy never leaves a function to an older copy in the job runner of another module.
-    A guest runs only the functions that no other job runner has.
+    An adopter runs only the functions that no other job runner has.
     """
-    guests = {runner_id: record for runner_id, record in runners.items() if record.adopts}
+    adopters = {runner_id: record for runner_id, record in runners.items() if record.adopts}
     hosts = {runner_id: record for runner_id, record in runners.items() if not record.adopts}
-    return _owners_among(guests) | _owners_among(hosts)
+    return _owners_among(adopters) | _owners_among(hosts)
 
 
 def _owners_among(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
@@ -352,7 +352,7 @@ def claimants(runners: Mapping[str, RunnerRecord]) -> dict[str, list[str]]:
     """Return the ids of the job runners that claim each function's jobs.
 
     Those are its owner, and the job runners that would own it on the other sites. The owner stays alone if it limits
-    the function. It is not joined by one that has a limit, or a lesser right as a guest or an importer.
+    the function. It is not joined by one that has a limit, or a lesser right as an adopter or an importer.
     """
     found = {function: [owner] for function, owner in owners(runners).items()}
     for function, runner_ids in owners_by_site(runners).items():

@@ -2,11 +2,11 @@
 
 A job whose queue was not chosen may lie in the wrong one: it was enqueued by name before the first deploy, or a deploy
 has changed its function's queue since. A job runner *adopts* such a job where it is, so its handles, data, parent and
-children need no change. For that it joins the queue as a *guest*, which claims no other jobs.
+children need no change. For that it joins the queue as an *adopter*, which claims no other jobs.
 
 Two modules may give one function different queues, such as one for each tenant. Neither adopts the other's jobs.
 
-A job runner is also a guest wherever another one runs a function whose `concurrency` it must keep; see `neighbours`.
+A job runner is also an adopter wherever another one runs a function whose `concurrency` it must keep; see `neighbours`.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Search:
         self._findings.clear()
 
     def queues_to_visit(self, now: float) -> Steps[dict[str, frozenset[str]]]:
-        """Return the queues to be a guest in, each with the functions to adopt. `now` is a monotonic time."""
+        """Return the queues to be an adopter in, each with the functions to adopt. `now` is a monotonic time."""
         wanted = {}
         for queue in (yield from queue_names()):
             if queue in self._served:
@@ -70,7 +70,7 @@ class Search:
                 wanted[queue] = yield from self._adoptable_functions(queue)
             elif stranded := (yield from self._stranded_functions(keys, runners, now)):
                 adoptable = yield from self._adoptable_functions(queue)
-                if stranded & (adoptable | self._limited):  # another guest claims only while this one watches
+                if stranded & (adoptable | self._limited):  # another adopter claims only while this one watches
                     wanted[queue] = adoptable
         return wanted
 

@@ -1,4 +1,4 @@
-"""The thread of a job runner that stores its `declarations`, drains the `outbox`, and keeps guests for `adoption`."""
+"""The thread of a job runner that stores its `declarations`, drains the `outbox`, and keeps adopters for `adoption`."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class Discovery:
     Args:
         specs, modules, served, directory: as for a `Search`.
         own, parameters: as for `declarations.store`.
-        start_guest: starts a loop in a queue, which adopts the given functions.
+        start_adopter: starts a loop in a queue, which adopts the given functions.
 
     Attributes:
-        guests: the loops that it has started, by queue. The dictionary is replaced, and never changed.
+        adopters: the loops that it has started, by queue. The dictionary is replaced, and never changed.
         has_begun: it has tried to store the declarations.
     """
 
@@ -48,19 +48,19 @@ class Discovery:
         served: Collection[str],
         directory: str,
         board: Board,
-        start_guest: Callable[[str, frozenset[str]], QueueLoop],
+        start_adopter: Callable[[str, frozenset[str]], QueueLoop],
     ) -> None:
-        self.guests: dict[str, QueueLoop] = {}
+        self.adopters: dict[str, QueueLoop] = {}
         self.has_begun = self.is_stopped = False
         self._kv = kv
         self._undeclared = [spec for name, spec in specs.items() if not name.startswith(HOOK_PREFIX)]
-        self._adopted: dict[str, frozenset[str]] = {}  # the functions of each queue's latest guest
+        self._adopted: dict[str, frozenset[str]] = {}  # the functions of each queue's latest adopter
         self._modules = modules
         self._own = own
         self._parameters = parameters
         self._search = Search(specs, modules, served, directory)
         self._board = board
-        self._start_guest = start_guest
+        self._start_adopter = start_adopter
         self._requests: queue.SimpleQueue[threading.Event | None] = timed_queue()
 
     def search_now(self) -> threading.Event:
@@ -70,7 +70,7 @@ class Discovery:
         return done
 
     def stop(self) -> None:
-        """Start no more guests. Safe in a signal handler."""
+        """Start no more adopters. Safe in a signal handler."""
         self.is_stopped = True
         self._requests.put(None)
 
@@ -120,14 +120,14 @@ class Discovery:
         self.has_begun = True
 
     def _visit(self, wanted: Mapping[str, frozenset[str]]) -> None:
-        """Start a guest in each of these queues that has none, and drain the guests that are no longer as wanted."""
-        self.guests = {name: loop for name, loop in self.guests.items() if not loop.has_ended}
-        for name in sorted(wanted.keys() - self.guests.keys()):
+        """Start an adopter in each of these queues that has none, and drain those that are no longer as wanted."""
+        self.adopters = {name: loop for name, loop in self.adopters.items() if not loop.has_ended}
+        for name in sorted(wanted.keys() - self.adopters.keys()):
             if not self.is_stopped:
                 self._adopted[name] = wanted[name]
-                self.guests = self.guests | {name: self._start_guest(name, wanted[name])}
-        for name, loop in self.guests.items():
+                self.adopters = self.adopters | {name: self._start_adopter(name, wanted[name])}
+        for name, loop in self.adopters.items():
             is_outdated = wanted.get(name) != self._adopted[name]
-            if is_outdated or self.is_stopped:  # a guest may have started just after the others were drained
+            if is_outdated or self.is_stopped:  # an adopter may have started just after the others were drained
                 loop.drain()
         self._board.all_have_joined()

@@ -180,14 +180,14 @@ class JobRunner:
             self._version = code.version()
         provided = {name: (module, name) for name, module in code.hooks.items()}
         self._launchers = Launchers(client, self.id, {**code.functions, **provided}, directory, fork)
-        self._queue_launchers: dict[str, dict[str, Launcher]] = {}  # a guest that returns reuses them
+        self._queue_launchers: dict[str, dict[str, Launcher]] = {}  # an adopter that returns reuses them
         self._board = Board()
         self._served = [self._new_loop(code, skip_delays, name) for name in self.queues]
         specs = {name: required_spec(function) for name, function in code.functions.items()}
-        start_guest = partial(self._start_guest, code, skip_delays)
+        start_adopter = partial(self._start_adopter, code, skip_delays)
         names = {name: parameter_names(function) for name, function in code.functions.items()}
         self._discovery = Discovery(
-            client.kv, specs, code.modules, code.own, names, self.queues, directory, self._board, start_guest
+            client.kv, specs, code.modules, code.own, names, self.queues, directory, self._board, start_adopter
         )
         if self._presence is not None:
             self._presence.set(runner_mark(self.id))
@@ -197,9 +197,9 @@ class JobRunner:
 
     @property
     def _loops(self) -> list[QueueLoop]:
-        return [*self._served, *self._discovery.guests.values()]
+        return [*self._served, *self._discovery.adopters.values()]
 
-    def _start_guest(self, code: Code, skip_delays: bool, name: str, adopts: frozenset[str]) -> QueueLoop:
+    def _start_adopter(self, code: Code, skip_delays: bool, name: str, adopts: frozenset[str]) -> QueueLoop:
         """Start a loop in a queue that the job runner does not serve; see `adoption`."""
         loop = self._new_loop(code, skip_delays, name, adopts)
         self._requests.put("loop began")

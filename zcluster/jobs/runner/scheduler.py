@@ -174,7 +174,7 @@ class Scheduler:
         policies = {name: one.policy for name, one in functions.items()}
         declared = {name: Declared(one.schedule, one.priority) for name, one in functions.items() if one.schedule}
         expires = {name: one.expires for name, one in policies.items() if one.expires}
-        self.backlog = Backlog(skip_delays, expires, is_guest=bool(identity.adopts))
+        self.backlog = Backlog(skip_delays, expires, is_adopter=bool(identity.adopts))
         self.workload = Workload(runner_id, policies, self.backlog.jobs)
         self.sweeper = Sweeper(self.keys, self._values, self.backlog)
         self._timetable = Timetable(self.keys, policies, declared, self._values, self.backlog)

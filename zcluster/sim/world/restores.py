@@ -1,7 +1,7 @@
 """Backups of a simulated cluster, and the restores and recoveries that replace it.
 
-    back up    while it serves, by the steps of `admin.backups.backup`: a barrier, asked of a node that believes it leads -> a
-               checkpoint, asked of any node that is up -> its file, copied to a disk of its own
+    back up    while it serves, by the steps of `admin.backups`: a barrier, asked of a node that believes it leads ->
+               a checkpoint, asked of any node that is up -> its file, copied to a disk of its own
     restore    a backup, taken at any time -> any number of nodes, either engine
     recover    the majority is lost for good: the data of one node that is left -> a cluster of that node alone
 
