@@ -23,3 +23,10 @@ def load_script(name: str) -> ModuleType:
         patch.syspath_prepend(ROOT / "bin")
         loader.exec_module(module)
     return module
+
+
+def import_from_bin(name: str) -> ModuleType:
+    """A module of a package in bin/."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(ROOT / "bin")
+        return importlib.import_module(name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 import tomllib
 from pathlib import Path
@@ -11,7 +12,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from benchmarks import report
-from tests.bin_scripts import load_script
+from tests.bin_scripts import import_from_bin, load_script
 
 ROOT = Path(__file__).parents[2]
 
@@ -48,18 +49,25 @@ def test_site_and_contents_have_the_same_order() -> None:
     assert linked("docs/README.md", "# Contents") == book
 
 
-def test_map_of_the_wings_is_current(docs: ModuleType) -> None:
-    page = docs.ARCHITECTURE.read_text()
-    assert "| **store** | " in page
-    assert docs.with_wing_table(page) == page, "run: bin/docs tables"
-    assert docs.with_wing_table(page.replace("| **store** | ", "| ")) == page
+def test_generated_tables_are_current() -> None:
+    assert list(import_from_bin("tables").stale_pages()) == [], "run: bin/docs tables"
 
 
-def test_every_package_and_loose_module_is_on_the_map_once(docs: ModuleType) -> None:
+def test_edited_table_is_stale_and_is_written_again(tmp_path: Path) -> None:
+    tables = import_from_bin("tables")
+    for page, _ in tables.all_tables():
+        (tmp_path / page).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / page, tmp_path / page)
+    right = (ROOT / "zcluster/README.md").read_text()
+    (tmp_path / "zcluster/README.md").write_text(right.replace("| Raft |", "| Zab |"))
+    assert tables.stale_pages(tmp_path) == {"zcluster/README.md": right}
+
+
+def test_every_package_and_loose_module_is_on_the_map_once() -> None:
     package = ROOT / "zcluster"
     names = [path.parent.name for path in package.glob("*/__init__.py")]
     names += [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
-    wings = docs.wings()
+    wings = import_from_bin("tables.layout").wings()
     assert sorted(name for wing in wings for name in wing.core + wing.others) == sorted(names)
     core = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["architecture"]["core"]
     assert sorted(name for wing in wings for name in wing.core) == sorted(core)

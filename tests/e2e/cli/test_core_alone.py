@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import zcluster
-from tests.bin_scripts import load_script
+from tests.bin_scripts import import_from_bin
 from tests.e2e.cli.commands import z
 from tests.e2e.conftest import living
 
@@ -29,7 +29,7 @@ sys.addaudithook(record)
 def copy_core(copy: Path) -> None:
     """Copy the package, and delete all that the map of the architecture lists outside the core."""
     shutil.copytree(PACKAGE, copy)
-    for wing in load_script("docs").wings():
+    for wing in import_from_bin("tables.layout").wings():
         for name in wing.others:
             if (copy / name).is_dir():
                 shutil.rmtree(copy / name)
