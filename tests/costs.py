@@ -1,7 +1,17 @@
 """A pytest plugin that watches what tests cost: unit tests start no process, and a run ends with its dearest tests.
 
 A test's cost is the processor time of pytest's process and all its descendants, from set-up to teardown. So a shared
-fixture counts for the first test that uses it.
+fixture counts for the first test that uses it. Plain `bin/test` leaves the unit tests out of the list.
+
+Processor time limits the suite, and most of it goes into starting processes. A new test above 5 s says in its docstring
+why it cannot be simulated. To keep a test cheap:
+
+* Start the smallest cluster that shows the behaviour (`nodes=1`, `workers=0`), and share it among the tests of a module
+  that break nothing.
+* Wait for a state with `tests.polling`, and pace background load with `tests.depth.PACE_S`. A loop without a pause
+  takes a whole processor.
+* Call commands through `tests.e2e.cli.commands.z`, which runs most of them in the test's process.
+* Take the count of a loop over seeds from `tests.depth.deep`, so that only a deep run is long.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Waiting for a state that no event announces."""
+"""Waiting for a state that no event announces.
+
+Most races have one form: the test waits for one event, and asserts another. Logs, events and the status are written by
+other threads and processes, so assert them with `eventually`:
+
+    future.result()
+    for attempt in eventually():
+        with attempt:
+            assert caplog.messages == ["the router was replaced"]
+"""
 
 from __future__ import annotations
 

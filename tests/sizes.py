@@ -8,6 +8,15 @@ A test has the size of its own marker, else that of its module's, else that of i
     @pytest.mark.deep                           only in a deep run; another test must cover the same promise
     @pytest.mark.deep(keep=["flipped-raft"])    all cases but these
 
+Without a marker, a test is small in tests/unit, medium in tests/sim and tests/crash, and large elsewhere. Beyond that:
+
+* About ten tests with real clusters are small. A module with small tests may import only the packages of the `test`
+  extra; give any other unit module `pytestmark = pytest.mark.medium`.
+* A unit test is medium if it takes over 0.05 s. One that guards consensus, storage, the node or tasks may take 0.2 s.
+* A new feature gets one cheap end-to-end test, marked `medium(guide="its-page.md")`. The chosen tests of each adapter,
+  those that mutants name, and the manual's programs are medium too.
+* A scenario runs on real processes once, and its further variants are deep.
+
 `--size=medium` keeps the tests up to that size. Without the option, only the deep ones are left out, unless they
 are named by their full ids. `pytest -m deep` runs those alone.
 """

@@ -8,7 +8,15 @@
     bin/released-programs --only tasks --keep      one part; keep its directory, in which the printed command repeats it
 
 tests/released/suites.toml names the parts that come from the release. The programs in tests/released/probes are further
-parts: they run on both codes. tests/released/corrected.toml lists the results that may differ.
+parts: they run on both codes. tests/released/corrected.toml lists the results that may differ, because the
+release's were wrong. If users must act on one, add a step to docs/upgrading.md.
+
+A program of the release must give the result of the release's own tests and oracles. A probe must print the same on
+both codes, except in a case that failed on the release.
+
+Add a table to suites.toml for a new generator. Add a probe for behaviour that no released test pins down; it may use
+only what the earlier releases have. Fixtures and drivers that use internals come from the working tree (`FROM_THE_CODE`
+in workspace.py), so they must go on serving the previous release's generators.
 """
 
 from __future__ import annotations

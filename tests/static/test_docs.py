@@ -36,6 +36,7 @@ CLIENT_ATTRIBUTES = (
     "client.iterate",
 )
 """These belong to a `Client` object, not to the package `client`."""
+FOREIGN_DOTTED_NAMES = ("django.tasks",)
 OTHER_DOTTED_NAMES = ("json.md", "hadoop-streaming.md")
 """The dotted names on these pages are JSON fields, and Hadoop's properties."""
 
@@ -70,7 +71,8 @@ def exists(name: str) -> bool:
 @pytest.mark.parametrize("page", [page for page in PAGES if page.name not in OTHER_DOTTED_NAMES], ids=str)
 def test_modules_exist(page: Path) -> None:
     named = re.findall(rf"`((?:{'|'.join(PACKAGES)})\.[a-z_.]+)`", page.read_text())
-    modules = [name for name in named if not name.endswith(".py") and not name.startswith(CLIENT_ATTRIBUTES)]
+    others = (*CLIENT_ATTRIBUTES, *FOREIGN_DOTTED_NAMES)
+    modules = [name for name in named if not name.endswith(".py") and not name.startswith(others)]
     assert [name for name in modules if not exists(name)] == []
 
 

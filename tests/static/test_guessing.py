@@ -1,4 +1,7 @@
-"""Only the listed modules look into a program's source, bytecode, heap or frames, or use a library's private names."""
+"""Only the listed modules look into a program's source, bytecode, heap or frames, or use a library's private names.
+
+The list only shrinks. `bin/checks/guessing.py` prints each use.
+"""
 
 from __future__ import annotations
 
