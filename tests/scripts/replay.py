@@ -251,7 +251,7 @@ class World(Cluster):
         if by == "transfer":
             leader = core.leader
             if not leader:
-                raise ScriptError(f"replica {replica} follows nobody who could tell it to stand")
+                raise ScriptError(f"replica {replica} follows nobody who could tell it to campaign")
             wire = Wire(leader, core.leader_incarnation, found.id, api.TimeoutNow(core.term))
             self._input(found, lambda: core.step(leader, wire.incarnation, wire.message, self.now))
             return

@@ -95,7 +95,7 @@ class EternalLease(Raft):
 class Disloyal(Raft):
     """Votes for others while a leader may hold a lease."""
 
-    def _is_loyal(self) -> bool:
+    def _has_live_leader(self) -> bool:
         return False
 
 

@@ -201,15 +201,15 @@ class Core(ABC):
     def persisted(self, seq: int, now: Nanoseconds) -> None: ...
 
     @abstractmethod
-    def _may_stand(self) -> bool:
+    def _may_campaign(self) -> bool:
         """Whether this replica may become the leader."""
 
     @abstractmethod
-    def _ask_for_support(self) -> None:
+    def _start_pre_vote(self) -> None:
         """The election deadline has passed, and no leader is known to live: ask whether a majority would follow."""
 
     @abstractmethod
-    def _stand_at_once(self) -> None:
+    def _campaign_for_transfer(self) -> None:
         """Start an election without a pre-vote: the leader hands over."""
 
     @abstractmethod
@@ -390,11 +390,11 @@ class Core(ABC):
             return  # each request of a candidate repeats the certificate, and must not end the wait for that candidate
         if self.leader == replica and self.leader_incarnation <= incarnation:
             self.leader = NO_REPLICA
-        loyal_to = self.stickiness
-        led = loyal_to.leader == replica and loyal_to.term == self.term and loyal_to.certificate() is not None
+        stickiness = self.stickiness
+        led = stickiness.leader == replica and stickiness.term == self.term and stickiness.certificate() is not None
         # The same applies if the candidate that this replica voted for dies: its election cannot finish.
         chosen = self.voted_for == replica and self.peers.is_gone(replica)
-        if self.leader == NO_REPLICA and (led or chosen) and self.role != CANDIDATE and self._may_stand():
+        if self.leader == NO_REPLICA and (led or chosen) and self.role != CANDIDATE and self._may_campaign():
             self.election_timer.hurried = True
             self.election_at = min(self.election_at, self.now + self._by_rank())
 
@@ -534,7 +534,7 @@ class Core(ABC):
         """Return whether the term or the vote has yet to reach the disk."""
         return self.unstable.hard_state != self.unstable.durable_hard_state
 
-    def _is_loyal(self) -> bool:
+    def _has_live_leader(self) -> bool:
         """Return whether a leader is believed to be alive, so that no other gets a vote (thesis §6.4.1, §9.6)."""
         return self.is_leader or self.stickiness.binds(self.now)
 
@@ -551,7 +551,7 @@ class Core(ABC):
 
     def _campaign(self) -> None:
         """The election deadline has passed."""
-        if not self._may_stand() or self.repair:
+        if not self._may_campaign() or self.repair:
             self.election_at = NEVER
         elif self.stickiness.binds(self.now):
             self.election_at = self.stickiness.until + self._by_rank()
@@ -562,7 +562,7 @@ class Core(ABC):
             elif self._is_writing_vote():
                 self.election_at = self.now + self.election_timer.retry(pre_vote=False)
             else:
-                self._ask_for_support()
+                self._start_pre_vote()
 
     def _request_votes(self, request: AnyMessage) -> None:
         """Ask all voters, as a new candidate. The requests leave once the term is on disk."""
@@ -575,7 +575,7 @@ class Core(ABC):
         self.election_at = self.now + self.election_timer.retry(pre_vote=False)
         self._broadcast(self._outbox.after_persist, request)
 
-    def _give_way(self, better: ReplicaId) -> None:
+    def _yield_to_candidate(self, better: ReplicaId) -> None:
         """Let a better candidate go first: two that campaign together would split the votes."""
         is_rival = self.role == PRE_CANDIDATE or (self.role == FOLLOWER and self.election_timer.hurried)
         if is_rival and self.election_timer.yields_to(better):
@@ -585,7 +585,7 @@ class Core(ABC):
 
     def _settle_election_deadline(self) -> None:
         """Start the election timer unless it is running, or stop it if this replica may not campaign."""
-        if not self._may_stand():
+        if not self._may_campaign():
             self.election_at = NEVER
         elif self.election_at == NEVER:
             self.election_at = self.now + self.election_timer.timeout()
@@ -600,7 +600,7 @@ class Core(ABC):
             self.leadership.sync_members(self.peers, self.now)
             self._take_confirmed(self.leadership)
             self._maybe_commit(self.leadership)
-        elif not self._may_stand() and self.role != FOLLOWER:
+        elif not self._may_campaign() and self.role != FOLLOWER:
             self._become_follower(self.term)
         else:
             self._settle_election_deadline()
@@ -620,7 +620,7 @@ class Core(ABC):
         elif self.leader != sender or self.leader_incarnation != incarnation:
             return False  # two leaders in one term: impossible
         self.stickiness.heard(sender, incarnation, term, self.now + self.settings.election_timeout)
-        if self._may_stand():
+        if self._may_campaign():
             self.election_at = self.now + self.election_timer.timeout()
         return True
 
@@ -646,8 +646,8 @@ class Core(ABC):
 
     def _handle_timeout_now(self, sender: ReplicaId, message: TimeoutNow) -> None:
         """Valid only from the leader of this term, which has ended its lease."""
-        if message.term == self.term and sender == self.leader and self._may_stand() and not self.repair:
-            self._stand_at_once()
+        if message.term == self.term and sender == self.leader and self._may_campaign() and not self.repair:
+            self._campaign_for_transfer()
 
     # -- leading -------------------------------------------------------------------------------------------------------
 
@@ -682,7 +682,7 @@ class Core(ABC):
         self._outbox.reads.extend(leadership.confirmed_reads(self.peers.same_clock))
         self.confirmed.own(leadership.rounds.confirmed)
 
-    def _retire(self, leadership: Leadership) -> None:
+    def _step_down_after_removal(self, leadership: Leadership) -> None:
         """The configuration without this replica is committed: tell the others and step down (thesis §4.2.2)."""
         self._open_round(leadership)
         successor = leadership.best_successor(self.peers, self.now)

@@ -196,7 +196,7 @@ class Paxos(Core):
         self.unstable.persisted(seq)
         phase1, proposer = self.phase1, self.leadership
         if proposer is not None:
-            self._note_sound(proposer.term, proposer.opening, self.unstable.durable_index)
+            self._maybe_clear_suspect(proposer.term, proposer.opening, self.unstable.durable_index)
             self._maybe_commit(proposer)
         elif phase1 is not None and self.unstable.durable_hard_state.term == phase1.ballot:
             phase1.votes.count(self.id, True, self._is_suspect())
@@ -222,7 +222,7 @@ class Paxos(Core):
 
     # -- roles ---------------------------------------------------------------------------------------------------------
 
-    def _may_stand(self) -> bool:
+    def _may_campaign(self) -> bool:
         """A voter may campaign, and so may a proposer whose removal is not sealed: it may be the only one to know of
         it.
         """
@@ -250,9 +250,9 @@ class Paxos(Core):
         self.votes = Votes()
         self._settle_election_deadline()
 
-    def _ask_for_support(self) -> None:
+    def _start_pre_vote(self) -> None:
         """Ask whether a quorum would promise, or begin phase 1 at once if that cannot disturb a proposer."""
-        if self._goes_first():
+        if self._may_skip_trial():
             self._prepare()
             return
         self.role = PRE_CANDIDATE
@@ -263,20 +263,20 @@ class Paxos(Core):
         self._broadcast(self._outbox.messages, request)
         self._count_trial(self.id, True, self._is_suspect())
 
-    def _goes_first(self) -> bool:
+    def _may_skip_trial(self) -> bool:
         """Whether to skip the trial: the proposer of the current ballot is provably dead, or there never was one, and
         this is the first of the survivors."""
         dead = self.stickiness.certificate() is not None and self.stickiness.term == self.term
         first = self.peers.rank(self.membership.current.voters) == 0
         return first and self.election_timer.attempts == 1 and (dead or self.term == 0)
 
-    def _stand_at_once(self) -> None:
+    def _campaign_for_transfer(self) -> None:
         """Begin phase 1 without a trial, because the proposer has sent TimeoutNow."""
         self._prepare(transfer=self.term)
 
     def _prepare(self, *, transfer: Term = 0) -> None:
         """Begin phase 1. The requests leave, and the own promise counts, once the ballot is on disk."""
-        assert self._may_stand() and not self.repair
+        assert self._may_campaign() and not self.repair
         self._set_hard_state(self._next_ballot(), self.id)
         self._match()
         self.role = CANDIDATE
@@ -352,14 +352,14 @@ class Paxos(Core):
 
     # -- the acceptor: what binds it -----------------------------------------------------------------------------------
 
-    def _is_bound(self, candidate: ReplicaId) -> bool:
+    def _has_other_live_leader(self, candidate: ReplicaId) -> bool:
         """Return whether a proposer is believed to be alive, so that no other replica gets a promise.
 
         The proposer itself may ask for a higher ballot: it has then given up the lower one, and with it its lease.
         """
         return self.is_leader or (self.stickiness.binds(self.now) and self.stickiness.leader != candidate)
 
-    def _lets_go(self, transfer: Term) -> bool:
+    def _is_released_by_transfer(self, transfer: Term) -> bool:
         """Return whether a transfer releases this replica from its promise.
 
         It does if the proposer of ballot `transfer`, which has ended its lease, is the last one that it may have
@@ -383,11 +383,11 @@ class Paxos(Core):
         """Unlike in Raft, a higher ballot in one slot says nothing about the others."""
         return self.suspect_after >= 0
 
-    def _note_sound(self, ballot: Term, opening: Index, held: Index) -> None:
+    def _maybe_clear_suspect(self, ballot: Term, opening: Index, held: Index) -> None:
         """No longer suspect once everything that phase 1 of a later ballot recovered is here."""
         if 0 <= self.suspect_after < ballot and 0 < opening <= held:
             self.suspect_after = -1
-            self.unstable.sound()
+            self.unstable.suspect_cleared()
 
     def _refuse(self, sender: ReplicaId) -> None:
         """Tell the proposer of an older ballot which ballot this replica has promised."""
@@ -398,31 +398,31 @@ class Paxos(Core):
     def _handle_trial_prepare(self, sender: ReplicaId, message: TrialPrepare) -> None:
         """Tell a candidate whether it would get a promise, without making one.
 
-        If it lacks chosen values, this may also send it a checkpoint; see `_leaves_behind`.
+        If it lacks chosen values, this may also send it a checkpoint; see `_is_too_far_behind`.
         """
         removed = bool(self._removed_before(sender, message.commit_index + 1))
         granted = (
             # A higher number, not only a higher id: a proposer that was promised this number gets time for phase 1.
             ballot_number(message.term) > ballot_number(self.term)
             and not self.repair
-            and not self._is_bound(sender)
+            and not self._has_other_live_leader(sender)
             and not self._is_writing_vote()
             and not removed
-            and not self._leaves_behind(sender, message.commit_index + 1)
+            and not self._is_too_far_behind(sender, message.commit_index + 1)
         )
         mine = (self.commit_index, self.log.highest, -self.id)
         if granted and (message.commit_index, message.last_index, -sender) > mine:
-            self._give_way(sender)
+            self._yield_to_candidate(sender)
         suspect = granted and self._is_suspect()
         self._outbox.messages.append((sender, TrialPromise(message.term, granted, self.term, suspect, removed)))
 
-    def _leaves_behind(self, candidate: ReplicaId, first: Index) -> bool:
+    def _is_too_far_behind(self, candidate: ReplicaId, first: Index) -> bool:
         """Whether the candidate lacks chosen values that are not in memory here. If there is no leader to do it, this
         replica sends it a checkpoint that has them, since any replica may report a chosen value. A replica that has the
         values on disk and may lead does not; it will serve them from its log, as the proposer."""
         if first > self.log.stored_index:
             return False
-        if self.leader != NO_REPLICA or (first > self.log.base_index and self._may_stand()):
+        if self.leader != NO_REPLICA or (first > self.log.base_index and self._may_campaign()):
             return True
         if self.snapshot is None or self.snapshot.index < first:
             self.checkpoint_needed = max(self.checkpoint_needed, self.log.stored_index)
@@ -442,8 +442,8 @@ class Paxos(Core):
 
     def _handle_prepare(self, sender: ReplicaId, message: Prepare) -> None:
         """Promise a ballot and report the accepted values, or refuse (phase 1b). The reply waits for the disk."""
-        bound = self._is_bound(sender) and not self._lets_go(message.transfer)
-        behind = self._leaves_behind(sender, self._first_to_report(message))
+        bound = self._has_other_live_leader(sender) and not self._is_released_by_transfer(message.transfer)
+        behind = self._is_too_far_behind(sender, self._first_to_report(message))
         removed = self._removed_before(sender, message.first)
         refused = (
             ballot_proposer(message.term) != sender
@@ -458,7 +458,7 @@ class Paxos(Core):
             return
         if message.term > self.term:
             self._become_follower(message.term)
-            if self._may_stand():
+            if self._may_campaign():
                 self.election_at = self.now + self.election_timer.timeout()
         self._outbox.after_persist.append((sender, self._report(message)))
 
@@ -498,14 +498,14 @@ class Paxos(Core):
             self._accept(entries)
         self._match(self.matched_index)
         self._commit_through(min(message.commit_index, self.matched_index))
-        self._note_sound(message.term, message.opening, self.matched_index)
+        self._maybe_clear_suspect(message.term, message.opening, self.matched_index)
         self._acknowledge(sender, first, first + len(message.entries) - 1)
 
     def _handle_heartbeat(self, sender: ReplicaId, message: Heartbeat) -> None:
         """Also end a suspicion: an acceptor that has caught up by a checkpoint may get no Accept for a long time."""
         super()._handle_heartbeat(sender, message)
         if message.term == self.term and sender == self.leader:
-            self._note_sound(message.term, message.quorum_commit, self.matched_index)
+            self._maybe_clear_suspect(message.term, message.quorum_commit, self.matched_index)
 
     def _accept(self, entries: tuple[Entry, ...] | list[Entry]) -> None:
         self.log.accept(entries)
@@ -621,7 +621,7 @@ class Paxos(Core):
         self.heard_of = max(self.heard_of, message.term)
         if message.term > self.term and (self.is_leader or self.phase1 is not None):
             self._become_follower(self.term)
-            if self._may_stand():
+            if self._may_campaign():
                 self.election_timer.attempts += 1
                 self.election_at = self.now + self.election_timer.retry(pre_vote=True)
 
@@ -655,9 +655,9 @@ class Paxos(Core):
                 if proposer.opening:
                     self._append(proposer, KIND_NOOP, b"")
                 else:
-                    self._prepare_behind()
-            elif self.commit_index >= proposer.term_start and not self._may_stand():
-                self._retire(proposer)  # its removal is sealed
+                    self._prepare_after_change()
+            elif self.commit_index >= proposer.term_start and not self._may_campaign():
+                self._step_down_after_removal(proposer)  # its removal is sealed
 
     def _is_sealed(self) -> bool:
         """Return whether a slot after the last configuration change is chosen."""
@@ -667,7 +667,7 @@ class Paxos(Core):
         """A change is not handed out before it is sealed: then the replicas that it removes may be switched off."""
         return self.commit_index if self._is_sealed() else self.commit_index - 1
 
-    def _prepare_behind(self) -> None:
+    def _prepare_after_change(self) -> None:
         """The change that phase 1 found is chosen: repeat phase 1 behind it, with the acceptors of the new
         configuration. The ballot stays the same, and is on disk."""
         self.phase1 = phase1 = Phase1(self.term, self.commit_index + 1, self.log, self.now)

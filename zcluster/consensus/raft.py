@@ -10,8 +10,8 @@
 The code that Raft shares with Paxos is in `core`, and a leader's state is in `leader`. The package's docstring explains
 how to drive a core. `Core.step` calls the `_handle_*` methods through `Raft.handlers`, at the end of this file.
 
-A replica is *loyal* while it has promised a leader not to vote for another. It is *suspect* if a power cut may have
-cost it acknowledged entries; see `election`.
+A replica that hears from a leader promises not to vote for another (leader stickiness). A replica is *suspect* if a
+power cut may have cost it acknowledged entries. `election` explains both.
 
 Does not live here: clocks, disks, sockets, encoding (but for configuration entries).
 Threads: none; the caller owns the object.
@@ -132,7 +132,7 @@ class Raft(Core):
         elif self.election is not None and not self._is_writing_vote():
             self._count_vote(self.election, self.id, True, self._is_suspect())
 
-    def _may_stand(self) -> bool:
+    def _may_campaign(self) -> bool:
         """Return whether this replica may campaign.
 
         A voter may. So may a replica whose removal is not committed, because its log may be the only one that can win
@@ -157,7 +157,7 @@ class Raft(Core):
         self.election = None
         self._settle_election_deadline()
 
-    def _ask_for_support(self) -> None:
+    def _start_pre_vote(self) -> None:
         """Ask for pre-votes (thesis §9.6)."""
         self.role = PRE_CANDIDATE
         self.leader = NO_REPLICA
@@ -168,13 +168,13 @@ class Raft(Core):
         self._broadcast(self._outbox.messages, request)
         self._count_pre_vote(self.id, True, self._is_suspect())
 
-    def _stand_at_once(self) -> None:
+    def _campaign_for_transfer(self) -> None:
         """Campaign without a pre-vote, because the leader has sent TimeoutNow."""
         self._become_candidate(transfer=True)
 
     def _become_candidate(self, *, transfer: bool = False) -> None:
         """Start an election. The requests leave, and the own vote counts, once term and vote are on disk."""
-        assert self._may_stand() and not self.repair
+        assert self._may_campaign() and not self.repair
         self._set_hard_state(self.term + 1, self.id)
         self.role = CANDIDATE
         self.leader = NO_REPLICA
@@ -236,13 +236,13 @@ class Raft(Core):
         granted = (
             message.term > self.term
             and not self.repair
-            and not self._is_loyal()
+            and not self._has_live_leader()
             and not self._is_writing_vote()
             and self._is_up_to_date(message)
         )
         mine = (self.log.last_term, self.log.last_index, -self.id)
         if granted and (message.last_term, message.last_index, -sender) > mine:
-            self._give_way(sender)
+            self._yield_to_candidate(sender)
         suspect = granted and message.last_term <= self.suspect_after
         reply_term = message.term if granted else self.term
         self._outbox.messages.append((sender, PreVoteReply(reply_term, granted, suspect)))
@@ -256,14 +256,14 @@ class Raft(Core):
     def _handle_vote_request(self, sender: ReplicaId, message: VoteRequest) -> None:
         """Grant at most one vote in a term (§5.2). The reply waits until the vote is on disk."""
         # A transfer overrides the promise: that leader has ended its own lease, and older leases ended before.
-        loyal = self._is_loyal() and not message.transfer
+        supports_leader = self._has_live_leader() and not message.transfer
         if message.term > self.term:
-            if loyal:
+            if supports_leader:
                 return  # the term is not adopted either: that would depose the leader
             self._become_follower(message.term)
         granted = (
             message.term == self.term
-            and (self.voted_for == sender or (self.voted_for == NO_REPLICA and not loyal))
+            and (self.voted_for == sender or (self.voted_for == NO_REPLICA and not supports_leader))
             and self.leader == NO_REPLICA
             and not self.repair
             and self._is_up_to_date(message)
@@ -273,7 +273,7 @@ class Raft(Core):
                 self._set_hard_state(self.term, sender)
             self.role = FOLLOWER
             self.votes = Votes()
-            if self._may_stand():
+            if self._may_campaign():
                 self.election_at = self.now + self.election_timer.timeout()
         suspect = granted and message.last_term <= self.suspect_after
         self._outbox.after_persist.append((sender, VoteReply(self.term, granted, suspect)))
@@ -383,8 +383,8 @@ class Raft(Core):
             return
         self.commit_index = index
         leadership.committed(self.now)
-        if self.membership.current.index <= index and not self._may_stand():
-            self._retire(leadership)
+        if self.membership.current.index <= index and not self._may_campaign():
+            self._step_down_after_removal(leadership)
 
 
 Raft.handlers = {

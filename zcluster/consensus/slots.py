@@ -156,7 +156,7 @@ class UnstableSlots(UnstableLog):
         """Note with the next batch that everything written by then is chosen up to `index`."""
         self._chosen = index
 
-    def sound(self) -> None:
+    def suspect_cleared(self) -> None:
         """Record with the next write that this replica is no longer suspected of having lost values in a power cut."""
         self._sound = True
 

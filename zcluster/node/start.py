@@ -98,7 +98,7 @@ def open_node_store(
 
     `create` is set for the nodes of a new cluster until all have been seen up, and likewise for a node that joins
     later. A process that died in between finds its store already created. A joining node starts with an empty
-    configuration, so it cannot stand for election and waits for the leader.
+    configuration, so it cannot campaign and waits for the leader.
     """
     directory = spec.data_directory(node)
     joins = spec.node(node).phase == FRESH

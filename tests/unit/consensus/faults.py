@@ -1,7 +1,7 @@
 """Seeded random faults on a small cluster of either engine; the oracle checks every turn.
 
 Two kinds of runs. *Steady*: time passes in election timeouts, leases and bounded reads are asked for. *Churn*: replicas
-stand whenever they like, promises or not (so no leases), milliseconds apart: divergent logs and elections by the dozen.
+campaign whenever they like, promises or not (so no leases), milliseconds apart: divergent logs and elections by the dozen.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Faults:
             *([self.change, self.change, self.switch_off] if seed % 2 else [self.damage] * 2),
         ]
         steady = [self.pause, *[self.resume] * 3, self.stall, self.transfer, *[self.swap] * 2, self.late_certificate]
-        churn = [*[self.stand] * 5, *[self.stall] * 2, *[self.change] * 3 * (seed % 2)]
+        churn = [*[self.campaign] * 5, *[self.stall] * 2, *[self.change] * 3 * (seed % 2)]
         self.verbs = common + (churn if self.churn else steady)
         self.steps = 250 if self.churn else 80
         self.spans = (1, 5, 20) if self.churn else (1, 10, 100, 700)
@@ -83,7 +83,7 @@ class Faults:
             self.rng.choice(self.verbs)()
             self.network.run(int(self.rng.choice(self.spans) * self.rng.random() * MS))
 
-    def stand(self) -> None:
+    def campaign(self) -> None:
         """An election timeout has passed, somewhere; the others let go of their leader too, or do not."""
         node = self.network.nodes[self.some()]
         for other in self.network.nodes.values():
@@ -155,7 +155,7 @@ class Faults:
         self.propose()
 
     def swap(self) -> None:
-        """Some followers hear nothing until they are about to stand; then it is the leader who hears nothing."""
+        """Some followers hear nothing until they are about to campaign; then it is the leader who hears nothing."""
         leader = self.network.leader()
         if not leader or len(self.network.nodes) == 1:
             return

@@ -164,7 +164,7 @@ class Solo(ABC):
     def others(self) -> list[int]:
         return [voter for voter in self.core.membership.current.voters if voter != self.core.id]
 
-    def stand(self) -> None:
+    def campaign(self) -> None:
         """Its time has come, and as many others as it takes say that they would follow."""
         self.time_out()
         for other in self.others():
@@ -174,7 +174,7 @@ class Solo(ABC):
 
     def become_leader(self) -> None:
         """By the votes of as many others as it takes; the no-op is not acknowledged by anybody yet."""
-        self.stand()
+        self.campaign()
         for other in self.others():
             if self.core.role == "candidate":
                 self.vote(other)
@@ -373,7 +373,7 @@ class SoloPaxos(Solo):
 
     def prepare(self) -> int:
         """Phase 1 has begun; nobody has promised anything yet. Returns the ballot."""
-        self.stand()
+        self.campaign()
         return int(self.core.term)
 
     def replicate(self, leader: int, number: int, new: Sequence[Entry], *, commit: int = 0) -> None:

@@ -38,7 +38,7 @@ def test_asking_changes_no_term_and_writes_nothing(new_solo: NewSolo) -> None:
 
 def test_requests_and_own_vote_wait_for_disk(new_solo: NewSolo) -> None:
     solo = new_solo(2, auto=False)
-    solo.stand()
+    solo.campaign()
     assert solo.written_vote() == (solo.core.term, 2)
     assert not solo.said(solo.request)
     solo.vote(1)  # cannot honestly be here yet; and the own vote is not on disk
@@ -50,7 +50,7 @@ def test_requests_and_own_vote_wait_for_disk(new_solo: NewSolo) -> None:
 
 def test_new_leader_sends_heartbeat_and_no_op(new_solo: NewSolo) -> None:
     solo = new_solo(2, auto=False)
-    solo.stand()
+    solo.campaign()
     solo.persist()
     solo.take()
     solo.vote(3)
@@ -149,7 +149,7 @@ def test_leader_of_older_term_is_told_and_stands_down(new_solo: NewSolo) -> None
     leader.lead()
     leader.step(3, refusal)
     assert leader.core.role == "follower"
-    leader.stand()
+    leader.campaign()
     assert leader.core.term > solo.core.term, "its next term is a newer one"
 
 

@@ -203,7 +203,7 @@ def test_voter_stands_while_its_removal_is_not_committed(new_solo: NewSolo) -> N
     term = new_solo.term(1, 1)
     log = (*new_solo.log(1, leader=1), config_entry(2, term, (1,)))
     solo = new_solo(2, voters=(1, 2), term=term, log=log)
-    solo.stand()
+    solo.campaign()
     assert solo.core.role == "candidate"
 
 

@@ -218,13 +218,13 @@ def test_delayed_timeout_now_leads_to_no_stale_lease_read(new_network: NewNetwor
 
 
 def test_restarted_follower_keeps_lease_promise(new_network: NewNetwork) -> None:
-    """The leader holds its lease through {leader, a}; a restarts; the isolated b stands."""
+    """The leader holds its lease through {leader, a}; a restarts; the isolated b campaigns."""
     network = new_network(3, seed=4)
     leader = network.elect()
     network.run(300 * MS)
     a, b = (i for i in network.nodes if i != leader)
     network.partition([leader, a], [b])
-    network.run(450 * MS)  # b is about to stand
+    network.run(450 * MS)  # b is about to campaign
     network.crash(a)
     network.start(a)
     network.partition([leader], [a, b])

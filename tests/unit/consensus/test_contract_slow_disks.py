@@ -49,7 +49,7 @@ def test_proposer_waits_for_the_slow_acceptors_that_its_election_did_not_need():
 
 def test_vote_counts_after_the_candidate_has_timed_out(new_solo):
     solo = new_solo()
-    solo.stand()
+    solo.campaign()
     term = solo.core.term
     solo.time_out()
     assert solo.core.role == "pre_candidate"
@@ -59,7 +59,7 @@ def test_vote_counts_after_the_candidate_has_timed_out(new_solo):
 
 def test_vote_no_longer_counts_once_the_candidate_has_followed_a_leader(new_solo):
     solo = new_solo()
-    solo.stand()
+    solo.campaign()
     solo.follow(3, term=solo.term(1, 3))
     solo.time_out()
     solo.vote(2)
