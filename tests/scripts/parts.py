@@ -346,7 +346,7 @@ class Wires:
         return [self.text(wire) for wire in self.chosen(choice, first)]
 
     def do_duplicate(self, *choice: str, first: str = "") -> list[str]:
-        """duplicate [SELECTOR ..] [first=N]: it is there once more, behind everything else."""
+        """duplicate [SELECTOR ..] [first=N]: it is there once more, after everything else."""
         chosen = self.chosen(choice, first)
         self.wires += [msgspec.structs.replace(wire) for wire in chosen]
         return [f"{self.text(wire)}: twice" for wire in chosen]
@@ -358,7 +358,7 @@ class Wires:
         return [f"{self.text(wire)}: held" for wire in chosen]
 
     def do_return(self, name: str) -> list[str]:
-        """return NAME: what was held under this name is on the wires again, behind everything else."""
+        """return NAME: what was held under this name is on the wires again, after everything else."""
         if name not in self.held:
             raise ScriptError(f"nothing is held as {name!r}")
         back = self.held.pop(name)

@@ -381,7 +381,7 @@ def _blocks(text: str) -> Iterator[tuple[int, list[str], list[str]]]:
             continue
         if not line.strip():
             if commands and not in_output:
-                raise ScriptError("a block needs `----` behind its commands", position)
+                raise ScriptError("a block needs `----` after its commands", position)
             if commands or comments:
                 yield first, comments, commands
             comments, commands, in_output = [], [], False

@@ -93,7 +93,7 @@ leave no majority of voters that answer: `Busy`, for the time being. `Ready.conf
 **Snapshots.** `InstallSnapshot` in `messages` asks the node to move its newest checkpoint to that replica, at least as
 new as `meta`; then `snapshot_status`. The receiver steps the message once the file is complete and synced; a Ready
 whose write has `snapshot` tells it to restore from the file. `compacted(meta)` after each own checkpoint. The leader
-keeps the log behind a checkpoint that it sends until the receiver has caught up; the driver trims below `keeps_from`.
+keeps the log after a checkpoint that it sends until the receiver has caught up; the driver trims below `keeps_from`.
 
 **Repair.** With `Recovered.repair` a replica does not vote or campaign, and its acknowledgements do not count, until
 the leader knows that it holds all it may ever have acknowledged; then `Ready.repaired`, with `write.repair == False`.

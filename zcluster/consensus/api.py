@@ -38,7 +38,7 @@ class CoreSettings(msgspec.Struct, frozen=True, kw_only=True):
     inflight_max: int = 8  # unanswered append requests per follower
     uncommitted_bytes_max: int = 64 << 20  # not committed, or not on the leader's own disk; then `Busy`
     thrifty_delay: Nanoseconds = 0  # the delay, per follower, of entries for followers that no commit waits for
-    retained_bytes_max: int = 4 << 20  # log kept behind the newest checkpoint for slow followers
+    retained_bytes_max: int = 4 << 20  # log kept before the newest checkpoint, for slow followers
     catch_up_bytes_max: int = 512 << 20  # the same, for a follower that is sent a checkpoint and catches up from it
     memory_bytes_max: int = 8 << 20  # beyond this, committed entries that are on disk leave memory
 
@@ -50,7 +50,7 @@ class Recovered(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Configuration = Configuration()  # as of the snapshot (or the initial one)
     snapshot: SnapshotMeta | None = None
     entries: Sequence[Entry] = ()  # ascending, from anywhere <= snapshot.index + 1; contiguous but for Paxos.
-    # Any KIND_FRAMES entry may be a `StoredEntry`; in Paxos only up to `chosen`, and not behind a hole
+    # Any KIND_FRAMES entry may be a `StoredEntry`; in Paxos only up to `chosen`, and not after a hole
     repair: bool = False  # damaged: no vote, no candidacy until verified by a leader
     suspect_after: Term | None = None  # weak durability after a power cut: what was acknowledged in terms up to this
     # one may be missing; see `election.Votes`
@@ -217,7 +217,7 @@ class Accept(Message, frozen=True, array_like=True, gc=False, tag=15):
 
 class Accepted(Message, frozen=True, array_like=True, gc=False, tag=16):
     """Phase 2b, on disk: every slot up to `through` is accepted under `term`, or known to be chosen. (first, last):
-    accepted beyond a gap; 0 without. missing: the request began behind a gap."""
+    accepted beyond a gap; 0 without. missing: the request began after a gap."""
 
     through: Index
     first: Index = 0
@@ -396,7 +396,7 @@ class Consensus(Protocol):
         Returns False if the replica must stop, because it cannot read entries that it has yet to apply."""
 
     def compacted(self, meta: SnapshotMeta) -> None:
-        """A checkpoint at `meta` is complete: forget the log behind it, but for a tail for slow followers."""
+        """A checkpoint at `meta` is complete: forget the log that it covers, but for a tail for slow followers."""
 
     def snapshot_status(self, replica: ReplicaId, ok: bool, now: Nanoseconds) -> None:
         """The node finished (or gave up) sending a checkpoint to `replica`."""

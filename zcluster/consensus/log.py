@@ -73,7 +73,7 @@ class Log:
         self.base_term = base_term
         self.stored_index = self.last_index = base_index
         self.loads = Loads()
-        self._entries: list[Entry] = []  # behind stored_index; the two arrays begin behind base_index
+        self._entries: list[Entry] = []  # after stored_index; the two arrays begin after base_index
         self._terms = array("Q")
         self._ends = array("Q")  # bytes up to and including entry i, counted from an arbitrary start
         self._base_end = 0
@@ -96,7 +96,7 @@ class Log:
         if not entries or entries[-1].index < snapshot.index:
             return log
         first = entries[0].index
-        assert first <= snapshot.index + 1, "recovered entries start behind a gap after the checkpoint"
+        assert first <= snapshot.index + 1, "recovered entries start after a gap after the checkpoint"
         if first > snapshot.index:
             assert entries[0].epoch >= snapshot.epoch, "the log contradicts the checkpoint"
             log.extend(entries)
@@ -199,7 +199,7 @@ class Log:
     def first_difference(self, entries: Sequence[Entry]) -> int:
         """Position in `entries` of the first one that this log lacks or holds with another term; len when it has all.
 
-        `entries` start at most one behind the last index, and the one before them matches.
+        `entries` start at most one after the last index, and the one before them matches.
         """
         overlap = min(len(entries), self.last_index - entries[0].index + 1) if entries else 0
         # Log matching (§5.3): where the last common entry agrees, all before it do.
@@ -335,7 +335,7 @@ class UnstableLog:
         self._lower(last_kept)
 
     def installed(self, meta: SnapshotMeta, *, kept: bool) -> None:
-        """A received checkpoint replaces the log up to its index; `kept`: entries behind it stay.
+        """A received checkpoint replaces the log up to its index; `kept`: entries after it stay.
 
         Otherwise the truncation at its index makes sure that the disk keeps exactly what memory keeps.
         """

@@ -50,7 +50,7 @@ for one election timeout, unless the proposer's death is proven or it hands over
 **Membership by stop-sign.** A change is proposed when everything before it is chosen, takes effect when it is chosen
 itself, and no later slot is proposed until then. So each slot is decided by one configuration, and each change made for
 the configuration in force. A new proposer that recovers a change settles the slots up to it, under the
-configuration it knows, and does phase 1 again behind it, under the new one.
+configuration it knows, and does phase 1 again after it, under the new one.
 
 A change is *sealed* once a later slot is chosen: an accept quorum of the new configuration has accepted that,
 and written with it that the change is chosen. From then on the old configuration is not needed; only now does any
@@ -535,7 +535,7 @@ class Paxos(Core):
     # -- the learner ---------------------------------------------------------------------------------------------------
 
     def _learn_from_seals(self) -> None:
-        """Take a change for chosen if its proposer has proposed the slot behind it.
+        """Take a change for chosen if its proposer has proposed the slot after it.
 
         An acceptor that acknowledges a seal must know of the change, on disk. The message that said so may have come
         while there was a gap, which an overtaken message or a checkpoint has closed since.
@@ -640,7 +640,7 @@ class Paxos(Core):
     def _maybe_commit(self, leadership: Leadership) -> None:
         """Advance the commit index over the chosen slots, and take the next step of a membership change.
 
-        That step is to propose a waiting change, to seal a chosen one with a no-op, to repeat phase 1 behind a
+        That step is to propose a waiting change, to seal a chosen one with a no-op, to repeat phase 1 after a
         recovered one, or to step down after this replica's own removal.
         """
         proposer = self.leadership
@@ -668,7 +668,7 @@ class Paxos(Core):
         return self.commit_index if self._is_sealed() else self.commit_index - 1
 
     def _prepare_after_change(self) -> None:
-        """The change that phase 1 found is chosen: repeat phase 1 behind it, with the acceptors of the new
+        """The change that phase 1 found is chosen: repeat phase 1 after it, with the acceptors of the new
         configuration. The ballot stays the same, and is on disk."""
         self.phase1 = phase1 = Phase1(self.term, self.commit_index + 1, self.log, self.now)
         self._broadcast(self._outbox.messages, phase1.request())

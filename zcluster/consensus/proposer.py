@@ -111,7 +111,7 @@ class Proposer(Leadership):
     """Phase 2 of one ballot.
 
     opening: slot of the no-op that opens the ballot for new values; 0 while the slots of an older configuration are
-    being settled, and phase 1 goes on behind them. stop_at: nothing is proposed behind this slot until it is chosen; 0:
+    being settled, and phase 1 goes on after them. stop_at: nothing is proposed after this slot until it is chosen; 0:
     no such slot. change_waits: an encoded change to be proposed there once everything before it is chosen.
     """
 
@@ -142,7 +142,7 @@ class Proposer(Leadership):
     def chosen_index(self) -> Index:
         """The last slot before which, itself included, all are chosen.
 
-        The seal (the first slot behind a change of the configuration) does not count for an acceptor that has a gap
+        The seal (the first slot after a change of the configuration) does not count for an acceptor that has a gap
         before it: the change may be what is missing there.
         """
         index, change = self.majority_index(), self._membership.current.index
@@ -179,7 +179,7 @@ class Proposer(Leadership):
         ended = progress.note_repair(message.repair, self._repair_target())
         if message.last > last_index:
             return ended  # impossible
-        # An acceptor may know of chosen slots behind all that is proposed here.
+        # An acceptor may know of chosen slots after all that is proposed here.
         through = min(message.through, last_index)
         moved = progress.accepted(through, now)
         if message.last > progress.match_index:

@@ -297,7 +297,7 @@ class Raft(Core):
         entries = message.entries
         log = self.log
         if prev_index < self.commit_index:
-            # Committed entries agree already (and may no longer be in memory): continue behind them.
+            # Committed entries agree already (and may no longer be in memory): continue after them.
             entries = entries[self.commit_index - prev_index :]
             prev_index = self.commit_index
             prev_term = log.term(prev_index) or 0

@@ -23,7 +23,7 @@ from zcluster.consensus.log import Log, UnstableLog
 class Slots(Log):
     """The values that a Paxos acceptor has accepted, as a log that may have holes.
 
-    `scattered` holds the values behind a hole, by index. Unlike in a Raft log, terms may rise and fall.
+    `scattered` holds the values after a hole, by index. Unlike in a Raft log, terms may rise and fall.
     """
 
     __slots__ = ("scattered",)
@@ -42,7 +42,7 @@ class Slots(Log):
         slots = cls(snapshot.index, snapshot.epoch) if snapshot else cls()
         slots.scattered = {entry.index: entry for entry in entries if entry.index > slots.base_index}
         slots._absorb()
-        assert not any(isinstance(entry, StoredEntry) for entry in slots.scattered.values()), "no data behind a hole"
+        assert not any(isinstance(entry, StoredEntry) for entry in slots.scattered.values()), "no data after a hole"
         return slots
 
     @property
@@ -79,7 +79,7 @@ class Slots(Log):
         return [*self.tail(index + 1), *scattered] if index < self.last_index else scattered
 
     def run_after(self, index: Index) -> tuple[Index, Term]:
-        """The last slot of the unbroken run behind `index` that was accepted under one ballot, and that ballot."""
+        """The last slot of the unbroken run after `index` that was accepted under one ballot, and that ballot."""
         ballot = self.term(index + 1)
         if ballot is None:
             return index, 0
@@ -94,12 +94,12 @@ class Slots(Log):
             self.scattered.update((entry.index, entry) for entry in run)
             return
         assert first > self.stored_index
-        behind: tuple[Entry, ...] = ()
+        later: tuple[Entry, ...] = ()
         if first <= self.last_index:
-            behind = self.tail(last + 1) if last < self.last_index else ()
+            later = self.tail(last + 1) if last < self.last_index else ()
             self.truncate(first - 1)
         self.extend(run)
-        self.extend(behind)
+        self.extend(later)
         if self.scattered:
             for entry in run:
                 self.scattered.pop(entry.index, None)

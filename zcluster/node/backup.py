@@ -139,7 +139,7 @@ def _summary(checkpoint: CheckpointReader) -> SnapshotSummary:
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
     """`index`, `epoch`: of the last entry applied (0: nothing). `lost`: why the log was cut, if it was. `left_out`:
     entries that were read but cannot be applied, because one before them is missing (Paxos chooses out of order).
-    `unwritten`: the content of the files that the entries behind the checkpoint have created."""
+    `unwritten`: the content of the files that the entries after the checkpoint have created."""
 
     machine: ClusterMachine
     index: Index
@@ -194,7 +194,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     unwritten: dict[OwnedFile, Sequence[bytes]] = {}
     for entry in entries:
         if entry.index != applied.index + 1:
-            break  # a hole: what lies behind it may have been chosen, but what it was to be applied to is not known
+            break  # a hole: what lies after it may have been chosen, but what it was to be applied to is not known
         for created, dropped in apply_whole(applied, entry):
             unwritten.update(created)
             for file in dropped:

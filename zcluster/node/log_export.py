@@ -56,7 +56,7 @@ class LogExport:
         self._reads = 0
 
     def checkpoint_received(self) -> None:
-        """Stop trusting the files behind a received checkpoint, since they may hold entries that never committed."""
+        """Stop trusting the files after a received checkpoint, since they may hold entries that never committed."""
         self._final_from = self._core.log.first_index
 
     def keeps_from(self) -> Index:

@@ -72,7 +72,7 @@ class AddressBook:
 
 
 class DeathWatch:
-    """Turns pidfds into death certificates: watches the processes behind the peers' envelopes.
+    """Turns pidfds into death certificates: watches the processes that the peers' envelopes name.
 
     One watch a peer, of its newest incarnation. Knows of deaths until a newer incarnation shows up.
     """

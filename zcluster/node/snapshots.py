@@ -4,7 +4,7 @@
     Digests        which ones are known, and who waits for one
     SnapshotPump   does the work of both, in slices between the turns of the loop
 
-Not here: freezing the state (the machine), writing the file (`storage.checkpoint`), trimming the log behind it.
+Not here: freezing the state (the machine), writing the file (`storage.checkpoint`), trimming the log.
 """
 
 from __future__ import annotations

@@ -148,7 +148,7 @@ class CustomPromises:
                 claimed.append(execution)
                 self.floors.rise(index)
                 return
-        raise Violation("lost write", f"{call.ops}, answered {value!r}, is not in the log behind {call.floor}")
+        raise Violation("lost write", f"{call.ops}, answered {value!r}, is not in the log after {call.floor}")
 
     def _count(self, execution: tuple[Index, Any], key: bytes) -> int:
         return self.model.executed[key].count(execution)

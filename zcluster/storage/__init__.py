@@ -16,9 +16,9 @@ and never drops any silently.
     recover          a data directory: `open_store` creates or opens it, and says what it remembers
     chain            finds the segments that form the log
     replay           applies their records in order
-    salvage          keeps the intact log behind damage that a checkpoint covers
+    salvage          keeps the intact log that follows damage that a checkpoint covers
     witness          evidence outside the data directory, which shows that it is an older copy
-    backup_file      a checkpoint and its files behind a manifest, for taking away
+    backup_file      the format of a backup: a manifest, a checkpoint and its files
 
     open_store ──> Store.recovered ──> consensus, machines
         │

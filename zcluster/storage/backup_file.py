@@ -60,7 +60,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         size_bytes, blake2b: Of the checkpoint in it.
-        files, files_bytes: The number and total size of the files behind the checkpoint, such as stream segments.
+        files, files_bytes: The number and total size of the files after the checkpoint, such as stream segments.
         deployments: The modules that were deployed, see `admin.backups.redeploy`. None in the backups of
             earlier releases, which also ignore this field when they read one.
     """
@@ -371,7 +371,7 @@ class Backup:
         return file_reader(self._disk, self._checkpoint.path, self._starts[file])
 
     def check_files(self, progress: Progress) -> None:
-        """Read the files behind the checkpoint.
+        """Read the files after the checkpoint.
 
         Raises:
             DamagedBackup: One of them does not match its checksum.

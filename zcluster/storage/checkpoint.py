@@ -182,7 +182,7 @@ class CheckpointReader:
             raise storage_error("read", self.path, error) from error
 
     def chunks(self) -> Iterator[bytes]:
-        """All chunks; ends normally only behind a correct footer at the end of the file."""
+        """All chunks; ends normally only after a correct footer at the end of the file."""
         offset, crc, count, total = self._body, self._crc, 0, 0
         while (tag := self.read(offset, 1)) == b"C":
             block = self._exactly(offset, BLOCK.size)

@@ -189,7 +189,7 @@ class Scan(NamedTuple):
     """What a segment's bytes hold.
 
     starts, ends: of the payloads of the unbroken run of valid frames from the beginning (arrays: there may be a hundred
-    thousand). last: the last frame of that run; end: where it ends. strays: frames with a valid header somewhere behind
+    thousand). last: the last frame of that run; end: where it ends. strays: frames with a valid header somewhere after
     it. damaged: a stray proves that bytes at `end` were synced.
     """
 
@@ -204,7 +204,7 @@ class Scan(NamedTuple):
 def scan_frames(data: bytes, begin: int, digest: bytes, segment_id: int) -> Scan:
     """Read frames from `begin` until the first bad one, then apply the torn-tail rule to the rest.
 
-    Linear in the size of `data`: behind the first bad frame only headers are checked, at places where the magic is.
+    Linear in the size of `data`: after the first bad frame only headers are checked, at places where the magic is.
     """
     starts, ends = array("I"), array("I")
     last: LogFrame | None = None

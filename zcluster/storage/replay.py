@@ -127,7 +127,7 @@ class Replay:
         return entry.index <= self.chosen and self._skipped.get(entry.index) != entry.epoch
 
     def chosen_after(self, covered: Index) -> Index:
-        """Return `chosen`, lowered to end before the first unproved value behind a checkpoint at `covered`."""
+        """Return `chosen`, lowered to end before the first unproved value after a checkpoint at `covered`."""
         held = (self.entries[slot] for slot in self._skipped if slot > covered and slot in self.entries)
         return min((entry.index - 1 for entry in held if not self.is_chosen(entry)), default=self.chosen)
 

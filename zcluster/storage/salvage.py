@@ -1,11 +1,11 @@
-"""Keep the intact log behind damage that a checkpoint covers.
+"""Keep the intact log that follows damage that a checkpoint covers.
 
     found       | frames … | unreadable | frames that continue the checkpoint … |
     salvaged    | filler                | frames that continue the checkpoint … |
 
 A *run* is an unbroken row of valid frames, through any number of segments. If a run continues the checkpoint, its first
 segment is replaced by a copy that begins with it. Frames keep their offsets, and so their checksums. The result looks
-like a trimmed log, so `recover` needs no rule for it, and also judges any damage behind the run.
+like a trimmed log, so `recover` needs no rule for it, and also judges any damage after the run.
 
 An unreadable frame may have held anything. Nothing is lost only if the run gives a *bound* on the indices before it,
 and itself puts every index between the checkpoint and that bound. These give a bound:
@@ -94,7 +94,7 @@ def salvage(
     digest = record.cluster_digest(identity.cluster_id)
     for run in reversed(_read_runs(disk, segments, digest)):
         if (run.segment.id, run.first.offset) > (synced.segment_id, synced.end):
-            continue  # behind a torn tail
+            continue  # after a torn tail
         verdict = _judge(run, checkpoint, identity)
         if verdict is None:
             continue

@@ -17,7 +17,7 @@ The links make the log a chain: a segment that is no longer linked to (set aside
 count, and a shortened middle segment is noticed even if it was cut between two frames.
 
 A new segment is *begun* when its header and its first frame, written together, are valid. Before that the header is
-absent, zero, that of an older segment (a recycled file), or valid without a frame behind it; sectors are written as a
+absent, zero, that of an older segment (a recycled file), or valid without a frame after it; sectors are written as a
 whole, so anything else is damage.
 
 **Space.** Overwriting bytes that exist costs half of what a growing file costs per sync, but filling 8 MiB with zeros
@@ -30,7 +30,7 @@ as large as the file is by then, up to `FILL_BYTES_MAX`: few of them under load,
 1. A segment is synced before the next one begins.
 2. The name of a new segment is synced into the directory before its first byte is written.
 3. Before a segment is trimmed the active one is synced: it carries the hard state.
-4. Nothing is ever written behind bytes that a failed write or sync left uncertain: after the first failure every call
+4. Nothing is ever written after bytes that a failed write or sync left uncertain: after the first failure every call
    raises that same error.
 5. After each sync the watermark is rewritten; it is synced itself where the hard state has changed, so that this is
    durable twice before it counts. Its copy outside the data directory (`witness`) follows it.
@@ -90,7 +90,7 @@ ZERO_FILL_BYTES: Final = 256 << 10
 FILL_BYTES_MAX: Final = 1 << 20
 """Writes wait for a filling: with 4 MiB the 99th percentile of 256 callers is a third higher, at the same rate."""
 LARGE_FRAME_BYTES: Final = 768 << 10
-"""Behind such a frame nothing is filled: to write its bytes twice costs more than to let the file grow."""
+"""After such a frame nothing is filled: to write its bytes twice costs more than to let the file grow."""
 SPARES_MAX: Final = 4
 SPAN_BYTES: Final = 256 << 10
 """The grain at which the log remembers where its entries lie: a read takes whole spans."""
@@ -229,7 +229,7 @@ def read_segment(disk: Disk, path: Path, segment_id: int, digest: bytes) -> Segm
         if scan.last is not None or scan.damaged:
             return Segment(segment_id, path, len(data), header, False, scan)
         blank = True
-    # Nothing in the file counts as read; every frame is a stray, and those behind the first prove damage.
+    # Nothing in the file counts as read; every frame is a stray, and those after the first prove damage.
     strays = find_frames(data, SEGMENT_HEADER_BYTES, digest, segment_id)
     blank = blank and not any(frame.synced > 0 for frame in strays)
     return Segment(segment_id, path, len(data), None, blank, _unread(strays, not blank))

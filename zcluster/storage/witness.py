@@ -1,7 +1,7 @@
 """Evidence outside a data directory, by which a replica notices that its files are an older copy.
 
     <cluster>/witness/<replica id>            a copy of the replica's sync watermark, which its log keeps up to date,
-                                              and behind it the file's own inode number
+                                              and after it the file's own inode number
     <cluster>/witness/<replica id>.together   the witnesses of the peers that were put back together with it
     <cluster>/witness/<replica id>.partial    the same, if its files in a copy of the cluster were damaged
     <cluster>/witness/<replica id>.loss       its last incarnation before the cluster may have given up committed writes

@@ -10,7 +10,7 @@ result also says how many calls were made. They may be fewer than the worker kno
 ticket it has just reached, when its results grow large, and after a call that fails. The router then divides the chunk
 again.
 
-Only a map's first error reaches its consumer. So the calls behind an error lack the flag ENDS_AT_ERROR, and a map whose
+Only a map's first error reaches its consumer. So the calls after an error lack the flag ENDS_AT_ERROR, and a map whose
 calls all fail keeps its chunks.
 
 The router queues the rest, not the client: a later call could otherwise take the last worker, and wait for it. For the

@@ -1,7 +1,7 @@
 """Seeded random faults on a small cluster of either engine; the oracle checks every turn.
 
 Two kinds of runs. *Steady*: time passes in election timeouts, leases and bounded reads are asked for. *Churn*: replicas
-campaign whenever they like, promises or not (so no leases), milliseconds apart: divergent logs and elections by the dozen.
+campaign whenever they like, promises or not (so no leases), milliseconds apart: divergent logs and many elections.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@
 Membership: a change is in force when it is chosen, and then sealed; each slot is decided by the configuration that was
 chosen before it.
 
-    one change at a time     under one ballot nothing is proposed behind a change that is not chosen
+    one change at a time     under one ballot nothing is proposed after a change that is not chosen
     made for what is         whatever is before a change is chosen when the change is proposed for the first time
     in force
     quorums intersect        every majority of a configuration meets every majority of the one before it; and flexible
@@ -296,7 +296,7 @@ class PaxosCheckers(Checkers):
 
 
 class ChosenConfigurations(Configurations):
-    """The chosen ones, in order. possible: the last of them, what was proposed behind it, and the one before it for as
+    """The chosen ones, in order. possible: the last of them, what was proposed after it, and the one before it for as
     long as only its acceptors may know of the change."""
 
     def __init__(self, initial: Configuration) -> None:
@@ -361,7 +361,7 @@ class ChosenConfigurations(Configurations):
         return knowing >= accept_quorum_size(len(configuration.voters), configuration.accept_quorum)
 
     def check_seal(self, replica: ReplicaId, through: Index) -> None:
-        """Check that an acceptor which acknowledges a slot behind the last change knows of that change on disk."""
+        """Check that an acceptor which acknowledges a slot after the last change knows of that change on disk."""
         if self._known.get(replica, 0) < self.committed.index < through:
             raise Violation("sealed when answered", f"{replica} acknowledges {through} without {self.committed}")
 

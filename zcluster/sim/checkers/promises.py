@@ -396,7 +396,7 @@ class Promises:
             (value,) = values
             found = model.answered_between(op, value, floor, life.applied.highest)
             if found is None:
-                raise Violation("lost write", f"{op}, answered {value!r}, is not in the log behind {floor}")
+                raise Violation("lost write", f"{op}, answered {value!r}, is not in the log after {floor}")
             life.floors.rise(found)
             return found
         execution = model.executed.get(token)

@@ -153,7 +153,7 @@ class LogModel:
         held = {entry.index: entry.epoch for entry in found.entries if entry.index > floor}
         epochs = {index: epoch for index, epoch in self.synced.epochs.items() if index > floor}
         stored = msgspec.structs.replace(self.synced, epochs=epochs)
-        mismatch = f"has other entries behind {floor} than it wrote: {_span(held)}; it had synced {_span(epochs)}"
+        mismatch = f"has other entries after {floor} than it wrote: {_span(held)}; it had synced {_span(epochs)}"
         complaints: dict[str, None] = {}
         for following in (*self._later, None):
             if stored.epochs == held:

@@ -427,7 +427,7 @@ class Checkers:
             raise Violation(
                 "commit", f"{replica}, leading in {after.term}, commits {after.commit_index} of an older term by count"
             )
-        configurations = [model.voters, core.membership.current.voters]  # the turn may have changed them behind it
+        configurations = [model.voters, core.membership.current.voters]  # the turn may have changed them since
         if after.role != LEADER:  # that leader may have used a configuration that never reached this log
             configurations += [found.voters for found in self.configurations.possible()]
         for index in range(max(model.committed + 1, log.base_index), after.commit_index + 1):

@@ -281,5 +281,5 @@ def check_tokens(model: KeyValueModel) -> None:
         if key == GUARDED and value is not None:
             token = int(value.split()[0])
             if token < last:
-                raise Violation("lock", f"the holder with token {token} has written behind that with {last}")
+                raise Violation("lock", f"the holder with token {token} has written after that with {last}")
             last = token

@@ -110,7 +110,7 @@ class Divider:
         The neighbours of a slow call are often slow too, so each idle worker gets one of them, and then a share of the
         others. If no worker is idle, a part gets half as many calls as fitted into the patience, so that it is not cut
         again. But there are at least PARTS parts, because the calls that were made may have begun with quick ones.
-        The calls behind an error stay together. Any other chunk that has ended early had large results, so each worker
+        The calls after an error stay together. Any other chunk that has ended early had large results, so each worker
         gets as many calls as that one made.
         """
         if has_ended and chunk.has_failed_call and chunk.flags & p.ENDS_AT_ERROR:

@@ -192,7 +192,7 @@ class Frontend(PeerSocket):
 
     # -- sending ------------------------------------------------------------------------------------------------------
     def deliver(self, share: ToClient) -> None:
-        """Send a client its share of a turn, behind any output and messages that are still waiting."""
+        """Send a client its share of a turn, after any output and messages that are still waiting."""
         peer = self._peers[share.client]
         if share.output:
             peer.keep(share.output)

@@ -64,7 +64,7 @@ class Lines:
         return self._lines[priority].setdefault(program, deque())
 
     def insert(self, task: Task) -> None:
-        """Put a task into its line, behind those that arrived before it."""
+        """Put a task into its line, after those that arrived before it."""
         insort(self.line_of(task), task, key=attrgetter("arrival"))
         if task.flags & REPORT_DEATH:
             self.note_job(task)

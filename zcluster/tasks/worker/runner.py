@@ -396,7 +396,7 @@ def is_hurried() -> bool:
 
 
 def report_constructed() -> None:
-    """Tell the worker, behind the constructor's output, that the actor in this runner takes calls."""
+    """Tell the worker, after the constructor's output, that the actor in this runner takes calls."""
     assert _worker is not None
     log_channel.flush()
     flush_output()
