@@ -380,11 +380,18 @@ class Paxos(Core):
         return current.index + 1 if removed else 0
 
     def _is_suspect(self) -> bool:
-        """Unlike in Raft, a higher ballot in one slot says nothing about the others."""
+        """Return whether a power cut may have cost this replica accepted values.
+
+        Unlike in Raft, an entry of a later ballot does not end that, because it says nothing about the other slots.
+        """
         return self.suspect_after >= 0
 
     def _maybe_clear_suspect(self, ballot: Term, opening: Index, held: Index) -> None:
-        """No longer suspect once everything that phase 1 of a later ballot recovered is here."""
+        """Stop being suspect if this replica holds every value that a power cut may have taken from it.
+
+        Phase 1 of a ballot that began after the power cut has found those values. They lie before `opening`, the slot
+        of that ballot's no-op. This replica holds all slots up to `held`.
+        """
         if 0 <= self.suspect_after < ballot and 0 < opening <= held:
             self.suspect_after = -1
             self.unstable.suspect_cleared()
@@ -417,9 +424,11 @@ class Paxos(Core):
         self._outbox.messages.append((sender, TrialPromise(message.term, granted, self.term, suspect, removed)))
 
     def _is_too_far_behind(self, candidate: ReplicaId, first: Index) -> bool:
-        """Whether the candidate lacks chosen values that are not in memory here. If there is no leader to do it, this
-        replica sends it a checkpoint that has them, since any replica may report a chosen value. A replica that has the
-        values on disk and may lead does not; it will serve them from its log, as the proposer."""
+        """Return whether the candidate lacks chosen values that are not in memory here, and help it to get them.
+
+        If there is no leader, this replica sends it a checkpoint, since any replica may report a chosen value. A
+        replica that has the values on disk and may lead sends none: it will serve them from its log, as the proposer.
+        """
         if first > self.log.stored_index:
             return False
         if self.leader != NO_REPLICA or (first > self.log.base_index and self._may_campaign()):
@@ -535,10 +544,11 @@ class Paxos(Core):
     # -- the learner ---------------------------------------------------------------------------------------------------
 
     def _learn_from_seals(self) -> None:
-        """Take a change for chosen if its proposer has proposed the slot after it.
+        """Commit a membership change if this acceptor has also accepted the next slot, the change's seal.
 
-        An acceptor that acknowledges a seal must know of the change, on disk. The message that said so may have come
-        while there was a gap, which an overtaken message or a checkpoint has closed since.
+        A proposer proposes that slot only once the change is chosen. An acceptor must record that fact on disk before
+        it acknowledges the seal. The proposer's commit index usually tells it so. But that index may have arrived while
+        the log had a gap, which a late message or a checkpoint has closed since.
         """
         for slot in range(self.matched_index - 1, self.commit_index, -1):
             entry = self.log.get(slot)

@@ -27,7 +27,11 @@ _hello = msgspec.msgpack.Decoder(tuple[int, str]).decode
 
 
 class AdminRequests:
-    """These requests of one replica. `changes` have passed their read barrier, and wait for `propose_changes`."""
+    """Answers the operators' requests that reach one replica.
+
+    Attributes:
+        changes: The membership requests that have passed their read barrier. `propose_changes` proposes them.
+    """
 
     def __init__(
         self, core: Consensus, cluster: str, applied: Applied, checkpoints: Checkpoints, digests: Digests, reads: Reads

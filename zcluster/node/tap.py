@@ -69,7 +69,8 @@ class Tap:
         self._state = core.status()
         self._completion = writer.completed()
         self._durable = 0
-        self._uncommitted: dict[Index, Entry] = {}  # what a later batch may discard; empty while nobody records
+        # The log's uncommitted entries, which a later batch may discard. They are kept only during a recording.
+        self._uncommitted: dict[Index, Entry] = {}
 
     def look(self) -> None:
         """Join the recordings that have begun, and leave those that have ended."""

@@ -10,8 +10,8 @@ callers has a proof that the runner will not start the task in that batch:
 
     revoke       the runner's gate is closed, and the runner had not reached the task's ticket (`shared_memory.Gate`)
     end_batch    the runner has ended the task's own batch without a result for it
-    end_runner   the runner is dead. A loaned task has no ticket, so the proof is that the runner's last
-                 running-task record does not name it
+    end_runner   the runner has died before it began the task. A loaned task has no ticket to show that. It has not
+                 begun if the runner's last running-task record (`tasks.running`) does not name it
 
 Results and ends name their batch, so they never touch a task that has moved on to another batch. A loaned task that
 ends before it is registered leaves its result here, so that its registration does not start it again.
