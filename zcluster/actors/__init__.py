@@ -10,6 +10,13 @@ purpose: durability or replication of that state (see `zcluster.objects`). Actor
 
 The router and a worker start and restart the process (`hosting`). They see no call.
 
+An actor is a runner of its creator's program with one task that never ends, so killing or pausing a node hits its
+actors too. The router gives each actor to the worker that has the fewest. Unlike a task, an actor may have no client
+that could submit it again, so its class, arguments and record are files (`hosting.files`).
+
+Calls use one Unix socket for each pair of processes, which gives them their order and at most one run. Cycles are found
+among waits, not among calls, so a call back that is not waited for raises no alarm.
+
     client, handle, backend    the facades, and the interface that a cluster and Ray implement
     cluster                    that interface for a cluster
     lifetime, control          create, find and end actors

@@ -18,6 +18,9 @@
 An adapter either behaves like a zcluster cluster or raises `NotSupported` before it has done anything. The error names
 the system and says what to do instead. The packages of these systems are imported only when they are used.
 
+After `up --kv`, `cluster.json` has format 2, and every client puts the servers in the place of the nodes (`shared`).
+The nodes get other socket names or keys, so a client that connected before cannot write to their data.
+
 To add an adapter, implement the backend of its part (`client.kv.backend`, `adapters.tasks.TaskAdapter` or
 `streams.backend`), open it from a `System` in `external`, and list its scheme there and in `ADAPTERS`. An adapter
 never imports `zcluster.api`, and the facades, locks, jobs and groups never import an adapter.

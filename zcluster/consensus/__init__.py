@@ -67,9 +67,10 @@ A driver that has enough to apply says `ready(may_apply=False)`, so a backlog wa
 `deadline`, after the messages that waited for it; so a follower of a live leader does not campaign, and a
 leader judges its lease and its majority by the current time.
 
-**Incarnations.** Each start of a replica is a new one, with a higher number. Messages of older ones are dropped, and so
-are those of incarnations that have provably exited (`peer_lost`). The leader knows nothing of a new one's log. A
-*certificate* in a vote request names the leader's incarnation that has exited, for the receiver to verify.
+**Incarnations.** A replica id belongs to one data directory. Each start of a replica is a new incarnation, whose higher
+number is on disk before its first message. Messages of older ones are dropped, and so are those of incarnations that
+have provably exited (`peer_lost`). The leader knows nothing of a new one's log. A *certificate* in a vote request names
+the leader's incarnation that has exited, for the receiver to verify.
 
 **Elections.** Timeouts are drawn from [1, 1.5) election timeouts; a pre-vote asks first; a replica that hears from a
 leader refuses all other candidates for one election timeout. Proof of the leader's death voids that, and the survivors

@@ -16,10 +16,11 @@ any disk, and keeps a certificate holder from deposing a leader it has not heard
 that no voter has refused repeats its request, and begins no new election before a timeout has passed. A survivor that
 yields to a better one waits the longer, the later that one's request has come.
 
-**Slow disks.** A vote takes three syncs, which may last longer than an election timeout. A new term must not void the
-votes that are on their way. So a replica neither asks for nor gives a pre-vote while it writes a term or a vote. And a
-candidate that has timed out goes on counting votes until it wins a pre-vote. Its voters send their votes before they
-give such a pre-vote, so it wins the election first.
+**Slow disks.** An election waits for eight syncs in a row before its first commit, however long they take. A vote alone
+takes three, which may last longer than an election timeout. A new term must not void the votes that are on their way.
+So a replica neither asks for nor gives a pre-vote while it writes a term or a vote. And a candidate that has timed out
+goes on counting votes until it wins a pre-vote. Its voters send their votes before they give such a pre-vote, so it
+wins the election first.
 
 **Votes.** A voter whose log may have lost its end in a power cut (weak durability) is *suspect*: it may have forgotten
 entries that it once acknowledged, so its vote does not prove that the candidate has them. See `Votes`. Only a

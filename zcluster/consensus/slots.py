@@ -10,6 +10,12 @@ Each slot holds the value of the highest ballot it was accepted under (`epoch`).
 ballot, never under a lower one, and nothing is ever cut off: what was accepted stays until a checkpoint covers it.
 
 Does not live here: which ballots are in force, what is chosen.
+
+Replicas may hold the same chosen value under different ballots, so replicas are compared by values, not by ballots.
+
+A replica that gets past slots by a checkpoint may keep values there that lost. Recovery recognizes them by their lower
+ballots (`Replay.choose` in `storage.replay`). The replica never gives them to an archive, and learns those slots again
+if the checkpoint is damaged.
 """
 
 from __future__ import annotations

@@ -25,6 +25,9 @@ any number of gateways can serve one cluster, and a killed one loses nothing.
     tokens             tokens and rights, as they are stored; needs no extra
     values, problems   bytes and results as JSON; errors as `application/problem+json`
 
+A receipt commits with its write. So the gateway predicts the results from a snapshot, which the transaction then
+compares.
+
 Bytes from HTTP are never unpickled. They become plain JSON values or stay bytes, and nothing below `zcluster/`, where
 programs keep pickles, can be named. No name from a request is imported.
 """

@@ -7,6 +7,30 @@
 The replicas know nothing of jobs. One key holds one job, and every write compares that key's value, so a job has one
 outcome however many job runners believe that they own it.
 
+Jobs are client code on the store and the tasks, so they also run on the adapters. A job runner lists a queue's keys,
+follows them with a watch, and keeps the order in heaps (`model.backlog`). In each turn it commits one transaction with
+all outcomes and new claims, and then submits the claimed jobs as tasks.
+
+The design:
+  * The record is the fence. A claim, an outcome, a cancellation and a step all compare it, so a replaced run stores
+    nothing.
+  * Limits are not locks. Keys, concurrency and schedules are computed from the records, so a crash leaves nothing
+    locked. Only a rate is stored, because it concerns the moment at which a function is called (`workflow.rate`).
+  * Every doubt has one remedy. After a failed comparison, an unknown outcome or a lost lease, a job runner registers
+    again, which fences its transactions in flight (`runner.scheduler`).
+  * Job runners and runs hold locks that the kernel drops with their process, so a successor need not wait for a lease
+    (`model.presence`). Locks prove nothing across hosts, so there a job runner stops its runs when its lease ends, and
+    a successor waits two seconds more.
+  * A claim is parked if its task has not begun after half a second (`model.transitions`).
+  * An attempt is stored before it starts. So the router reports the death of a job's process instead of rerunning the
+    task.
+  * A workflow gets one event at a time, in a stored order, so asyncio's own combinators replay unchanged
+    (`workflow.branches`).
+  * Compensations are stored calls, since a retry or a deploy may change the path that a replay takes.
+  * A deployed job's process descends from its job runner. No code is shipped, so the cluster's Python does not matter
+    (`runner.launch`).
+  * Overlapping jobs, reserved workers and consumers bypass the router, whose slots hold one task each (`processes`).
+
 There are five parts. Each imports only those before it, and its `__init__` lists its modules:
 
     model      what a job is, and how it changes

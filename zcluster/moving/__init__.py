@@ -11,6 +11,8 @@
 
 A restore only adds: it replaces no key and removes no record. So it cannot roll back data that programs have changed.
 The way back from PostgreSQL, `backup`, is in `admin.backups.backup`, where `Cluster.backup` can reach it.
+
+A feature that stores a revision or a lease's id needs a row in `contents`.
 """
 
 from zcluster.admin.backups.backup import backup_address as backup

@@ -34,5 +34,15 @@
     backup              takes the state out of a cluster, and seeds a new cluster with it
     first_revision      the revision at which such a cluster begins
 
+How a replica stays responsive, and its memory small:
+  * During a sync of over 15 ms a watchdog thread runs the loop, so a stalled disk never stops heartbeats.
+  * Only the end of the log is in memory, about 8 MiB. A thread reads older entries back (`storage.log_reader`), and a
+    follower that needs trimmed ones gets a checkpoint. A leader keeps up to 512 MiB of log after a checkpoint that it
+    is sending, so that the receiver can catch up under load.
+  * A checkpoint is written in slices, from a state that was frozen in O(1). One that no request waits for is throttled
+    to 7 MB per second or three times the log's growth.
+  * New writes wait while 16 MiB of owned files are not written yet. At 32 MiB nothing is applied, and writes get
+    `Busy`.
+
 Not here: starting processes, and tasks.
 """

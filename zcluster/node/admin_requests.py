@@ -1,4 +1,7 @@
-"""Answers hellos, and the requests of operators: checkpoints, digests, handovers and changes of the members. Pure."""
+"""Answers hellos, and the requests of operators: checkpoints, digests, handovers and changes of the members. Pure.
+
+A request to change the members names the configuration that it starts from, so it is safe to repeat.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,10 @@
 
     a backup file (`from_backup`) or one replica's data (`rebuild`)  ->  SeedState  ->  the same store on every node
 
+A backup is verified before it gets its name, or before its first byte enters a pipe. A *restore* seeds a new cluster
+from a backup. A *forced recovery* seeds one from a node's checkpoint and log, including uncommitted entries. In both
+cases the new directory appears in one rename.
+
 The new cluster is a different one: the old clients' sessions end, and its log starts in FIRST_EPOCH. A running replica
 does none of this. The caller (`admin.backups.backup`) decides which node to ask, when, and how to handle a refusal.
 """

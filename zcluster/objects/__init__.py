@@ -3,6 +3,9 @@
 An object is a fold over a stream. A call is appended as a record, and each program applies the records in order to a
 copy of its own. Replicas therefore run no user code. A snapshot in the store lets a new copy skip the old records.
 
+The stream's order is the linearization. Calls carry checksums of the state, by which copies notice that they differ.
+All of this is client code on streams and keys, so it also runs on the adapters.
+
     definition   what a class declares: `@reads`, `version`, `migrate`, `previous_class`
     digest       a checksum of a state that is the same in every process
     formats      the records and the head of a snapshot, as they are stored

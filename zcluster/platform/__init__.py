@@ -18,6 +18,8 @@ Imported by name:
 
 Each process chooses its mode once, at import. Processes of both modes work together on one machine. Type checkers see
 the portable signatures, and a test compares the two sets.
+
+In both modes, a process that cannot be seen is *unknown*, never dead.
 """
 
 from __future__ import annotations

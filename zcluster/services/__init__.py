@@ -7,6 +7,9 @@ A replica is an actor. Calls go straight to it; the store only tells callers whi
                 |  '--reports--> calls that wait --watches-->   |
                 '--------------- calls ---------> replica <-----'
 
+Replicas run in forks of the deployed program. A mapped file, the replica's *gauge*, tells callers its load, and after
+its death which calls are safe to send again.
+
     definition, batching    the decorators, and running a batch, whose result `splitting` reads
     surrounding             the hooks of `around` for a replica's methods
     spans                   the spans of calls, in the caller and in the replica

@@ -5,6 +5,14 @@ real cluster. It imports the pure parts of the product (replica, consensus, mach
 never sockets or the event loop. Its checkers share no code with what they check. Histories of client calls are checked
 by `zcluster.checker`.
 
+How it stays deterministic. Each random generator is derived from the seed and a name. No code iterates over a set or
+calls `hash()` or `id()`, and all time is virtual. Every event is added to a hash (`trace_hash`), and a test compares
+that hash between processes with different values of `PYTHONHASHSEED`.
+
+Its limits. Lasting disk damage hits only a minority, so a good copy of every committed entry remains; `world.faults`
+has the rules. Worlds with a custom state machine are not restored, and forced recovery is not simulated in the weak
+durability modes.
+
 Read in this order:
 
     world/           virtual time, the network, the disks, the nodes, and the faults that hit them

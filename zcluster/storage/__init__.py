@@ -25,6 +25,15 @@ and never drops any silently.
         └─ Store.wal ──> Writer <── WriteBatch(seq, …) ── replica          checkpoints/ <── BackgroundCheckpoint
                            └──> Completion(seq, error, …) ──> replica                   <── CheckpointReceiver
 
+A node's directory, `data/<node>/`, holds `identity.json`, `wal/`, `checkpoints/` and `files/`.
+
+The log consists of preallocated, recycled segments. A bad record at its very end is a *torn tail*, and is cut off.
+Anywhere else it is *damage*: the files are set aside, and the node neither votes nor campaigns until a leader has
+verified its log. Damage that a checkpoint covers is skipped.
+
+The writer syncs in the event loop's thread. With buffered writes, a helper thread makes every sync; `policy` has the
+durability modes.
+
 Bytes, from the outside in (drawn in full in `wal`, `record`, `checkpoint`):
 
     wal/0000000007-00000000000000001234.wal    segment header (64) | frame | frame | … | zeros or old bytes

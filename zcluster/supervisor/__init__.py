@@ -40,6 +40,15 @@ To see it at work, follow `zcluster scale 5`:
 
 Whatever else is called (`config`, `system`, `wire`) serves every request.
 
+Membership. `cluster.json` holds the desired state, and the log the actual membership. That file is replaced before a
+change is requested. A replica that meets an unknown member rereads it, and so does a client that cannot find the
+leader. Replica ids are never reused, so the file also records the highest one issued. The supervisor treats a
+`cluster.json` from a newer release like a damaged one.
+
+Identity. To adopt a process, a supervisor identifies it by boot id, pid, start time and run id, never by its pid alone.
+A cluster is identified by the device and inode of its directory, so a copy matches no process and gets its own sockets.
+Pids prove nothing in another PID namespace, so each process also locks a file in `run/` (`transport.marks`).
+
 Trade-offs. The parent-death signal (PDEATHSIG) is used nowhere. It fires when the creating *thread* ends, and it would
 kill what must live on: nodes outlive a killed supervisor and are adopted by the next one. Owners are watched by pidfd
 instead, by the supervisor and, should that be killed too, by every child. Children lead sessions, not only groups: when

@@ -16,4 +16,11 @@ This package does not interpret messages: consensus supplies its decoder, and th
 Replicas talk to each other over ZeroMQ alone, in PUSH -> PULL pairs. Nothing needs routing, and a message to a full or
 missing connection is dropped at once: consensus tolerates loss, and blocking would be worse. Clients use DEALER ->
 ROUTER, because replies must find their way back. A process's one event loop owns all its sockets.
+
+Except over tcp, clients also have two short cuts for messages of up to 60 KiB. A blocking caller gets a *lane*, a Unix
+socket of its own, for a call's first attempt. A client has at most 16 lanes, and a node 512. Other busy callers, such
+as coroutines, send Unix datagrams.
+
+The replicas implement network faults themselves. Both ends of a link enforce a cut, so it holds even if one end is
+frozen. Clients still reach both sides, which is the harder case.
 """

@@ -5,6 +5,9 @@
                                         missing or damaged  v     |  written again
                                                         fetched from a peer
 
+An owned file, such as a stream segment, never changes, and its name includes its checksum. So a node can repair one
+from any peer.
+
 Rules:
 1. A checkpoint is written only when the files that it names are durable (`Replica`), and a received one is installed
    only when its files have been fetched. Later files are made again from the log.

@@ -4,6 +4,12 @@ Other worlds spend their events on clients, so a checkpoint seldom meets a secon
 recovery. Its schedule is a row of *moves*, each a `Fault`, whose weights the seed draws; it leaves some out altogether.
 Between the moves, and before calls that change a disk, starts are rehearsed (`rehearsal`).
 
+A storm has one quiet client, usually three nodes, and 80 moves. Leaders are deposed with entries that will lose, and
+crashes are aimed at checkpoints and at recovery itself. Files are damaged, or replaced by older copies. All of that
+meets changes of membership and every durability mode. The running cluster is also copied file by file, and goes on from
+that copy. At the end, a damaged follower may have to be repaired beside suspect ones. The cluster must then survive the
+loss of any one node, also if each write takes several election timeouts.
+
 **The storm's atlas.** Any replica may be damaged, but only one until that one is repaired, and only if every
 configuration keeps a quorum without it. For power cuts the rules of `faults` hold.
 """

@@ -4,6 +4,9 @@ A group is client code on the public calls of a stream and of the store; replica
 to the group and not to the stream. Every member reads the stream's one sequence and drops the records that are not its
 own. See docs/consumer-groups.md.
 
+A group has no coordinator. Between batches, each member reads the group's keys and takes its share of the partitions. A
+busy group is polled, because a watch would wake every member for every commit.
+
     layout       the group's keys and their values                                       pure
     partition    one held partition: its buffered records, attempts and next position    pure
     balance      which partitions a member takes and gives up                            pure

@@ -1,5 +1,8 @@
 """The router process: it takes tasks from clients, hands them to workers, and passes the results back.
 
+It keeps one bounded queue. Workers get only a few credits, so that tasks are assigned late. The client keeps each call
+until its result arrives, so the router may die at any time.
+
 The router stores no task and unpickles nothing. Its decisions are pure, with the time handed in; only the first group
 of modules below touches sockets, processes or the clock.
 

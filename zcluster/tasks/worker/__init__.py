@@ -9,6 +9,10 @@ functions and arguments (`shipping`, inside the runner).
 
     zygote --fork--> template, with a program's imports --fork--> runner
 
+A worker cannot run user code itself, because ZeroMQ's threads do not survive a fork. At the price of one hop, that code
+runs in a runner, which can fork and be killed without harming other programs. Runners are forked from a process without
+threads. In fork mode that is a copy of the program, whose death fails the executor's tasks.
+
 Read in this order:
 
     in the worker      loop              `Worker`: the router's messages, the runners' events, shutdown

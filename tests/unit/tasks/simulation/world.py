@@ -1,4 +1,16 @@
-"""A cluster of the real router, workers, runners and clients, with a supervisor, faults, and checks of the whole."""
+"""A cluster of the real router, workers, runners and clients, with a supervisor, faults, and checks of the whole.
+
+The simulation replaces the kernel and ZeroMQ, and runs each process as a greenlet on a virtual clock. A process may
+stall, stop or die at each message and at each access to shared memory. Its stores wait in a buffer, as on x86 or Arm.
+
+The task functions count the starts of each call, also inside maps. A second start needs a reason that concerns this
+very call: its runner or worker died before the result was out, the result was lost with the router, or it has
+`retries`. A cancelled call never starts, no timeout comes early, each call gets its own result, no call waits long
+while a worker idles, and nothing is left in any table.
+
+It does not cover a client's threads, the shipping of code, shared files, processes of older releases, or loads that a
+processor reorders. A change to the code changes what each seed does.
+"""
 
 from __future__ import annotations
 
