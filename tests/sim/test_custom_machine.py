@@ -1,4 +1,4 @@
-"""The simulator runs and checks a user's state machine, as docs/internals/simulator.md describes."""
+"""The simulator runs and checks a user's state machine, as docs/internals/consensus.md describes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from zcluster.sim.custom_machine import CustomModel, CustomPromises, Workload
 from zcluster.sim.prove import prove
 from zcluster.sim.world import Violation, World
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "internals" / "simulator.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "internals" / "consensus.md"
 
 
 class Tickets:

@@ -77,7 +77,7 @@ def test_different_seeds_are_different_runs() -> None:
     assert len({run_case(Case(seed=seed, nodes=3, span=500_000_000)).trace_hash for seed in range(4)}) == 4
 
 
-@pytest.mark.medium(guide="simulator.md")
+@pytest.mark.medium(guide="consensus.md")
 def test_report_is_independent_of_process_count() -> None:
     """In processes of their own: a pool leaves helpers and signal masks behind in the one that had it."""
     reports = []

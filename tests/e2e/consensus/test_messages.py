@@ -1,4 +1,4 @@
-"""Recordings of real clusters: they agree with docs/internals/paxos.md, say what they lack, and leave nothing."""
+"""Recordings of real clusters: they agree with docs/internals/consensus.md, say what they lack, and leave nothing."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from zcluster.admin.messages.recording import Messages
 from zcluster.base import wire
 from zcluster.system import outsiders
 
-PAGE = Path(__file__).parents[3] / "docs" / "internals" / "paxos.md"
+PAGE = Path(__file__).parents[3] / "docs" / "internals" / "consensus.md"
 CALM = {"workers": 0, "election_timeout_ms": 10_000}
 """A busy machine causes no election, and ends no recording before its time."""
 GATED_SYNCS = """

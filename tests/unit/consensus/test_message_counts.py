@@ -1,4 +1,4 @@
-"""A write and a leader change take as many messages in each engine as the table in docs/internals/paxos.md says.
+"""A write and a leader change take as many messages in each engine as docs/internals/consensus.md says.
 
 Messages of each kind are counted as they are sent. How many of them, and how many syncs, follow one after the other is
 read off the clock: in one world a message takes a millisecond and a disk nothing, in the other one it is the opposite.
