@@ -237,5 +237,5 @@ def test_an_earlier_holder_that_writes_behind_a_later_one_is_found() -> None:
     model.changes = [(GUARDED, b"5 a"), (GUARDED, b"7 b"), (GUARDED, None), ("k0", b"6 c"), (GUARDED, b"7 d")]
     check_tokens(model)
     model.changes.append((GUARDED, b"5 e"))
-    with pytest.raises(Violation, match="5 has written behind that with 7"):
+    with pytest.raises(Violation, match="5 has written after that with 7"):
         check_tokens(model)

@@ -215,7 +215,7 @@ def test_unpersisted_acceptance_is_found() -> None:
     ("place", "change", "seen"),
     [
         ("_prepare_quorum", lambda self: 1, "promises are kept: 1 leads in 1.1"),
-        ("_is_bound", lambda self, candidate: False, "lease: 3 is elected in"),
+        ("_has_other_live_leader", lambda self, candidate: False, "lease: 3 is elected in"),
     ],
 )
 def test_engine_mistake_is_reported_with_line(
