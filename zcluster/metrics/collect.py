@@ -27,7 +27,7 @@ from zcluster.status.archive import ArchiveStatus
 from zcluster.status.records import MethodStatus, NodeStatus, ProcessStatus, Status, WorkerStatus
 from zcluster.status.replies import Durations, GatewayProcess, NodeReply, RouterReply
 from zcluster.status.shared_data import SharedData
-from zcluster.system import outsiders as guests
+from zcluster.system import outsiders
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
 from zcluster.tasks.queries import GetAccounts, ask_router
@@ -346,7 +346,7 @@ def _of_single_process(kind: str, pid: int | None, restarts: int) -> Iterator[Sa
 
 def _runner_of(spec: ClusterSpec, worker: WorkerStatus) -> int:
     """Return the pid of the worker's current runner, or 0 if it has none."""
-    if worker.pid is None or guests.is_guest(spec.path):
+    if worker.pid is None or outsiders.is_outsider(spec.path):
         return 0
     record = read_record(spec.path / "run", worker.name, worker.pid)
     if record is None:
