@@ -42,8 +42,8 @@ The layers, of which each imports only from those below it:
     waits                 the notices about slow submits
     definitions, script   the format of definitions; what the script's source says
 
-Of `zcluster.tasks`, this package imports only `protocol`, `shared_files`, `forks` and `interrupt`. Pickles may call it
-`zcluster.tasks.shipping`: see `release.moved`.
+Of `zcluster.tasks`, this package imports only `protocol`, `shared_files`, `cuts`, `forks` and `interrupt`. Pickles may
+name this package `zcluster.tasks.shipping`: see `release.moved`.
 
 Guarantees:
   * No task sees stale globals: each submit compares them with what was sent. `setup.preparation` says when the set-up
