@@ -203,10 +203,25 @@ class Client(metaclass=HidesInternals):
         """Run `function(*args, **kwargs)` on a worker, at least once, and return a future of the result.
 
         A future among the arguments, at any depth, stands for its result: the task starts when all of them are done,
-        and fails or is cancelled if one of them is.
+        and fails or is cancelled if one of them is. The rules for such inputs are:
+
+        * An input may come from another client or executor, or be any `concurrent.futures.Future` or asyncio future. If
+          it is not a task's, its result passes through this program, and is pickled when it is done.
+        * The task gets a private copy of each input, and the same object twice for a future that occurs twice. It sees
+          its other arguments and the globals as of the submit.
+        * A future in a closure, a `partial`, a bound method's object, a global, a value for `scatter` or a task's
+          result raises Unpicklable.
+        * Type checkers accept futures in the first two arguments. Elsewhere, use `typing.cast`.
+        * A task with a large input starts before the other tasks of its priority.
+        * Tasks that wait for inputs are held by this program, outside `queue_max` and `zcluster tasks`. So `scatter`
+          large data that many of them share.
+        * While they hold 1 GiB of arguments, submitting another blocks until some have started. If one waits for a
+          future that is not a task of this client, the call warns instead, because blocking could deadlock.
 
         The call blocks while the cluster's queue is full. The keyword `rerun=False` is not passed to the function: it
         makes the task start at most once. The future raises the function's exception, or WorkerDied.
+
+        If the function forks, the future gets the parent's outcome. A child that returns or raises exits.
 
         Raises:
             Unpicklable: The code or an argument cannot be pickled.
@@ -225,10 +240,41 @@ class Client(metaclass=HidesInternals):
     ) -> Iterator[T]:
         """Like the built-in `map`, but spread over all workers. Results are yielded in order, as they arrive.
 
+        The calls travel in one of three ways:
+
+        * With `chunksize=1`, or for a collection of up to 16 items for each worker, they go singly and in order.
+          Neighbours get different workers, so they may wait for each other, unless another program's tasks are queued
+          too.
+        * With a larger `chunksize`, they go in chunks of that size, each of which stays on one worker.
+        * Otherwise they go in chunks of about 8 ms, or up to 50 ms with many workers, as far as earlier calls predict
+          that. If such a chunk turns out slow, or a call raises, its remaining calls return to the queue. See
+          `zcluster.tasks.cuts`.
+
+        In any map, a call may wait for earlier ones. A result or an error arrives when its chunk ends. A call should
+        not add pickling hooks to the class of its result, since all results of the chunk may be pickled at its end. An
+        item that holds a future is a task of its own, and only a few items are submitted ahead of the first unfinished
+        one.
+
+        The exact type of an input decides when it is read:
+
+        * A list, tuple, range, str, bytes, dict, set or frozenset is read in the background. With `buffersize`, or in
+          an async map, it is read like the next kind.
+        * A view of a dict, a bytearray, memoryview, deque, defaultdict, Counter, OrderedDict, `array.array` or
+          `numpy.ndarray` is read when you take a result, and for as long as you wait for one. So are `itertools.repeat`
+          and `count`, if some input has an end.
+        * Any other input, such as a generator, is read on your thread when you take a result, and at most 12 chunks for
+          each worker ahead. The blocking `map` reads that much before it returns, so a small `buffersize` brings the
+          first result sooner.
+
+        Without `chunksize`, an item of a slow generator waits about 8 ms at most for later ones. Finished results are
+        yielded between reads, but not while a read blocks. While it blocks, only numbers, strings, bytes, None and
+        tuples of them are sent, because the input could be changing other items. So the last dicts or objects of a
+        burst wait for that read to return, unless `chunksize` is 1.
+
         Args:
             timeout: seconds for the whole map, after which TimeoutError is raised.
             chunksize: items per task. By default it is chosen from the measured time per item.
-            buffersize: maximum number of items read ahead of the consumed results. By default a few per worker.
+            buffersize: maximum number of items read ahead of the consumed results. For the default, see above.
             progress: show a progress bar in a terminal or a notebook.
         """
         return self.pool.map(
@@ -243,6 +289,10 @@ class Client(metaclass=HidesInternals):
 
         The generator stays only a little ahead, and occupies its worker until it ends. Closing or dropping the iterator
         closes it. Arguments and options are as for `submit`, but a task that has sent an item is never run again.
+
+        If the reader waits for other tasks, they need a second worker, and a stall gives a warning. The option
+        `timeout` includes the pauses in which the generator waits for its reader. If the worker dies after the first
+        item, the iterator raises WorkerDied.
 
         Raises:
             Unpicklable: The code or an argument cannot be pickled.
@@ -296,7 +346,28 @@ class Client(metaclass=HidesInternals):
     ) -> MapReduceResult[K, T]:
         """Map the inputs to pairs, group the values by key, and reduce each group. See docs/map-reduce.md.
 
-        The call waits for the whole job. Its result iterates over (key, reduced value), in no particular order.
+        The call waits for the whole job, and reads the inputs only a little ahead of the workers. Its result iterates
+        over (key, reduced value) in no particular order, as often as you like. A large result stays on disk until you
+        close or drop it. The client's options apply to each task, and a task may call `map_reduce` itself. Cancelling
+        `client.aio.map_reduce` stops the tasks.
+
+        A key is None, a string, bytes, a number, a NumPy scalar, a date, time or duration, an enum member, a UUID, a
+        path, an IP address or a class, which counts by its module and name. It may also be a tuple, frozenset or frozen
+        dataclass of these. Subclasses work unless they define `__eq__`. Any other key raises WrongType, because two
+        processes could not tell which keys are equal. You can mix these types. Equal keys form one group, as in a dict,
+        and the reducer gets the first of them. All NaNs are one key. A value is copied when it is yielded.
+
+        The first argument of a `fold` comes from earlier inputs, and a key's only value is its result. A fold may
+        change its arguments, but must return the result, as `operator.iadd` does. Returning None for a mutable first
+        argument, as `set.update` does, raises WrongType unless the second is None. Trial calls with numbers expose some
+        folds that are not associative, but not all. The last digits of a sum of floats can differ between runs.
+
+        `combine` gets neighbouring values inside a map task. It may also be called on its own results, or not at all.
+        So it must return the kind of value that the mapper yields, and must not change what the reducer computes.
+
+        In the files of `output`, tuples, sets and arrays become lists, dataclasses become objects, and enum members
+        become their values. Durations become seconds, and NaN is written as `NaN`. Dates, decimals, UUIDs, paths and IP
+        addresses become strings. Other types that JSON lacks, such as bytes, raise WrongType.
 
         Args:
             mapper: takes an item, and yields (key, value) pairs.
@@ -327,8 +398,12 @@ class Client(metaclass=HidesInternals):
     def actor(self, cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> ActorHandle[T]:
         """Construct `cls(*args, **kwargs)` in a process of its own, and return a handle whose methods return futures.
 
-        The call does not wait for the constructor. The options `name`, `restarts`, `retries` and `output` apply; see
-        docs/actors.md.
+        The call waits for futures among the arguments, but not for the constructor. The options `name`, `restarts`,
+        `retries` and `output` apply; see docs/actors-and-services.md. `retries` belongs to the handle and its copies.
+
+        A class of the script is sent once, with the globals as of this call. A named actor that comes back after `down`
+        and `up` imports from its creator's environment, or from the cluster's once that is deleted. Ending such an
+        actor, or creating another of its name, deletes its stored arguments.
 
         Raises:
             WrongType: `cls` is not a class.
@@ -353,10 +428,11 @@ class Client(metaclass=HidesInternals):
 
     @shielded
     def service(self, service: str | type[T], *, timeout: float | None = None) -> ServiceHandle[T]:
-        """Return a handle of a service, given by its name or class. Its methods return futures. See docs/services.md.
+        """Return a handle of a service, given by its name or class. Its methods return futures.
 
         The handle stands for the name: nothing is checked before its first call, and it outlasts deploys, `down` and
         `up`, and this client. The option `retries` of this client replaces the service's.
+        See docs/actors-and-services.md.
 
         Args:
             timeout: seconds for which a call waits while the service has no replica. By default this client's option

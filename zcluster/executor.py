@@ -51,6 +51,63 @@ _TOO_MANY = (
 class Executor(concurrent.futures.Executor):
     """Runs calls on a cluster's workers, each at least once. Accepts the arguments of `ProcessPoolExecutor`.
 
+    You can pass sockets and the locks, queues, events, values and connections of `multiprocessing` to tasks and
+    initializers, while your program keeps a reference to them. Locks from `get_context("spawn")` are much faster than
+    others. coverage.py measures tasks if you set `concurrency = multiprocessing` or `patch = subprocess`. An executor
+    at the top level of a module starts no cluster in the workers that import the module, unless a task uses it.
+
+    The differences from `ProcessPoolExecutor` below are deliberate.
+
+    What a task sees:
+
+    * Tasks see the globals, the environment and the working directory as of the submit, except module data that they
+      write. If a task needs an earlier value, pass that value.
+    * Only some of what the top of the script does to a library applies in tasks. For the rest, use an initializer or
+      the "fork" context.
+    * Using a global or a class that cannot be pickled raises Unpicklable. Examples are a connection, a SQLAlchemy model
+      and a `pydantic.validate_call` function in the script. Use an importable module, an initializer or the "fork"
+      context.
+    * The script's `TypeVar("T", default=int)` has no default in a task. Write `class Box[T = int]`, or define it in an
+      importable module.
+    * The program's assignment to a global replaces a task's. An initializer's assignment stays.
+
+    Calls and their values:
+
+    * `map` sends calls together if they were short so far, so none may wait for a later one. `chunksize=1` prevents
+      that.
+    * The calls of a chunk do not share their arguments. `scatter(value)` gives a worker's calls one object.
+    * `max_tasks_per_child` counts calls instead of chunks, so you may want to multiply it. With it, `chunksize` is
+      ignored.
+    * Only calls that have started count as `running()`. All others can be cancelled.
+    * Lambdas work, and the coroutine of an `async def` runs in an event loop of its own.
+    * An array arrives writable and in its own byte order. The standard pool may make it read-only (Python 3.14), or
+      give it the native byte order (before 3.14).
+    * A writable `numpy.memmap` argument shares its file, with a warning. Pass `numpy.array(values)` for a copy.
+    * A task's `SharedMemory` stays when the program ends, unless the program has opened it. Call `unlink()`.
+
+    Failures:
+
+    * A dead worker does not break the pool. Its task is rerun, and at worst fails alone. To prevent the rerun, use
+      `client.submit(..., rerun=False)` or the setting `attempts_max=1`.
+    * A value that cannot be pickled or unpickled fails only its own call, with Unpicklable or the error of unpickling.
+      Catch `pickle.PicklingError`.
+    * In the chain of an exception's `__cause__`, its own causes come before the worker's traceback.
+      `traceback.format_exception(error)` shows all of them.
+
+    Processes:
+
+    * The "fork" context forks when the executor is created, and not at the first submit. Do your setup before that.
+    * Workers are not children of the program, and do not get the signals of its process group. Ctrl-C reaches a task as
+      SystemExit, so clean up in `finally`.
+    * On worker 0, `multiprocessing.current_process()` is named "ZclusterProcess-1", and `parent_process()` is your
+      program. A replacement keeps the name, so tell processes apart by `os.getpid()`.
+    * A worker's `sys.stdout` is a pipe, and an unterminated line appears when the task ends. For a progress bar, use
+      `map(..., progress=True)`.
+    * The workers of a running cluster have the cluster's priority, affinity and resource limits. To have the program's,
+      use an initializer or a private cluster.
+    * A `max_workers` above 64 is reduced to 64, with a warning. For more, name a cluster with several nodes.
+    * Of the private attributes, only `_max_workers` exists. Instead of `_processes`, use `terminate_workers()`.
+
     Args:
         name: the name of a running cluster, or anything else that `connect` accepts. A client supplies its workers and
             its task options. A number is taken as `max_workers`. None starts a private cluster.
@@ -197,6 +254,8 @@ class Executor(concurrent.futures.Executor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more calls, and release the workers once all pending calls are done.
+
+        The pending calls include those that still wait for futures among their arguments.
 
         Args:
             wait: block until then.

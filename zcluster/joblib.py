@@ -7,6 +7,11 @@
 
 As with loky, `n_jobs` calls run at a time, native thread pools share the processors among them, memory-mapped arrays
 are shared, and the next `Parallel` with the same settings reuses the workers.
+
+The backend takes loky's `inner_max_num_threads`, `idle_worker_timeout` (300 s) and `max_nbytes`, above which an array
+is sent only once. Without `n_jobs` it uses all workers, whereas loky runs the calls in the program; `n_jobs=1` does
+that here too. Arrays arrive writable, also where loky makes them read-only. `zcluster.Executor` lists the other
+differences.
 """
 
 from __future__ import annotations

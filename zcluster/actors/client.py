@@ -18,7 +18,7 @@ _NAMES_SHOWN_MAX: Final = 10
 
 
 class Actors:
-    """Creates, finds and ends actors, with the options of the client that it belongs to. See docs/actors.md."""
+    """Creates, finds and ends actors, with the options of the client that it belongs to."""
 
     def __init__(self, backend: ActorBackend, options: Options) -> None:
         self._backend = backend
@@ -42,6 +42,8 @@ class Actors:
 
     def get(self, name: str) -> ActorHandle[Any]:
         """Return a handle of the actor that has this name, and warn if its class has changed.
+
+        The class counts as changed if its `class` statement, or that of a base, has changed since the construction.
 
         Raises:
             UnknownActor: No living actor has this name.

@@ -61,6 +61,24 @@ class ActorHandle(Generic[T_co]):
 
     A handle has no attributes of its own, so it hides no method. It is safe for many threads, works in a forked child,
     and can be passed to tasks and to other actors. Handles of the same actor are equal.
+
+    A handle stands for one actor, and not for a later one of the same name. Dropping it ends an unnamed actor once its
+    calls are answered, unless the handle was ever pickled or the program has forked since.
+
+    The rules of a call:
+
+    * The handle offers no names that begin with two underscores, except `__call__`.
+    * Arguments and results are copies, also PyTorch's tensors. A function of the script takes along the globals that it
+      reads.
+    * A future among the arguments holds back later calls until it is done, and its result passes through the caller.
+    * If the method forks, the call gets the parent's outcome. A child that returns or raises exits.
+    * Printed output may appear after the call's result.
+
+    A cycle of calls raises CallCycle. It may have any length, lead through tasks, and be closed by two unrelated
+    callers. It is found in these waits: `result`, `exception`, `gather`, `wait`, `as_completed`, the results of `map`,
+    the items of a generator and `Thread.join`. It is also found where futures are awaited, even through
+    `asyncio.gather`, `wait`, `wait_for` or a task group. A wait with a `timeout` argument of 5 seconds or less times
+    out instead; an enclosing `asyncio.timeout` does not count. The waits of a task that holds no handle are not seen.
     """
 
     __slots__ = ("__actor__", "__weakref__")

@@ -148,6 +148,10 @@ class Items(Generic[T], metaclass=HidesInternals):
 
     The generator's exception is raised after the items that came before it. Closing or dropping the iterator closes the
     generator. If several threads or coroutines share the iterator, each item goes to one of them.
+
+    The generator stays at most 32 items or 8 MiB ahead, and only the calling process can read it. Cancelling an `async
+    for` closes it too, and so does the caller's death. It ends at its next `yield` or `await`. The option `retries`
+    never repeats an actor's generator that has begun.
     """
 
     _INTERNAL = ("abandon",)

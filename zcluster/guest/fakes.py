@@ -4,6 +4,15 @@ Under pyfakefs, `sys.modules` and the globals of all modules hold fakes in place
 end it restores the modules that were loaded before, and removes the later ones from `sys.modules` with their fakes.
 
 zcluster never pauses pyfakefs. That would affect all threads, so a test could change real files.
+
+A client works during and after a test that uses such a tool, even if the test is the first to import zcluster:
+  * Under freezegun and time-machine, timeouts, leases and locks follow the real clock, as do the cluster's processes. A
+    job's `delay` counts from the faked time. With `client.aio`, freezegun needs `real_asyncio=True`, or the event loop
+    runs no timer and renews no lease.
+  * Under pyfakefs, a client uses the cluster's real files, and tasks see the real file system. Starting or managing a
+    cluster raises NotSupported. Do that between `fs.pause()` and `fs.resume()`, and likewise `map_reduce` and running
+    jobs.
+  * `modules` describes what happens after `patch.dict(sys.modules)`.
 """
 
 from __future__ import annotations

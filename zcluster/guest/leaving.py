@@ -3,6 +3,12 @@
 Each part of zcluster that holds something for the whole process registers a function that gives it up. Handles of
 actors and services work without a client, and another thread may connect at any moment. So such a function leaves alone
 what is in use, and its part starts again by itself at the next use.
+
+The threads end a moment after the close. The next call of a handle makes the changes again. Connections to a service's
+replicas stay open, and keep one `zcluster-channel` thread and ZeroMQ's threads.
+
+The changes for signals stay in four cases: a thread other than the main one closes the last client, a handler closes it
+in the middle of a call, the program uses gevent, or another library has replaced `_signal.signal` since.
 """
 
 from __future__ import annotations

@@ -1,4 +1,33 @@
-"""Background threads on which a client depends, and which no exception may end."""
+"""Background threads on which a client depends, and which no exception may end.
+
+If a connection's thread meets an unexpected exception, it reports that to `threading.excepthook` and goes on.
+
+Single features start these daemon threads in a program:
+
+    zcluster-messages        during `with cluster.messages()`
+    zcluster-probe           for an instant, to check that ZeroMQ can start its own
+    zcluster-guardian        while a `LocalCluster` is open
+    zcluster-locks           while a lock is held
+    zcluster-lock-lost       for the callbacks of a lost lock
+    zcluster-lease-lost      for the callbacks of a lost lease
+    zcluster-register        to register again after such a loss
+    zcluster-find-actor      while an actor starts
+    zcluster-end-actor       while an actor ends
+    zcluster-close           to close a client that was dropped
+    zcluster-executor        to close an executor that was dropped
+    zcluster-services        until no service has been called for a while
+    zcluster-waiting-calls   likewise
+    zcluster-error-log       in a replica, for ten seconds after an error
+    zcluster-flush           at the end of a cluster's process that uses OpenTelemetry
+    zcluster-group           while a consumer group is open
+    zcluster-progress        while a progress bar is shown
+    zcluster-live            while a notebook's live view is shown
+    zcluster-sharing         from the first time that a task gets a lock or another object of `multiprocessing`
+
+Job runners, applications and adapters have further threads until they stop, whose names also begin with `zcluster-`.
+Portable mode has one that watches for the exits of processes. The threads `zcluster-logging` outlast the last client,
+because a named actor may log after its client has closed.
+"""
 
 from __future__ import annotations
 

@@ -46,12 +46,17 @@ _CONTROL_CHARACTER: Final = re.compile(r"[\0\x02-\x08]")
 def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors: str = "strict") -> Lines:
     """Return the lines of text files, without their line ends, as an input for `map_reduce` or to iterate over.
 
-    Files compressed with gzip, bzip2 or xz are decompressed. The files are chosen now, and read later.
+    Lines end with LF, CRLF or CR. Files compressed with gzip, bzip2 or xz are recognized by their content, and
+    decompressed. A damaged file, or another format such as zip, is an error. A compressed or UTF-16 file cannot be
+    divided among tasks.
+
+    The files are chosen now, and read later. Data that is appended after a job has begun is not read. A file that is
+    rewritten or removed meanwhile is an error.
 
     Args:
-        paths: files, directories or glob patterns (`**` matches any depth), or lists of them. A directory stands for
-            all files below it, except for names that begin with `.` or `_`. A directory or pattern that also finds a
-            file through a symbolic link includes it once.
+        paths: files, directories or glob patterns (`**` matches any depth, and `[^1]` is like `[!1]`), or lists of
+            them. A directory stands for all files below it, except for names that begin with `.` or `_`. A directory or
+            pattern that also finds a file through a symbolic link includes it once.
         encoding: of the files that have no byte-order mark.
         errors: as for `open`. With "strict", bytes that do not decode raise InvalidInput with the file and the line.
 

@@ -51,6 +51,12 @@ def rows(
 
     A name that is used again gets ".1", ".2" and so on. A value in a column without a name gets a key like "column 3".
 
+    A file is JSON Lines if its name ends in .jsonl, .ndjson or .json, or if it begins with an object and neither
+    `delimiter` nor `columns` is given. Any other file has its own header and delimiter. Its values are strings as
+    written, with LF as the line end, and a quote in a quoted field is doubled. Spaces around the header's names are
+    left out. If the header has a space after each delimiter, all rows lose it. A quoted field is never divided among
+    tasks.
+
     Args:
         paths, encoding, errors: as for `lines`.
         delimiter: one character. By default each file shows whether it is a comma, a semicolon, a tab or a bar.

@@ -65,6 +65,16 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
     sequence of as many results, in the same order. If it raises, each item is tried alone. An `HTTPException` among
     the results is raised for that item's caller.
 
+    The method may return a list, an array, a tensor, or a pandas series or frame, which is split by position. A wrong
+    number of results, or columns such as `return labels, scores`, raise InvalidInput.
+
+    Items also run again alone, with their original arguments, if the result is ambiguous: a tuple that may hold
+    columns, or a pandas index with the items' positions in another order. With `retries`, so do the items of a replica
+    that has died. No item runs again because of an `HTTPException` among the results.
+
+    The method may be `async def`. A replica runs one of its batches at a time. Called directly, it refuses a str or
+    bytes with WrongType.
+
     Args:
         size: the most calls in a batch.
         wait: the longest time for which a call waits for others, in seconds.

@@ -90,7 +90,11 @@ def service(
 ) -> C | Callable[[C], C]:
     """Make a class a service, whose replicas `zcluster deploy` keeps alive. The class itself stays as it is.
 
-    See docs/services.md.
+    See docs/actors-and-services.md.
+
+    While its node is paused, an idle replica keeps its process and its state. One that has or gets a call is killed
+    once the pause has outlasted `timeout`, plus up to a tenth and two seconds. Calls that it had not begun move, and
+    the others follow `retries`.
 
     Args:
         name: for `client.service`. By default the name of the class.

@@ -2,6 +2,10 @@
 
 Each kind of error has its own allowance, so a frequent one cannot hide a rare one. A kind is a method, a class of
 exception and the lines of its traceback. The message is no part of it, because that often has the call's arguments.
+
+In ten seconds, a replica logs three errors of each kind to the logger `zcluster.services`, for up to 100 kinds, and
+counts the rest. The cluster's log indents a message's further lines, while other handlers get the record unchanged. The
+status has a short traceback for the ten methods that failed last.
 """
 
 from __future__ import annotations

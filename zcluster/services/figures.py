@@ -4,6 +4,16 @@
 
 Each call is counted once, in the `Tally` of the process that ends it. That is its replica, or else its caller. The
 keeper adds the tallies up, and its `History` finds the recent part.
+
+The figures that `zcluster apps` and the metrics show:
+  * *wait* lasts from the submit, or from the end of the futures among the arguments, to the method's start.
+  * *run* lasts from that start to the answer, or to a generator's end.
+  * *p50* and *p99* are of the whole time, as a bucket's upper bound. So 1.2 s shows as "≤2.5s". A time over 10 s shows
+    as ">10s", and is 60 in JSON.
+  * *recent* is the minute up to the last call. Counts and histograms begin with the job runner.
+  * *unserved* calls never began, or a replica's death cut them off. All but cancelled ones are also errors. Busy adds
+    no time. A caller reports them within a second. They are missed if it exits first, or if the store or the job runner
+    is down.
 """
 
 from __future__ import annotations

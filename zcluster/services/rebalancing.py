@@ -3,6 +3,8 @@
 A replica keeps a short queue, so that it never waits for its callers, and so that their processes take turns. A call
 in that queue may land behind a slow one. Its caller notices that in the gauges, without a message, and recalls it. The
 replica hands the call back unless it has begun, so a call still runs at most once.
+
+A call moves within a few hundredths of a second. Compiled code that holds the replica's GIL delays that.
 """
 
 from __future__ import annotations

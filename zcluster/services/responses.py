@@ -42,7 +42,17 @@ class WrongAnswerType(WrongType):
 class Response:
     """The result of a service's method, with its status, headers and media type. A Python caller gets this record.
 
-    A generator may yield one as its first item. Its further items then continue the body.
+    The gateway sends the content without `result` around it, and ignores `Accept`. A value that is sent as JSON needs
+    the media type of JSON, NDJSON or JSON Lines. The statuses 204, 205 and 304 take no content.
+
+    Headers are printable ASCII, up to 8,000 characters in all. `Cache-Control` replaces the gateway's `no-store`. A
+    line break is an error, and so is a header such as `Content-Length`. An invalid value here or in an `HTTPException`
+    makes the gateway answer with 500.
+
+    A generator may yield a `Response` as its first item, within the time that the head waits for it (see
+    `HTTPException`). It then sends no events, and its further items continue the body. Bytes and text are sent as they
+    are. Under a JSON media type, other values become lines of JSON. Under other types, None adds nothing. After an
+    error, the connection breaks off.
 
     Attributes:
         content: the body. Bytes and text are sent as they are, and None as no body. Any other value is sent as JSON,
@@ -76,6 +86,13 @@ class HTTPException(Error):
     """Raised by a service's method to answer with an error's status. A Python caller gets this exception.
 
     With a status below 500, the method refuses the call. That is neither logged nor counted as an error.
+
+    The gateway sends a problem with the code `Refused`, or from 500 on `ServiceFailed`, and the first 500 characters of
+    the detail. A detail that is no text is also there in full, as `data`.
+
+    The answer's head waits one second for a generator's first item, or without limit with `?collect=true`. This
+    exception sets the status only in that time. Later it is the event `error`, like any other exception of a generator.
+    For a slower check, use a plain method that checks and then returns the generator.
 
     Args:
         status_code: from 400 to 599.

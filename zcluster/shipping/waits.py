@@ -1,4 +1,7 @@
-"""Tell the user, once, why submits are slow and what helps."""
+"""Tell the user, once, why submits are slow and what helps.
+
+A notice names a global once its checks of over a millisecond add up to a second, or to 0.15 s in a loop of 50 submits.
+"""
 
 from __future__ import annotations
 

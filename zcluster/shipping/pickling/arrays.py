@@ -6,6 +6,9 @@
     result       a copy                                                     arrives writable
 
 A `policy` overrides the last two rows; the joblib backend sets one. NumPy is used only if the program has loaded it.
+
+A global array over a `multiprocessing.Array` or a `SharedMemory` stays shared too. A global view of an anonymous `mmap`
+is copied, with a warning.
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@ A spawned child makes its own objects, so a generator without a seed differs in 
     a library's shared generator, certainly without a seed     a runner uses the library's own: `reduce_shared`
     any other generator                                        is copied; `lacks_seed` tells when that needs a notice
 
+So generators differ between processes, unless the script seeds its own generator, or seeds NumPy's above its `__main__`
+guard. That includes a library's shared generator, such as that of Faker. A copied generator that seems to have no seed
+gives a notice, unless its object has several generators or the script seeds something. The remedy is to seed it in each
+task, or to make the object in an initializer.
+
 Not here: a global that the script visibly makes without a seed. Each runner makes that anew (`globals.variables`).
 """
 

@@ -4,7 +4,21 @@ A library may compare such a *marker* with `is`, and a copy then fails the test 
 goes with a label: the places that hold the object, and a digest of its state. A runner takes the object that its own
 library holds there if that has the same state. Otherwise it keeps the copy.
 
-An object that the script names goes by that name, and its label only shows whether the program's changes are missing.
+Tasks get a copy in these cases:
+  * The object has another state in the runner, or cannot be told from another object there. Each runner gives a notice,
+    unless the class defines `==`.
+  * It is missing in the runner. That gives a notice only if the object has no attributes.
+
+In these cases they get a copy without a notice:
+  * The object is above 64 KiB, or the library keeps it only inside a container or a function.
+  * It is a string, a float or a built-in container that follows no object of its library in the global.
+  * It is a bare `object()` that the script assigns to the library. If a call of the library stores it in place of
+    another, tasks get that other one.
+  * It is in an argument, a result, a scattered value, or a submitted closure or bound method, as with `pickle`.
+
+An object that the script names goes by that name, and is never copied: tasks get the runner's own, after the repeated
+set-up. Its label only shows whether the program's changes are missing. If a global holds it, also by `from ... import`,
+and its attributes differ when that global is sent, a notice says so. The remedy is to change a copy instead.
 """
 
 from __future__ import annotations

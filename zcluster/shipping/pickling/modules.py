@@ -10,6 +10,7 @@ registered with `cloudpickle.register_pickle_by_value`. Their names begin with "
     =__main__#PID.N    a further script: Streamlit, `runpy` and `%run` make a new `__main__` for each run
 
 A namespace keeps its name whichever module is `__main__` later, since another thread may replace that at any moment.
+So a function reads the globals that it was defined in, also where each run has a `__main__` of its own.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@
 An excerpt keeps the conditions and loops around the calls, and the assignments of the local variables that they need.
 A plain value that `scope` knows replaces its name. Any other global has its value at the submit, so the effect may
 differ from that in the program, and the user is always warned.
+
+The functions in the arguments and conditions run again, under the limits of `replay`. Their output and their changes to
+the script's variables are dropped. The other statements of a `try` block are not run.
 """
 
 from __future__ import annotations

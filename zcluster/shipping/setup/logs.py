@@ -8,7 +8,8 @@ variables or its process. A stand-in for a plain `StreamHandler` on a standard s
 with what the task prints. Every other stand-in sends the record to the program's own handler (`log_channel`), so one
 process writes and rotates each file. Filters and formatters that cannot be pickled run in the program.
 
-A runner that is a fork of the program keeps the handlers that it has inherited.
+A runner that is a fork of the program keeps the handlers that it has inherited. These write from the runner, and so
+do the handlers that a module creates at import or that an initializer adds.
 """
 
 from __future__ import annotations

@@ -5,6 +5,34 @@ a function or class under its own name        none; but its `__code__`, if the m
 something that can be imported                its name
 data: plain values, containers, own objects   its content, up to SLOT_BYTES_MAX
 any other object, such as a connection        its mark, by which a runner recognizes its own
+
+What a task finds in an attribute of the program's own modules:
+  * A mock of `unittest.mock` is a copy with the same configuration.
+  * A value that cannot be pickled, such as `mock_open`, raises Unpicklable when it is used.
+  * A connection or the like stays as imported if the modules' functions assign it, or keep it in a container or an
+    object. So the runner opens its own. The same holds for the empty or false values that are assigned with it on first
+    use, such as `ready`, or that are in the same object. It also holds for a flag such as `done` in `if not done:
+    prepare(); done = True`.
+  * What the import makes from the process id, random numbers or a temporary file is the runner's own. So is a library's
+    object other than data, such as an engine or a session. It lacks later changes inside it, such as Flask's
+    `app.config`, a context variable's value or a `singledispatch` registration. A replacement of the same class goes
+    unnoticed if it comes before the first submit, unless the script itself assigns it or the tests use zcluster's
+    fixtures.
+  * A table that its module computes from `hash()` or `id()` gives a warning, unless it is a memo that only tasks use.
+    It is the runner's own if it was still empty at an earlier submit and tasks make it on first use. Otherwise it is
+    copied.
+  * A run-once flag on a class, as in `if not cls.done: prepare(); cls.done = True`, is copied. That gives a warning if
+    the method assigns nothing else.
+  * Other data that is valid in only one process is copied all the same: a descriptor's number, a hash from another
+    module, or a note that a thread has started.
+  * An object that a function has made lacks the attributes that its class leaves out of its pickle, such as those that
+    the program adds to a `requests.Session`.
+  * An instance of a class that the module has under another name, as in `P = namedtuple("Point", "x y")`, may be an
+    instance of a copy of that class. The remedy is to use the same name twice.
+  * Changed attributes that share an inner object each get a copy of it. If a function makes them together on first use
+    and one contains the other, as with `fig, ax`, the runner makes its own.
+  * A library's function or class that the program patches is patched too, if the submitted code names it. A patch of
+    the standard library, freezegun and pyfakefs give a warning instead.
 """
 
 from __future__ import annotations

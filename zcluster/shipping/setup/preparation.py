@@ -3,6 +3,13 @@
 Each submit compares the settings, and the attributes of modules that its call reaches (`SetupDescriber.follow`).
 Reading the whole set-up takes milliseconds, so that is done only at the first submit of each pool and of each
 function, after a reload, and when a change is not confined to the modules that were reached.
+
+The umask and the ignored signals are read only at those rarer moments. So are the globals of a callback that only a
+library's own registry holds, or that is not among the nearest 2,000 objects inside a library's object.
+
+A module's data above 1 MiB is sent if the function reaches it. Except in arrays and long tables (`ownership.tables`), a
+change in place that keeps its length is found only at the rarer moments, and above 32 MiB not at all. Above that size,
+data that the import loads is the runner's own.
 """
 
 from __future__ import annotations

@@ -16,6 +16,12 @@ finds has one of five fates:
     left out    none of these
 
 The last two give a warning, and `module_state` sends the library's data that the call is seen to change (`effects`).
+
+A call with small, known arguments, as in `matplotlib.use(os.getenv("BACKEND"))`, is repeated with copies. A call is
+recomputed if it has a computed argument, an object of the script, or a condition that calls a function. It is left out
+if it is inside `with`, `while` or a loop over a function's result, if it needs a global that was reused or cannot be
+pickled, or if a call that is not repeated may undo it.
+
 Close a gap with a warning, not with another name in the patterns below.
 tests/unit/shipping/test_replay_patterns.py has a table of examples for each pattern.
 """

@@ -2,6 +2,11 @@
 
 Settings are read from the running program, so it does not matter where or how it has set them. No library is imported
 just to read its settings.
+
+The interpreter's settings are the recursion limit, the decimal context, the locale, the umask, the socket timeout, the
+garbage collector and the ignored signals. `registries` adds SQLite's adapters and converters, CSV dialects, MIME types
+and codec error handlers. The libraries' settings are `django.setup()` and `override_settings`, the limits of
+threadpoolctl, and the settings of NumPy, pandas, Matplotlib and scikit-learn.
 """
 
 from __future__ import annotations

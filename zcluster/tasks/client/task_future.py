@@ -145,6 +145,12 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         The call waits briefly for the router's answer. Inside an event loop it does not wait, so the future may still
         become cancelled after False was returned.
 
+        Cancelling changes neither the order nor the attempts of other tasks. To spare a long loop of such calls the
+        round trips, the router pauses this program's queued tasks for 5 ms at a time, or up to 100 ms while the loop
+        asks for tasks that workers already have. Other programs wait when the paused tasks have the turn. If this
+        program is stopped or holds the GIL at that moment, its tasks wait until it continues, and other programs pass
+        them after about a second. Nothing is paused under `queue_order=arrival`, so such a loop is slower there.
+
         Args:
             running: also stop the task if it is running. Other tasks are not affected.
 
@@ -160,7 +166,18 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
     @shielded
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
-        """Call `fn(future)` when the future is done, or at once if it is."""
+        """Call `fn(future)` when the future is done, or at once if it is.
+
+        On a cluster, the callbacks of a connection's futures run on one thread of their own, in the order in which the
+        futures finish. `result`, `exception`, and a client's `wait` and `as_completed` let quick callbacks finish
+        first, so a count of progress is complete:
+
+        * Such a call waits at most 50 ms, and not at all for a callback that has run longer than that.
+        * No call waits while callbacks take more than 5% of the time, not counting the first 0.5 ms of each.
+        * In an event loop, `result` and `exception` of a future that is already done do not wait.
+        * The `wait` and `as_completed` of `concurrent.futures` do not wait for callbacks. `Executor.shutdown` waits for
+          all.
+        """
         with self._condition:
             if not self.done():
                 super().add_done_callback(fn)

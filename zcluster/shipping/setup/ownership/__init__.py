@@ -3,8 +3,19 @@
     def note(line): _lines.append(line)       tasks append to `_lines`, so each process keeps its own
     def price(n): return n * RATE             tasks only read `RATE`, so it follows the program
 
-docs/reference/task-state.md has the rules. They apply only to data that the program changes while a pool is open, so
-most programs have no source read at all. What the search does not see follows the program.
+The table in `rules` decides. It applies only to data that the program changes while a pool is open, so most programs
+have no source read at all. What the search does not see follows the program, without a notice; `data_flow` lists that.
+`tables` says when a change of a long table is found.
+
+Clients that are open at the same time share the value that runners start from, and so do their actors. An executor with
+a private cluster has its own. A task that only reads the data follows the program until a task that writes it is
+submitted.
+
+If the program and a task both change data that follows the program, later tasks see both changes, provided that the
+script names the data or there is an initializer. With an initializer, the task's change wins where they collide.
+Otherwise later tasks see the program's version, with two exceptions. Fields that tasks assign, such as a model that
+they load, stay until the program changes a field that they may depend on. A random generator goes on from the runner's
+state, unless the program has used or seeded its own.
 
     holding     keep the program's changes of such data out of a module's slots, and give the notice
     rules       the rules: whose is this value, given who writes and who names it?

@@ -6,6 +6,11 @@ The search follows calls, arguments, results and local variables. It takes every
 goes by the bare name of a method, so `found.add(x)` on a local set is no call of `registry.add`. The exception is a
 receiver that is not known: that may be an instance of any class in `Search.classes`.
 
+It starts from the submitted function, and from the functions and classes in its arguments. It does not see writes
+through computed attribute names, metaclasses or operators, nor a library's function that writes into its argument. It
+does not see methods or handlers that only a library calls, such as `Thread.run` or `Handler.emit`. And it ends after
+some thousands of lines of reached code.
+
 The search errs towards finding nothing. `places` has its values, and `rules` says what follows from the writes.
 """
 

@@ -1,6 +1,10 @@
 """The names of data that the script, a notebook's cells and tests use. Such data always follows the program.
 
 Where the owner of an attribute is not known, the name alone counts, which errs towards following.
+
+In cells and tests, the name alone always counts. Naming an object names all its fields, unless the script only takes
+single fields from it, as in `audit.state.limit`. A script on standard input, or at a prompt, counts as naming all
+public data of the modules that it imports.
 """
 
 from __future__ import annotations

@@ -10,7 +10,20 @@
     tasks store under computed keys, and no other code writes it             each process has its own, with a notice
     anything else                                                            follows the program
 
-The rows apply to each field of an object, and to each constant key of a dictionary.
+The rows apply to each field of an object, and to each constant key of a dictionary. The attributes of the items of a
+list are not judged, and follow the program.
+
+Notes on the rows:
+  * Data beside `getpid()` gives a notice if another function resets the id.
+  * Arrays, data frames, paths and other plain data do not count as a library's object. An object that the program has
+    made before the function's first submit is copied.
+  * Code keeps a memo if it looks up a key, and stores a result that it computes from that key. The program's entries
+    are sent only up to the function's first submit. If the program removes or replaces one, the memo follows it from
+    then on.
+  * Counting is `n += 1` or `best = max(best, x)`. Adding and popping count like appending and emptying. An index that
+    the same function keeps beside the data counts like a flag.
+  * The last row includes code that brings data up to date under a guard that it then sets (`if not loaded:`, `if stamp
+    != now:`), numbers new keys (`ids[word] = len(ids)`), removes certain items, or only assigns.
 """
 
 from __future__ import annotations

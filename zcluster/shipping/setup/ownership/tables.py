@@ -1,6 +1,13 @@
 """Compare a long table only now and then, because that takes a hundred times as long as the rest of a submit.
 
-Each submit checks the table's identity and length. A change that keeps both is found late, and gets a notice.
+A long table is a list, dictionary or set with more than 1,000 entries, counting those of its rows. It is a module's
+attribute, or a field of one. It is compared at each submit if it has changed before, or if code is seen to change it:
+the code writes into it or one of its rows after the import, the script hands it to a library, or a cell or a test names
+it.
+
+Of any other table, each submit checks the identity and the length. It is compared in full within 5% of the time, and at
+shutdown. If that finds a change late, earlier tasks may have seen the old content, and the notice names a line that has
+the table compared each time. A change that is undone before the next comparison is never found.
 """
 
 from __future__ import annotations
