@@ -66,9 +66,9 @@ def has_ended(pid: int) -> bool:
 def test_the_guide_prints_what_it_shows(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its last job is one of mrjob."""
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    for source in blocks("docs/hadoop-streaming.md", "python"):
+    for source in blocks("docs/map-reduce.md", "py"):
         Path(source.splitlines()[0].removeprefix("# ")).write_text(source)
-    session = "".join(blocks("docs/hadoop-streaming.md", "console")).replace("\\\n", "")
+    session = "".join(blocks("docs/map-reduce.md", "console")).replace("\\\n", "")
     steps = re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE)
 
     output, failed = paste([f"{command}; printf '\\0'" for command, _ in steps], directory)

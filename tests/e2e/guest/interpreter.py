@@ -1,4 +1,4 @@
-"""The state of the interpreter that a library might change, under the names of docs/reference/your-process.md."""
+"""The state of the interpreter that a library might change, under the names of docs/limits.md."""
 
 import _signal
 import atexit

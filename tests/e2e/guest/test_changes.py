@@ -1,4 +1,4 @@
-"""zcluster changes nothing in a program but what docs/reference/your-process.md lists, and undoes what it says."""
+"""zcluster changes nothing in a program but what docs/limits.md lists, and undoes what it says."""
 
 import json
 import re
@@ -6,13 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from zcluster.guest import threads
+
 ROOT = Path(__file__).parents[3]
 NEED_LINUX = {"ZMQbg", "userfaultfd"}
+FEATURE_THREADS = set(re.findall(r"^    (zcluster-[\w-]+) ", threads.__doc__, re.MULTILINE))
 
 
 def listed(heading):
     """Return the names in the first column of the table under a heading."""
-    section = (ROOT / "docs" / "reference" / "your-process.md").read_text().split(f"### {heading}\n")[1].split("\n#")[0]
+    section = (ROOT / "docs" / "limits.md").read_text().split(f"### {heading}\n")[1].split("\n#")[0]
     cells = re.findall(r"^\| (.*?) \|", section, re.MULTILINE)[2:]
     return {name.strip("`") for cell in cells for name in cell.split(", ")}
 
@@ -50,7 +53,7 @@ def test_the_interpreter_differs_only_as_the_manual_says(run_program):
     first_round, second_round = output.splitlines()
     for line in (first_round, second_round):
         in_use, afterwards = map(set, json.loads(line))
-        assert in_use - listed("Threads of single features") - NEED_LINUX == (undone | kept) - NEED_LINUX
+        assert in_use - FEATURE_THREADS - NEED_LINUX == (undone | kept) - NEED_LINUX
         assert afterwards <= kept
 
 

@@ -21,13 +21,13 @@ from zcluster.mapreduce.streaming.shipped import choose_shipped, stage
 
 pytestmark = pytest.mark.medium
 
-REFERENCE = (Path(__file__).parents[3] / "docs" / "reference" / "hadoop-streaming.md").read_text()
 
-
-def test_the_reference_names_every_option_and_property():
-    assert [name for name in properties.SUPPORTED if f"`{name}`" not in REFERENCE] == []
+def test_the_help_names_every_option_and_property():
+    shown = CliRunner().invoke(root, ["mapreduce", "--help"]).output
+    words = {word.strip("(),.") for word in shown.split()}
+    assert [name for name in properties.SUPPORTED if name not in words] == []
     options = {*HADOOP_OPTIONS, *CLASS_OPTIONS, *UNSUPPORTED_OPTIONS}
-    assert {name for name in options if f"`-{name}`" not in REFERENCE} == {
+    assert {name for name in options if f"-{name}" not in words} == {
         *("verbose", "help", "info", "dfs", "additionalconfspec")
     }
 
