@@ -38,7 +38,7 @@ from zcluster.supervisor.children import Child, Fleet
 from zcluster.supervisor.handlers import RequestHandlers
 from zcluster.supervisor.logs import Logs
 from zcluster.system import log_streams, run_files
-from zcluster.system import outsiders as guests
+from zcluster.system import outsiders
 from zcluster.system import process as system
 from zcluster.system.control import DEFAULT_COMMANDS, Commands, report_ready, spawn_supervisor
 from zcluster.system.entry import show_name
@@ -378,7 +378,7 @@ def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bo
         if "--commands" in options:
             commands = msgspec.json.decode(options["--commands"], type=Commands)
         spec = load_spec(directory)
-        guests.require_owner(spec.path, "start a supervisor")
+        outsiders.require_owner(spec.path, "start a supervisor")
         held = run_files.lock(spec.path / "lock")
         marks.hold(directory)
         os.chdir(directory)

@@ -20,7 +20,7 @@ from zcluster.client.lookup import find_successor, why_silent
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import Conflict, Error, Timeout
 from zcluster.platform.clock import monotonic_ns
-from zcluster.system import outsiders as guests
+from zcluster.system import outsiders
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import AwaitedNumbers, Call
 from zcluster.tasks.client.cancellation import Cancellations
@@ -99,7 +99,7 @@ class Session:
         self.listen()  # a cluster that was stopped has removed all sockets
         self.open_files()
         pid, ticks, namespace = marks.own_id()
-        if guests.is_unseen_by(self.spec.path, "router"):
+        if outsiders.is_unseen_by(self.spec.path, "router"):
             marks.hold(self.spec.path)
         link, sender = self._link, self._sender
         hello = p.Hello(p.PROTOCOL, self.spec.cluster_id, link.id, p.PYTHON, pid, ticks, self._is_forked, namespace)
@@ -126,7 +126,7 @@ class Session:
 
     def open_files(self) -> None:
         """Make the directory of shared files, unless the router cannot see this client and would remove them."""
-        if self.spec.settings.transport == "ipc" and not guests.is_unseen_by(self.spec.path, "router"):
+        if self.spec.settings.transport == "ipc" and not outsiders.is_unseen_by(self.spec.path, "router"):
             self._link.files.open(self.spec.directory, self.spec.socket_directory)
 
     def on_update(self) -> None:
