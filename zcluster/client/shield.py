@@ -22,6 +22,32 @@ first shielded call wraps each Python handler in a `_Deferring`, and replaces `s
 last client undoes this, until the next shielded call.
 
 A finalizer, and an exception that another thread sends, cannot be deferred. `Channel` deals with both.
+
+What a program can rely on. During a blocking call of the client, a handler runs while the call waits, while it runs the
+program's code, or when it returns. It may be up to 10 ms late. The program's code includes pickling arguments,
+unpickling results, callbacks and iterators.
+  * A signal or log handler may call the client. A call that would wait for the interrupted one, on the same lock,
+    reader or group, raises Conflict.
+  * If a handler raises, or gevent's `Timeout` does, a write is applied once or not at all, perhaps a little later. An
+    `acquire` holds nothing. Watches, readers and groups lose no item. `client.wait()` and `client.as_completed()` are
+    safe from a handler, but those of `concurrent.futures` are not.
+  * `__del__` may use the store, and submit tasks and calls. If it has interrupted the client, waiting for their results
+    raises Conflict. It must not read a watch that its thread may be reading. If it has interrupted a method of a
+    replicated object, its own calls of objects raise NotSupported.
+
+The following code delays a handler, except for a second Ctrl-C at least a second after the first:
+  * pickling a task's function and globals, a scattered value, later items of a collection in `map`, or an object's
+    snapshots and checks;
+  * unpickling a result that holds an object of `multiprocessing`;
+  * log handlers for the warnings of groups, objects and job listings.
+
+An exception from another thread (`PyThreadState_SetAsyncExc`) cannot be delayed:
+  * The store's client reconnects and keeps its leases. Other threads' writes may raise Unknown, and watches Compacted.
+  * A lock may stay held until the thread ends, and a task or an actor's call may stay unanswered.
+  * Python can hang if a call is connecting and starting a thread.
+  * In Python 3.14, any `with lock:` may keep its lock (https://github.com/python/cpython/issues/148874). The store's
+    reads and writes, the reads of streams and the closing of their connection recover. Calls such as `submit` can leave
+    other threads hanging.
 """
 
 from __future__ import annotations

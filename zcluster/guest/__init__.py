@@ -7,5 +7,13 @@
     leaving    what happens when the last client closes
 
 This package imports nothing else of zcluster. The clock is in `platform.clock`, and signal handlers are in
-`client.shield`. docs/reference/your-process.md lists all that zcluster changes in a program.
+`client.shield`.
+
+docs/limits.md lists what zcluster changes in a program. Rarer features make these further changes:
+  * In a direct call of a job function, `current_job()` keeps its `Run` among that call's local variables.
+  * Importing `zcluster.joblib` registers a backend with joblib.
+  * A client of PostgreSQL listens to Django's new connections, so that it can close its idle ones before Django drops a
+    test database.
+  * In the runners of a test with `database=`, `connect` and `cursor` of Django's connections refuse the aliases that
+    the test may not use.
 """

@@ -10,6 +10,15 @@ it, and answers one question at a time over a socket:
     parent  --Question--> process --Reply--> parent
 
 `check_policy` tries the import before a cluster starts. `router.user_policy` asks the questions.
+
+The function is asked about the next task whenever a worker is idle:
+  * It gets the workers in the order of their names, without those that are paused or shutting down.
+  * If it chooses a busy worker, the task waits for that worker. If that worker already holds 128 tasks, the whole queue
+    waits.
+  * For a `map`, it places whole chunks, as every policy does. So the workers may get different numbers of calls.
+  * If it raises an exception or returns no worker, `least_loaded` places that task.
+  * If it takes more than 5 s, dies or cannot be imported, `least_loaded` places all tasks until the router restarts.
+  * Its printed output goes to `zcluster logs router`.
 """
 
 from __future__ import annotations

@@ -15,6 +15,16 @@ calls all fail keeps its chunks.
 
 The router queues the rest, not the client: a later call could otherwise take the last worker, and wait for it. For the
 same reason, no task is prefetched behind a DIVISIBLE chunk.
+
+Only a chunk whose size was guessed is cut, and none under a user's own policy. Its remaining calls return to the queue,
+at the chunk's place, in these cases:
+  * The chunk has run for 16 ms (80 ms for the largest), and a worker is idle.
+  * No worker is idle, and it has run for 100 ms, or up to 1 s if it was slow to load. The calls then form smaller
+    chunks, so that other programs and urgent tasks get their turns.
+  * Its results exceed 16 MiB. Large results among many small ones may be noticed later.
+  * A call raises, so that the error arrives as soon as the earlier results have. Later errors may not cut their chunks.
+    Nor may the errors of another map of the same function, if both run at once on one client.
+If the map is cancelled, closed or timed out, or has raised, the remaining calls are dropped.
 """
 
 from __future__ import annotations

@@ -33,12 +33,12 @@ TYPED = {
     **programs("docs/jobs.md"),
     **programs("docs/job-controls.md"),
     **programs("docs/map-reduce.md"),
-    **programs("docs/actors.md"),
+    **programs("docs/actors-and-services.md"),
 }
 PROGRAMS = {
     **TYPED,
     **programs("docs/tasks.md"),
-    **programs("docs/pipelines.md"),
+    **programs("docs/task-state.md"),
     **programs("docs/checking.md"),
     **programs("docs/messages.md"),
 }
