@@ -148,6 +148,14 @@ class Cluster(Access):
     def messages(self, *, heartbeats: bool = False, settle: bool = True, tasks: bool = False) -> Messages:
         """Record the nodes' messages, syncs and commits during a block: `with cluster.messages() as seen:`.
 
+        When the block ends, also by an exception, `seen.messages` and `seen.marks` have every entry. Their fields are
+        those of `zcluster messages --json`, with `sender` and `receiver` for `from` and `to`. Requests for the status
+        are not recorded.
+
+        Nodes and the router never wait for a recording, and stop recording when its reader dies. A full recording keeps
+        only elections, checkpoints, discarded entries, loans, returns to the queue, and events such as faults. If its
+        reader falls behind, it keeps only the events. `seen.warnings` says so in both cases.
+
         Args:
             heartbeats: list and draw each heartbeat. They are counted in any case.
             settle: after the block, go on until a leader serves, and the other nodes have caught up and synced.
@@ -574,7 +582,7 @@ class Cluster(Access):
 
         Raises:
             Conflict: The file exists.
-            NotSupported: The data is on a server, after `up --kv`.
+            NotSupported: The data is in etcd, or it is in PostgreSQL and psycopg is not installed.
             NoQuorum: No majority of the nodes is reachable.
             Timeout: The leader did not answer, or no node wrote a checkpoint, in time.
             InvalidInput: `node` is unknown, or `path` exists and is not a regular file.

@@ -6,6 +6,9 @@ Only a few logs' worth of entries wait in memory. The replicas keep the rest, wi
 the archiver can be killed at any step. If entries are gone, or their log is lost (`healing`), a new chain and a new
 base follow the gap. If the cluster's log contradicts the archived one, or the target is emptied, a new history
 begins.
+
+If the old content of an emptied target comes back, a restore chooses between the two histories by itself. An archive
+that is switched off and on again gets the writes made in between, if the log still has them.
 """
 
 from __future__ import annotations

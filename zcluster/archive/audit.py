@@ -4,6 +4,8 @@ A listing shows what is missing. An object whose size or stamp has changed is re
 back within an allowance, since a disk can rot without a trace. Only a read that finds no object, or content that
 fails its check, counts as damage: neither a listing nor an error of the target proves anything. Objects that were lost
 earlier are read when they appear or change.
+
+An unchanged object is read back at most daily, and the start of the newest base hourly. `pace` has the allowance.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@
     an audit finds lost objects intact  ->  the head names them again
 
 An audit runs in the background, beside the jobs of `bases`. Its findings are applied in the thread of the logs.
+
+A lost `head.json` is written again. Healing deletes nothing, and a loss can delay retention. Before `down` reports
+success, the archiver audits what the latest state needs for at most 2 s, and always reads the start of its base.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""How much the archiver asks of its target beyond the uploads. Requests to S3 cost money, and reads take longer."""
+"""How much the archiver asks of its target beyond the uploads. Requests to S3 cost money, and reads take longer.
+
+In 30 days, an archive in S3 makes about this many requests:
+
+                                        PUT         LIST      GET         DELETE
+    idle                                43,000      86,000    88,000      0
+    always writing, up to 0.8 MB/s      1,040,000   120,000   1,700,000   520,000
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,13 @@
 The variables come from the file in the setting `archive_env_file`, or else from this process. A cluster remembers the
 server of each address in `archive-servers.json`, which holds no secret. From then on, variables give only credentials.
 The archiver records a server at its first start, and only `config set archive` replaces one.
+
+A server is the endpoint, the region, AWS_VIRTUAL_HOSTED_STYLE_REQUEST and AWS_S3_EXPRESS. `up` warns if the variables
+name another. An endpoint that is not named stays as it was.
+
+The file has the form of `--env-file`, without expansion. With it, the shell gives no credentials, and only the parts of
+a new server that the file leaves out. Before new credentials replace those of a running archiver, they must list, write
+and read the object CLUSTER_ID/probe.
 """
 
 from __future__ import annotations

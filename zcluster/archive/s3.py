@@ -1,4 +1,11 @@
-"""An archive's target in S3, through obstore. `place` chooses its AWS_* variables, and `s3_failures` its errors."""
+"""An archive's target in S3, through obstore. `place` chooses its AWS_* variables, and `s3_failures` its errors.
+
+Uploads carry a SHA-256 checksum once the server demands one. A request is repeated after two seconds of silence, and
+given up after 30 seconds. An upload of more than 1 MiB has only the second limit: if it hangs, the archive falls that
+far behind. A restore outlasts SlowDown and other transient failures for two minutes per request.
+
+Foreign folders are never opened, but a name such as PREFIX//x makes the prefix unlistable until it is renamed.
+"""
 
 from __future__ import annotations
 

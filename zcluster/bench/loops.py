@@ -3,6 +3,9 @@
     closed    each of N callers sends its next request when the last was answered
     open      request i is sent at start + i / rate, or as soon after as the limit of requests under way allows
 
+Timers fire late. So an open loop wakes up to 0.5 ms before a request is due, and polls until then. That takes at most a
+tenth of a core.
+
 A run is warm-up, then the measured window. A request belongs to the window if it was sent (open loop: was due)
 within it; the run waits for the last of these, so one that hangs at the end is measured and not dropped (or counted as
 failed, if it hangs for ANSWER_S). With `Load.requests`, the window has that many requests and no others (`start_run`).
@@ -179,6 +182,16 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     An open loop has at most `callers` requests under way, or `under_way_max` if that is more.
     The last answers may take `backlog_s` longer than ANSWER_S.
     `requests` replaces `duration_s`: after the warm-up, all callers together send exactly that many.
+
+    These rules hold for `requests`:
+
+    * The measurement begins when the warm-up's last request has been answered, or has hung for 30 s. Storing the keys,
+      starting the runners, the first request of each process, and the load during a failover do not count either.
+    * Throughput is the successes divided by the time from the first request to the last answer. With `rate`, that time
+      is at least `requests / rate`, and all requests are sent, late if need be.
+    * Processes get equal shares of the requests.
+    * A run gives up when no request has succeeded for 30 s, and warns if some were never sent. With `rate`, that wait
+      begins no earlier than when the last request was due.
     """
 
     callers: int = 16

@@ -37,6 +37,10 @@ A transaction has no key and value of its own, but several operations that take 
     after, limit   of list, optional: only keys after this one; at most this many
     output         list: the keys and their values; count: the number of keys; delete_prefix: the number of keys deleted
 
+The lines may be in any order, and equal times count as concurrent. Keys and values are strings, and a number is stored
+as its digits. Every key is absent at the start. The format has no ttl: record a key that may expire as its write, plus
+a `delete` with the status "unknown".
+
 Fields with other names are ignored, and operations with other names refused: so whatever changes what an operation
 means needs a name of its own. The output of an operation that is not "ok" is ignored, too.
 Values that are not UTF-8 are written losslessly with Python's `surrogateescape`.

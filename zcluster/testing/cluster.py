@@ -26,7 +26,24 @@ if TYPE_CHECKING:
 
 
 class ClusterUnderTest(LocalCluster):
-    """A `LocalCluster` with additions for tests: `during`, `assert_linearizable` and `history`."""
+    """A `LocalCluster` with additions for tests: `during`, `assert_linearizable` and `history`.
+
+    With `database=`, the place where the cluster starts decides which of Django's aliases its jobs, services and
+    consumers may use. The same holds for the tasks that they or the test submit. Any other alias raises an
+    `AssertionError` that names it, also one that a job adds. Under `manage.py test` or pytest-django:
+
+    * In a test class of Django, or in a test with `django_db` or `db`, they may use the aliases in `databases`. A
+      mirror of an undeclared alias also needs a test database. Before Django 5.1, the last rule applies instead.
+    * From zcluster's fixtures in a pytest test without access to databases, they may use none.
+    * Elsewhere, as in `setUpModule`, a shared fixture or a plain `unittest.TestCase`, they may use the aliases that
+      have a test database, whichever test has declared them.
+
+    An alias has a test database if its `NAME` in the test's process is that of no real database in your settings
+    module. A database whose `NAME` equals its `TEST["NAME"]` does not count as real. With `settings.configure`, only an
+    alias with `TEST["NAME"]` can have one.
+
+    If several clusters with `database=` are open, the newest decides for all work that starts then.
+    """
 
     _INTERNAL = ("begin_test", "close_clients")
 
@@ -142,6 +159,15 @@ class ClusterUnderTest(LocalCluster):
     # -- what clients did ---------------------------------------------------------------------------------------------
     def history(self, *, stale_reads: bool = False) -> list[Operation]:
         """Return the operations of this test's clients so far, as input for `zcluster.checker.verdict.check_history`.
+
+        * An operation that raised `Unknown`, or whose process was killed, may take effect at any time after its call,
+          or never.
+        * A pipeline is recorded as its individual operations.
+        * A `list` is a read of each key that it returned or should have returned.
+        * In a transaction, a `count` is left out, and a `delete_prefix` is a delete of each key.
+        * A write or `renew` that sets a ttl or a lease adds a possible delete by client 0 at any later time.
+        * A change that a `watch` delivers is a read of that value at some earlier time.
+        * `ttl` and the operations of streams are left out.
 
         Args:
             stale_reads: see `assert_linearizable`.

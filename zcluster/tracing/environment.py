@@ -1,4 +1,8 @@
-"""The provider of a process whose program has set none. The SDK and its exporter read most variables themselves."""
+"""The provider of a process whose program has set none. The SDK and its exporter read most variables themselves.
+
+A process without a provider traces if OTEL_EXPORTER_OTLP_ENDPOINT or OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is set.
+Otherwise it imports nothing of OpenTelemetry.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,32 @@
 """zcluster's spans, by the semantic conventions for HTTP, messaging and RPC. Only a process with the SDK imports this.
 
 No span gets an argument, a result, a query or a header. Neither does it get an exception's text, which may quote them.
+
+`POST /v1/jobs` (server) covers a request to the gateway, as a child of its `traceparent`. In an instrumented
+application that mounts the gateway, it is an internal child of that application's span. It has `http.*`, `url.path` and
+`url.scheme`. It fails with a status from 500 on, also in the event `error`. Its `error.type` is that status, or the
+class of an unexpected exception.
+
+`create shop:send` (producer) marks the moment at which a job or child is made, before it is stored. It has
+`zcluster.job.queue`, and `messaging.*` with the function as destination and the job's id.
+
+`process shop:send` (consumer) covers one run of a job, with the hooks of `around`. A retry or the end of a wait begins
+another. It has the same attributes, `zcluster.job.attempt`, and `zcluster.job.outcome`: returned, raised, suspended,
+deferred, stopped or lost. A job from a schedule or an untraced program begins its own trace.
+
+`step charge` (internal) covers the call of a step's function. A replayed step has no span. It has `zcluster.step.name`
+and `code.function.name`.
+
+`Model/predict` (client) covers a service's call with its waiting, until it returns a result or a generator.
+`Model/predict` (server) covers its run in the replica. A batch runs in the span of its first call, which is linked with
+the others. Both have `rpc.system.name` and `rpc.method`.
+
+`task shop.resize` (consumer) covers one run of a task, or of a chunk of a map, that was submitted inside a span. It has
+`code.function.name`.
+
+The gateway's callers cannot invent names. A call of an unknown service or method is named `zcluster`, with the
+`rpc.method` `_OTHER` and `rpc.method_original`. A job that no runner has declared gets `create`, and a mount's path
+with parameters stands as `/{mount}`.
 """
 
 from __future__ import annotations

@@ -92,6 +92,24 @@ def bench(ctx: click.Context) -> None:
       zcluster bench kv --engine raft --value-size 4K --timeline stalls.svg
     Which policy suits my task, resize(640) in work.py?
       zcluster bench tasks --function work:resize --arg 640 --vary balance=all
+
+    These warnings say that a result may be distorted. They do not change the exit code.
+
+    A stall: no request succeeded for half a second, or one took at least a second and at least ten times the p99. Look
+    at `max`: without --rate, a stall delays too few requests to show in the percentiles.
+
+    A busy machine: other programs, such as a local etcd, used at least a tenth of the cores. Other containers and
+    virtual machines cannot be seen.
+
+    The cluster: a node is down, a fault is injected, or the files are in memory, where a sync costs nothing.
+
+    The load: the load generator or --callers limited the result, so the cluster may do more.
+
+    The generator's delay: with --rate, sending late accounts for over a quarter of the p50 or p99 of `response`. The
+    row `service` leaves that delay out.
+
+    A short run: the answers came in a few bursts, a worker finished fewer than ten calls, or --requests is less than
+    ten for each caller.
     """
     import logging
 
@@ -191,6 +209,23 @@ def kv(**parameters: Any) -> None:
 
     With --vary or --engine, temporary clusters are started and removed afterwards. Ctrl-C shows the results so far.
 
+    With reads or --distribution zipf, all keys are stored first. Otherwise they are written in turn. If the default
+    number of keys does not fit into 80% of the free quota, it is lowered, but only without --vary, and only if at least
+    half of them fit or 256 MiB are free.
+
+    --processes cannot be combined with --rate or --failover. The exit code is 1 if one of the processes dies or hangs.
+    With --rate, at most 4,096 requests or 32 MiB are under way at once, unless --callers sets another limit.
+
+    With --requests N, all callers together send exactly N requests in each round, including those that fail. The
+    warm-up is extra, and --warmup 0 turns it off. Without --rate, there can be at most N callers. A run gives up when
+    no request has succeeded for 30 s.
+
+    Variants are shown as geometric means of their rounds, except that `max` is the longest wait and `errors` is the
+    sum. A ratio has Student's 99% confidence interval, unless there is only one round. The p99 stays undecided if more
+    than 1% of the requests failed, and the failover time if a cluster did not serve again. --timeline shows only the
+    first round. `--engine both` is like `--vary engine=raft,paxos`, with three rounds of 10 s. After Ctrl-C, only the
+    rounds that all variants have are compared.
+
     With --json, the top-level figures are the first variant's. All are under `variants`, and with `--engine both` also
     under `engines`.
     """
@@ -234,6 +269,13 @@ def tasks(**parameters: Any) -> None:
     figures and --slo are the first policy's.
 
     --vary balance=all measures the same mixed tasks, or --function, in enough rounds for a verdict.
+
+    The module of --function is imported only once. If it keeps a client, or stores the function's data at import, the
+    plain loop can run only with the first temporary cluster. All variants then show that one figure for it.
+
+    Before the warm-up, the command waits until every worker has started a runner; with a policy of your own, only the
+    workers that it chooses. After 10 s, it names the missing ones, and measures anyway. `help bench kv` has the rules
+    of --rate, --requests and --vary.
     """
     _run("tasks", parameters)
 

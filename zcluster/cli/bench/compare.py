@@ -37,6 +37,12 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
 
     The runs may differ in one setting of the cluster, such as the engine, the number of nodes or the balancing policy.
     Runs that differ in more, or in their load, are shown but not judged; with --tolerance they are an error.
+
+    The software versions may differ too. The figures are the medians of the rounds, so a ratio can differ from the one
+    that --vary prints.
+
+    With --tolerance, B also fails if it is partial, or if its share of failed requests is over one percentage point
+    higher than A's. --established also fails B if more of its kills ended without a recovery.
     """
     from zcluster.bench import comparison
     from zcluster.errors import InvalidInput

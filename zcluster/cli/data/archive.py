@@ -47,6 +47,10 @@ def archive(
 
     --changes replays the log, and lists when keys were put, deleted or expired. To undo a change, give its index minus
     one to `restore ARCHIVE --index N --keys PREFIX`.
+
+    The listing warns if the archive has a gap. It ends with commands that put back the deleted keys; run them in the
+    printed order. They also bring back keys that have expired since, or were deleted after --until. If more than ten
+    commands would be needed, it asks you to narrow the listing instead.
     """
     from zcluster.archive.place import open_named, open_own
 

@@ -71,8 +71,15 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
     The backup contains every write that was acknowledged before the command started. An existing file is not replaced
     (exit 6) unless you pass --force. --verify and `restore` detect a modified or truncated backup (exit 8).
 
+    Records that are trimmed during a backup stay on disk until it ends.
+
     With -c postgresql://…, or after `up --kv postgresql://…`, save one moment of the data there, while hosts keep
     writing. `restore` takes that file like any other.
+
+    On a host of PostgreSQL, also a stopped one, the backup includes that host's settings and deployments. Its limits
+    for sizes and transactions are those of PostgreSQL, as far as a cluster allows, and its quota has room for twice the
+    data. The command warns of data beyond a cluster's highest limits, and `restore` of keys beyond the default quota.
+    It needs temporary room for the data beside FILE, or in $TMPDIR for a pipe.
 
     \b
     zcluster backup - | gzip > monday.zb.gz

@@ -45,6 +45,8 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     Without --force-new, the command only shows what each node's data contains. With it, the command explains which
     writes may be lost and asks for confirmation. The cluster must be stopped; it is kept under another name.
 
+    Stream segments are taken from any node that has an intact copy. The command names those that no node has.
+
     Use it also when a Paxos cluster with a custom accept quorum has lost too many nodes to elect a proposer, or when a
     cluster with weak durability (any but fsync) has lost a node whose vote it needs after a power failure.
     """

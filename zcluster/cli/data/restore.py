@@ -91,6 +91,10 @@ def restore(
     FILE may also be an archive: a directory or s3://BUCKET/PREFIX. Without --at or --index, its latest state is
     restored. The archive is only read.
 
+    An archive gives the settings and deployments that its archiver had last seen by that time. The archiver sees a
+    change a moment later, and none while it is off. If the clock showed the time of --at twice, the later one counts. A
+    restore fails if retention removes its moment meanwhile. An interrupted restore leaves no half-made cluster.
+
     Settings default to those of the original cluster. An existing cluster of that name is never changed (exit 6). A
     damaged file (exit 8) or a backup from a newer zcluster (exit 6) is refused, and nothing is created.
 
@@ -102,6 +106,11 @@ def restore(
     With --keys, put the keys with that prefix back into the running cluster instead. The command lists them and asks;
     a script needs --yes. Newer keys stay, and so does a key that changes after the listing (exit 6). It can be
     repeated. `archive --changes PREFIX` finds the moment.
+
+    --keys prefers the running cluster's own history in an archive. It skips zcluster's own keys, such as those of jobs
+    and locks, and keys that had a lease then or have one now. A key with a ttl gets the time that it had left, which
+    can be 30 seconds too long. The empty prefix, which selects all keys, is accepted only on a terminal. Keys are
+    written in batches, and a repeated command skips those that are right already.
 
     With -c postgresql://…, or -c etcd://… and --streams nats://…, copy the backup there instead, verify it, and name
     what changes. The target must hold no other data (exit 6). After an interruption, run the same command again.

@@ -28,6 +28,9 @@ def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
 
     You can also name a worker, router, gateway, or jobs for the deployed modules. Each must work again before the next
     is restarted; if it cannot, the command fails with the cause.
+
+    The command waits up to 30 s for each node to replay its log and sort its keys, unless a quorum is missing or a
+    network fault is set. If that takes longer, it warns and goes on.
     """
     from zcluster.admin.unrepeatable import interruption_warnings, upgrade_warnings
 

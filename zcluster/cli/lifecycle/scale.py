@@ -43,6 +43,12 @@ def scale(app: App, nodes: int | None, workers: WorkerCount | None, timeout: flo
     finish their running tasks, and then a node's data is deleted. A task that takes longer than 30 s is rerun on
     another worker, unless it must not run twice; such a task may take as long as it needs. If you interrupt the
     command, the change continues; to undo it, scale back. The new counts also hold after `down` and `up`.
+
+    A task that is rerun because its worker was removed uses up no attempt or retry. An actor on a removed worker ends,
+    unless it has `restarts`. The command first names the actors that it will affect.
+
+    Changing only the workers needs no quorum. `--workers auto` counts only the cores that this command's affinity mask
+    and cgroup quota allow.
     """
     if nodes is None and workers is None:
         raise click.UsageError("give a number of nodes, --workers N, or both")

@@ -27,6 +27,9 @@ def dashboard(app: App, port: int, no_open: bool, read_only: bool, no_faults: bo
     Runs until Ctrl-C, even while the cluster is stopped. The page is served only to this machine, and only at the full
     printed address, which contains a token. From another machine, run ssh -L PORT:127.0.0.1:PORT and open the same
     address.
+
+    The server listens on 127.0.0.1, and rejects a foreign Host or Origin. Its /metrics requires a separate secret,
+    which opens nothing else.
     """
     from zcluster.cli.observe.events import sentence
     from zcluster.dashboard.server import Dashboard

@@ -29,6 +29,10 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
 
     Each node also reads all its stream segments, and fetches those that are damaged or missing from another node. This
     goes on for as long as it makes progress. Exits 8 if a segment could not be repaired.
+
+    Without this command, a node checks each segment that it reads, and one more every ten seconds. It checks its newest
+    checkpoint when sending it has failed, and before it reuses it for `checkpoint`, a backup or the archive. If that is
+    damaged, it writes a new one from memory. `inspect` checks the segments of a node that is down.
     """
     from zcluster.admin.inspect import verify as verify_cluster
 

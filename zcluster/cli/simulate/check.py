@@ -52,6 +52,18 @@ def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Pat
 
     Times are in nanoseconds on one clock. The status is ok, fail (no effect) or unknown. A cas has `expect`, and its
     `output` says whether it swapped.
+
+    The problem is NP-complete. Typical histories are checked in seconds, but with 16 clients on one key these may stay
+    undecided, unless a few neighbouring operations contradict each other:
+
+    \b
+    * 20,000 operations with cas and delete on 8 values or fewer, of which 2 to
+      10% are unknown;
+    * a few thousand operations of all kinds, including append, on few values,
+      with some unknown ones;
+    * a few hundred unknown increments by the same few amounts;
+    * a few thousand operations on keys joined by transactions, also with fewer
+      clients if many are deletes or unknown.
     """
     from zcluster.checker.verdict import check_record
 
