@@ -43,6 +43,7 @@ def test_a_stored_archive_opens_whole(number: int, tmp_path: Path) -> None:
 def test_the_drills_bring_deleted_keys_and_a_lost_cluster_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     (tmp_path / "zcluster.toml").write_text("nodes = 1\nworkers = 0\n")
-    output, failed = paste(blocks("docs/archive.md", "sh"), tmp_path)
+    _, *drills = blocks("docs/backup.md", "sh")  # the first block makes a backup file
+    output, failed = paste(drills, tmp_path)
     assert failed == [], output
     assert "\nadmin" in output and "\npaid" in output

@@ -1,4 +1,4 @@
-"""All that a command or a call has acknowledged survives a power cut; docs/reference/operations.md has the list.
+"""All that a command or a call has acknowledged survives a power cut; docs/operations.md has the list.
 
 A later sync can hide a missing one. So `acknowledge` also compares the files with their synced state after each step.
 A new kind of file therefore fails these tests until it is synced, or listed here.

@@ -17,7 +17,7 @@ from zcluster.admin.deploying.deploy import deploy
 from zcluster.cli.observe.logs import Follower, log_files
 
 LOGROTATE = shutil.which("logrotate", path=f"{os.environ['PATH']}:/usr/sbin")
-MANUAL = Path(__file__).parents[3] / "docs" / "operations.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "monitoring.md"
 MODULE = """
 import zcluster
 

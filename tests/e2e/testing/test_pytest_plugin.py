@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import os
 import re
@@ -22,7 +21,7 @@ from zcluster.testing import ClusterUnderTest
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "testing"
 BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "testing.md").read_text(), re.DOTALL)
-VISITS, BANK, BANK_TEST, MENDED, NODES, COUNTING, PRICE = BLOCKS
+VISITS, FAULTY_PAY, NODES, COUNTING, PRICE, _ = BLOCKS  # tests/e2e/manual runs the last one, which is a program
 
 
 def start_pytest(directory: Path, *options: str, **files: str) -> subprocess.Popen[str]:
@@ -45,8 +44,10 @@ def test_page_finds_the_bug_and_the_example_has_it_mended(tmp_path: Path) -> Non
     copy.mkdir()
     mended = start_pytest(copy, **{path.stem: path.read_text() for path in EXAMPLE.glob("*.py")})
     # On a busy machine the page's second may be over before the kill, so the other bank answers only after it.
-    patient = "import os\n" + BANK.replace("time.sleep(1)", "while not os.path.exists('killed'): time.sleep(0.01)")
-    telling = BANK_TEST.replace('kill("leader")', 'kill("leader"); open("killed", "w").close()')
+    bank = (EXAMPLE / "bank.py").read_text() + FAULTY_PAY  # the later definition replaces the example's
+    patient = "import os\n" + bank.replace("time.sleep(1)", "while not os.path.exists('killed'): time.sleep(0.01)")
+    test = (EXAMPLE / "test_bank.py").read_text()
+    telling = test.replace('kill("leader")', 'kill("leader"); open("killed", "w").close()')
     broken = start_pytest(tmp_path, "test_bank.py", bank=patient, test_bank=telling)
     found, passed = broken.communicate(timeout=120)[0], mended.communicate(timeout=120)[0]
 
@@ -56,21 +57,6 @@ def test_page_finds_the_bug_and_the_example_has_it_mended(tmp_path: Path) -> Non
     assert "fault: SIGKILL sent" in found
     payments = re.findall(r"client \d+ on n\d\.w1 +put payment/(\d)", found)
     assert sorted(Counter(payments).values()) == [1, 1, 2], "the report shows which of them ran again"
-
-
-def test_page_and_example_show_the_same_programs() -> None:
-    def functions(text: str) -> dict[str, str]:
-        found = {}
-        for node in ast.parse(text).body:
-            if isinstance(node, ast.FunctionDef):
-                node.returns = None
-                for argument in node.args.args:
-                    argument.annotation = None
-                found[node.name] = ast.unparse(node)
-        return found
-
-    assert functions((EXAMPLE / "bank.py").read_text()) == functions(BANK) | functions(MENDED)
-    assert functions((EXAMPLE / "test_bank.py").read_text()) == functions(BANK_TEST)
 
 
 def test_other_tests_of_the_page_do_what_it_says(tmp_path: Path) -> None:
