@@ -20,6 +20,16 @@ The design follows from how Dask behaves (distributed/client.py, scheduler.py):
   state of `on_start` run there.
 * Dask's client closes itself when its scheduler has been away for CONNECT_S. The next call then makes a new one.
 * `multiprocessing` starts the workers of `dask://`, so each runs the top level of the script again.
+
+What a program can notice:
+
+* A dying worker can fail tasks that were only queued on it, and Dask 2026.11 can lose one.
+* The scheduler holds the arguments of unfinished tasks and the values of `scatter` in memory. `Client.restart()` drops
+  them and the large results, which then raise WorkerDied.
+* A job that is interrupted while the scheduler is absent uses up no retry.
+* If the program has an `on_start`, each worker runs its jobs one at a time, with a warning, unless every job has
+  `overlap`. As on Ray, the code after the hook's `yield` runs only if the worker exits normally.
+* There are no actors. Dask's own share a worker's process with tasks, promise no order and have no names.
 """
 
 from __future__ import annotations

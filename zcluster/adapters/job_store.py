@@ -2,6 +2,8 @@
 
 A cluster's processes find their cluster through a variable of the environment. A worker of Dask serves many programs in
 one process, so there the store comes with each call. A store is given as a pickled client.
+
+The store also holds in the job's threads, in `on_start` and during the module's import, but not in a child process.
 """
 
 from __future__ import annotations

@@ -1,7 +1,19 @@
 """Tell a program when a task on Dask or Ray may need something that only a zcluster cluster carries over.
 
-Each notice is a row of "What does not carry over" in docs/adapters.md, and is given once in a process. The evidence
-comes from `zcluster.shipping`. It decides only whether there is a notice, and never how a task is sent or run.
+"What does not carry over" in docs/several-hosts.md lists the differences. Each notice is given once in a process. The
+evidence comes from `zcluster.shipping`. It decides only whether there is a notice, and never how a task is sent or run.
+
+A notice means that a task *may* be affected. Nothing tells whether a computed value of a module has changed since the
+import, so such a value gets the notice too. The checks go through the globals of the task's own modules at each submit.
+
+The notices about a task's code come from the names in the submitted function, and in the script's functions that it
+calls. Most set-up calls are noticed only at the top of the script, settings only at a client's first submit, and a
+class attribute only if its value is small and plain. These get no notice:
+
+* a relative path, or a library that reads an environment variable;
+* an object with a finalizer inside another argument;
+* `mock.patch` of a library;
+* a replaced regular expression, property, static method or class method of the program's own module.
 """
 
 from __future__ import annotations

@@ -6,6 +6,17 @@
 
 A dependant waits in the program until its inputs are done. Dask and Ray cannot decide that moment, because they see
 neither a task's exception nor its retries, nor the futures of other clients.
+
+A task's result of 1 MiB or more is large, but those of `map` and of actors never are. These rules hold for it:
+
+* It stays in Dask or Ray until the program reads it or drops its future.
+* If it is lost with its worker, it is computed again, even if the program has read it. On Ray, `rerun=False` gives
+  WorkerDied instead.
+* Fetching it can fail after the future is done, so `exception()` may be None until `result()` has raised. A `timeout`
+  allows the fetch at least a minute. A forked child cannot fetch, and Dask cannot in an `atexit` handler that runs
+  after its own.
+* Closing the client fetches it, unless the program has read it or passed it to a task. One that was only passed on then
+  raises Closed.
 """
 
 from __future__ import annotations

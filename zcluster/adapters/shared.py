@@ -1,4 +1,21 @@
-"""The store and the streams of a cluster after `up --kv`; see `zcluster.system.shared_data`."""
+"""The store and the streams of a cluster after `up --kv`; see `zcluster.system.shared_data`.
+
+* The nodes still run, and store the records of the services. Their capacities and metrics, such as `zcluster_keys`,
+  count what they hold, including the hidden data.
+* A client that was made before `up --kv` gets errors, and cannot write to the hidden data.
+* `up --kv` refuses a store whose restore has not finished.
+
+On etcd and NATS only:
+
+* A ttl is rounded up instead of refused, with one RuntimeWarning in each process. A holder that is cut off still gives
+  up after the ttl that it asked for. `renew(key, ttl)` below etcd's minimum changes the key's revision.
+* `connect()` may precede a fork, if the process has not used `client.kv` or `client.jobs`. A deployed module may use
+  the store at its import; each process then imports the module again.
+* `up --streams` needs a cluster that uses etcd. With etcd alone, a cluster refuses all calls on streams.
+* `zcluster streams append` refuses several values, but takes piped lines.
+* A client's first use of a stream connects to NATS. That blocks, also in an event loop, for up to 10 s.
+* The figures of etcd come from /metrics on the client port of the first node that answers.
+"""
 
 from __future__ import annotations
 

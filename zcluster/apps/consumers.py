@@ -55,7 +55,25 @@ def consumer(
     """Mark a function, or an `async def`, to be called with each batch of a consumer group. `zcluster deploy` runs it.
 
     A return commits the batch, unless the function has used `batch.transaction()`. An exception uses up an attempt.
-    The function can still be called directly. See docs/consumer-groups.md.
+    The function can still be called directly. See docs/streams.md.
+
+    These rules hold whether the function loops over the batch or a copy, or uses threads or `asyncio.gather`:
+
+    * `batch.commit()` takes effect when the function returns. To commit before work that must not be repeated, use an
+      empty transaction.
+    * One transaction commits the whole batch, exactly once. For several records, the return costs one more write.
+    * If the function fails or dies after its only transaction, the batch stays committed, with a warning. A death after
+      a single record is logged only as a death.
+    * A second transaction takes the commit back until the function returns. If the function fails, the records come
+      again, and the writes so far are repeated. The group warns, and gets single records until the next deploy.
+    * If the second transaction begins before the first is sent, both raise InvalidInput and write nothing. Single
+      records follow in the same way. For a single record, that uses up an attempt.
+    * If the function returns without waiting for its threads or tasks, the batch is committed. Their later transactions
+      raise InvalidInput, and a warning names the offsets.
+    * If the function catches the error of a transaction, the batch has failed, unless a later transaction or `commit()`
+      succeeds. A warning then names the offsets of a batch of several records, except after a Conflict.
+
+    The warnings are logged, and survive restarts.
 
     Args:
         group: the name under which the progress is stored.

@@ -75,6 +75,9 @@ class Dict(MutableMapping[K, V]):
 
     Values are copies: to change a stored list, assign the changed list. Keys are strings, numbers, None, or tuples of
     these. Errors are those of `client.kv`; a value above the cluster's limit raises TooLarge.
+
+    An instance of a script's class is loaded as the running script's class of that name, or else as a stored copy of
+    the class.
     """
 
     def __init__(self, client: HasKV, name: str) -> None:

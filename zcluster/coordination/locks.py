@@ -87,7 +87,7 @@ class BaseLock(Holder):
             The fencing token, a number above 0. With `blocking=False`, None if the lock is taken.
 
         Raises:
-            Timeout: The turn has not come within `timeout` seconds.
+            Timeout: The turn has not come within `timeout` seconds. With `blocking=False`, the cluster is unreachable.
             Conflict: If this thread is already a holder.
         """
         return self._take(holder_name(self._who), timeout, blocking)
@@ -138,6 +138,12 @@ class Lock(BaseLock):
     The lock belongs to the thread that acquired it, until that thread releases it or ends, or the client is closed. It
     is not reentrant: acquiring it again raises Conflict instead of deadlocking. Threads may share a Lock object, and
     still exclude each other.
+
+    A lock stays held if no variable refers to it, but ends with the task that acquired it. A dead process's lock is
+    free within `ttl` plus one second, or later after an election.
+
+    One client has at most 1,000 waiters in a lock's queue (16 on etcd), and further ones join as those leave. A waiter
+    whose key is deleted queues again.
     """
 
     def __init__(

@@ -77,7 +77,19 @@ def restore(
 ) -> Restored:
     """Copy a backup into an empty schema of PostgreSQL, or an empty etcd and NATS, and verify the copy.
 
-    After an interruption, call it again.
+    After an interruption, call it again. It never replaces data, and a refusal leaves the servers empty. The keys must
+    fit into this process's memory. To move from an archive, restore that and take a backup first.
+
+    Deployments, settings and named actors do not move, and neither do leases and their keys. On etcd and NATS:
+
+    * A key's remaining time becomes its ttl, rounded up to whole seconds and to at least 2. Pass the original ttl to
+      `renew`.
+    * NATS reserves a stream's `max_bytes`, and counts about 150 bytes more for each record. A limit that the present
+      records would exceed is raised.
+    * On NATS 2.9, each trimmed record takes as long as a copied one.
+    * Dead letters can be read afterwards, but not replayed.
+    * The user of etcd needs permissions for the program's keys and for those under `zcluster/`. Only the keys that the
+      user may read are looked at.
 
     Args:
         source: The backup's path, or a file that is open for reading.

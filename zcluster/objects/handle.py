@@ -36,7 +36,12 @@ def Replicated(client: StreamClient, name: str, cls: type[T], *, timeout: float 
     >>> tickets.take("ada")                                    # doctest: +SKIP
 
     The handle has the public methods and attributes of `cls`. Calls are linearizable, and arguments and results are
-    copies. A handle is thread-safe, and can be passed to tasks. See docs/objects.md.
+    copies. A handle is thread-safe, and can be passed to tasks. See docs/streams.md.
+
+    A method that returns `self` gives the handle, and `sys.exit()` in a method reaches only the caller. Lambdas, a
+    script's functions and another script's classes are stored as bytecode, and raise Unpicklable on other versions of
+    Python. Reads of a large state run on a second instance, which doubles the memory. A change there may be noticed
+    late, but never spreads.
 
     Args:
         cls: A class that takes no arguments, and whose methods are deterministic. Mark those that change nothing with
@@ -47,6 +52,18 @@ def Replicated(client: StreamClient, name: str, cls: type[T], *, timeout: float 
         Conflict: The object has a higher version or another class.
 
     A call on the handle raises the method's own exception, Diverged, Unpicklable, or the errors of `kv.put`.
+    The error tells whether the call was applied:
+
+    * After NoQuorum or Conflict, it was not. Once the cluster has been restored from a backup, older handles raise
+      Conflict, so make new ones.
+    * After Unknown, it may have been, so read the object before you repeat it.
+    * After an exception of a signal handler, such as KeyboardInterrupt, it may have been, but never in part.
+    * After MemoryError, RecursionError, ImportError or a warning that is set to be an error, it may have been, unless a
+      note on the exception says that it was withdrawn. That happens to a call that fails twice in its own program,
+      though a program with more memory or stack may have seen its effect for a moment.
+
+    After the last two kinds, the handle loads a new copy at its next use. It notices a signal handler's exception even
+    if the method catches it, but not the others, so catch only what you expect.
     """
     check_client(client, "Replicated")
     timeout_ns(timeout)
@@ -56,7 +73,10 @@ def Replicated(client: StreamClient, name: str, cls: type[T], *, timeout: float 
 
 
 def snapshot(handle: object) -> None:
-    """Store a snapshot of a replicated object at once. Callers also do this by themselves as the stream grows."""
+    """Store a snapshot of a replicated object at once. Callers also do this by themselves as the stream grows.
+
+    A snapshot trims the calls that earlier snapshots have covered for a minute.
+    """
     if not isinstance(handle, _Handle):
         raise WrongType(f"snapshot needs a handle from Replicated(), not {type(handle).__name__}")
     interrupts.watched(handle._caller.snapshot)

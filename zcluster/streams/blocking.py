@@ -136,6 +136,10 @@ class Stream(BaseStream):
 
         A new stream keeps everything. An argument that is left out keeps its value, and None removes a limit.
 
+        Age and size remove whole appends, and among older records up to 256 KiB at a time. A record may outlive
+        `max_age` by a sixteenth, or longer if it was appended before `max_age` was set. Disk space returns in files of
+        about 4 MiB.
+
         Args:
             max_age: Remove records that are older than this many seconds.
             max_bytes: Remove the oldest records while the stream is larger.
@@ -156,7 +160,8 @@ class Stream(BaseStream):
     def delete(self, *, timeout: float = 10) -> bool:
         """Delete the stream with its records, retention and groups, and return whether it existed.
 
-        The next append creates a new stream, whose offsets start at 0. Readers of the old one get Compacted.
+        The next append creates a new stream, whose offsets start at 0. Readers of the old one get Compacted, and so do
+        the running members of its groups, even if a new stream has taken the name.
         """
         from zcluster.streams.groups.admin import delete_orphans
 
@@ -177,7 +182,7 @@ class Stream(BaseStream):
         backoff: float | timedelta | None = None,
         backoff_max: float | timedelta | None = None,
     ) -> Group:
-        """Return a handle of a consumer group, which its first use creates. See docs/consumer-groups.md.
+        """Return a handle of a consumer group, which its first use creates. See docs/streams.md.
 
         Args:
             partitions: How many members can work at once. By default the group's own number, or 1 for a new group.

@@ -94,7 +94,7 @@ class ThreadStream:
 
 
 class EtcdBackend(Backend):
-    """The blocking backend of an etcd cluster. docs/reference/adapters.md lists how it differs from zcluster."""
+    """The blocking backend of an etcd cluster. docs/several-hosts.md lists how it differs from zcluster."""
 
     settings = SETTINGS
     queued_waiters_max = QUEUED_WAITERS_MAX

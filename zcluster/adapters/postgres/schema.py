@@ -1,6 +1,8 @@
 """Create and upgrade the schema, and check its version.
 
 Version 2 only adds to version 1, whose clients work on it. They refuse a higher `head.version`, so that stays 1.
+The first client that may act as the tables' owner upgrades version 1. Until then all clients work, but without shared
+commits or the outbox, and a listing or a stream's reader waits for the removal of any expired key.
 """
 
 from __future__ import annotations

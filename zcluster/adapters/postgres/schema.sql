@@ -1,6 +1,23 @@
 -- The tables of version 1. functions.sql has the functions that use them; sharing.sql and outbox.sql add version 2.
 -- Names and keys are UTF-8 in bytea, which takes any character and sorts as Python does. Times are milliseconds since
 -- 1970 by the server's clock. Every table has a primary key, as logical replication demands.
+--
+-- The present version is 2; schema.py upgrades version 1. A client refuses a schema that has other tables or a newer
+-- version. It also refuses the mix that results if a client has created the schema before a dump is loaded.
+--
+--   table                   holds                                         until
+--   keys, leases            the store, including jobs and groups          they are deleted or expire
+--   streams, blocks, holds  the streams                                   they are trimmed, or their retention ends
+--   changes                 the history for watches                       100,000 changes or 256 MiB are newer
+--   sessions                each process's latest write                   it has not written for one to two days
+--   inbox (unlogged)        copies of writes that wait for their turn     the next commit
+--   outbox                  jobs from applications' own transactions      a job runner takes them
+--
+-- Clients that write also prune, in slices every five seconds. Expired keys and records go then, or when a client reads
+-- them or watches anything. Such a read waits for a commit, so even a program that only reads needs the right to write.
+--
+-- While a transaction anywhere in the database stays open, the server keeps all versions of a row. A key or a stream
+-- then gets slower with each change of it, and so does a listing that includes it. Other reads do not.
 
 -- The one row that each write updates. A writer first calls take_turn(). Here and in `sessions`, each update raises the
 -- key, so the index finds the row at once, however many old versions another transaction's snapshot keeps.

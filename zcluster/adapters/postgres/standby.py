@@ -4,6 +4,19 @@ Its caller may be repeating a write whose outcome was unknown. That write can be
 its wait was cancelled, its session was ended, or the primary has restarted. No row shows this, and
 `pg_stat_replication` needs further rights and forgets a standby that is away. But the standby receives the log in
 order, so it has every commit up to `Session.confirmed`. Rows that have not changed since then need no wait.
+
+So such a write, as a repeated `enqueue` with an `id`, normally costs only a read. It waits only in these cases:
+
+* The process has not waited for a commit yet, or not since the server's last restart or failover.
+* A key that the write reads has been changed or deleted since the last commit for which the process has waited.
+* The write reads a missing key or a prefix, and the history since that commit has over 10,000 changes or is pruned.
+* The write names a lease or checks a stream, and any other write has followed that commit.
+* It queues after another write of the same process that is waiting. That can be the pruning of the history, which
+  follows a write within 5 s, and holds up later writes for about 6 s.
+
+If a commit's wait for the standby is cancelled or its session is ended, the client confirms the write with a further
+commit, or raises Unknown. It also confirms a write that another process has committed. As in plain SQL, a read can see
+a write whose wait was ended.
 """
 
 from __future__ import annotations

@@ -6,6 +6,18 @@
     replica    one replica of a service, in its process on Ray
     results    the large results that Ray keeps, and Ray's errors
 
+What a program can notice:
+
+* It can connect to only one Ray, and a second address raises Conflict. If it has called `ray.init`, that Ray is used
+  and left running.
+* After a lost connection, later calls connect again, and fail with Closed while Ray is away. Scattered values, large
+  results and handles of actors are lost. A program that has called `ray.init` must reconnect by itself, unless
+  RAY_ADDRESS is set.
+* Ray reruns a task that its memory monitor kills without limit, unless the task has `rerun=False` or Ray was started
+  with RAY_task_oom_retries.
+* A Ray started by `ray://` sends no usage statistics, and contacts no cloud's metadata address, except that Ray asks
+  Google's for the type of a TPU that it finds in the machine.
+
 `run_task` is defined here because Ray's workers import it by this name, and they may have an earlier release.
 """
 

@@ -2,6 +2,9 @@
 
 Ray does not tell whether a call had begun when its actor died, so every call that was sent counts as begun. A caller
 sees only its own calls in a replica's load, and cannot recall one that waits in a busy replica.
+
+So `least_loaded` and `max_calls` count only the calling process's calls. A call of an unknown name waits for its whole
+timeout. The workers import the service's module themselves.
 """
 
 from __future__ import annotations

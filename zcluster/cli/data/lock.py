@@ -77,6 +77,24 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
     terminated and the exit code is 6. COMMAND finds the lock's fencing token in ZCLUSTER_LOCK_TOKEN. With --json, its
     output goes to standard error.
 
+    COMMAND inherits the environment, file descriptors, terminal and ignored signals (SIGPIPE and SIGXFSZ only through
+    bin/zcluster). With -c, its environment names the cluster. A second zcluster process holds the lock. If COMMAND
+    leaves background processes, `zcluster lock` exits, but the lock stays held.
+
+    SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2 are forwarded to COMMAND, and Ctrl-Z keeps the lock. In these
+    cases, COMMAND and its descendants get signals:
+
+    \b
+    * COMMAND dies of a signal or exits after SIGTERM or SIGHUP, or the first
+      process is killed: those that remain get SIGTERM, and SIGKILL after 5 s.
+    * The cluster is unreachable: they get SIGTERM when a tenth of the ttl is
+      left (5 s at most), and SIGKILL when it runs out.
+    * The lock's key is deleted: they get SIGTERM, and SIGKILL after 0.1 s.
+    * The second process is killed: they get SIGKILL.
+
+    If both processes are killed at once, COMMAND's descendants survive. If the second one is stopped for longer than
+    the ttl, COMMAND runs without the lock until that process continues.
+
     \b
     zcluster lock backups -- rsync -a data/ elsewhere/
     """

@@ -115,7 +115,17 @@ class KV(metaclass=HidesInternals):
     def get(
         self, key: str, *, meta: bool = False, consistency: Consistency = "linearizable", timeout: float = 10
     ) -> bytes | Versioned | None:
-        """Return a key's value, or None if the key does not exist. With `meta`, return a Versioned instead."""
+        """Return a key's value, or None if the key does not exist. With `meta`, return a Versioned instead.
+
+        With `consistency="cached"`, the client keeps a copy of the result, also for an absent key:
+
+        * The copies take up to 32 MiB. Those not used lately go first, and a value over 4 MiB is not kept.
+        * `client.aio` has its own copies, and a forked child starts without any. All copies end with `down`, and
+          whenever a node starts.
+        * After a change, the next get asks the cluster, unless the value is among the 4,096 recent ones of up to about
+          450 bytes that shared memory holds. A change of another key may cost a round trip too.
+        * The metrics count only the reads that reach the cluster.
+        """
         if meta:
             versioned: Versioned = self._run(*self._builder.get_meta(key), timeout, consistency)
             return versioned
@@ -206,7 +216,8 @@ class KV(metaclass=HidesInternals):
     def delete_prefix(self, prefix: str, *, timeout: float = 10) -> int:
         """Atomically delete all keys that start with `prefix`, and return their number.
 
-        The empty prefix matches every key. Watches report each deletion.
+        The empty prefix matches every key. Watches report each deletion. Other calls wait for a large deletion, but
+        leases stay alive meanwhile.
         """
         return int(self._run(*self._builder.delete_prefix(prefix), timeout))
 
@@ -222,7 +233,8 @@ class KV(metaclass=HidesInternals):
         """Take a Lease, which is kept alive in the background until it is revoked or dropped.
 
         Keys that are put with the lease live as long as this program holds it, and at most `ttl` seconds (0.1 to 30
-        days) longer.
+        days) longer. That time counts only while the cluster has a leader. A lease gets a full ttl from the first new
+        leader, and later leaders continue that countdown.
 
         Raises:
             LimitReached: The cluster already has `leases_max` leases.
@@ -235,7 +247,8 @@ class KV(metaclass=HidesInternals):
         """Watch the keys that start with `prefix`: `for key, value, revision in kv.watch(): ...`.
 
         Each change arrives once and in order, even if the leader changes. Any thread can end the iteration with the
-        watch's `close`.
+        watch's `close`. A watch counts against `watchers_max` until it is closed or dropped. If that setting is
+        lowered, the watches above it fail at the next change of leader.
 
         Args:
             since: Start after this revision of the store. By default, start with the changes after this call.

@@ -2,7 +2,7 @@
 
 A group is client code on the public calls of a stream and of the store; replicas know nothing of it. Partitions belong
 to the group and not to the stream. Every member reads the stream's one sequence and drops the records that are not its
-own. See docs/consumer-groups.md.
+own. See docs/streams.md.
 
 A group has no coordinator. Between batches, each member reads the group's keys and takes its share of the partitions. A
 busy group is polled, because a watch would wake every member for every commit.

@@ -47,7 +47,7 @@ class Batch(BaseBatch["Group"]):
         """Mark the records as processed. Does nothing if the batch is already committed.
 
         In a deployed consumer, it takes effect when the function returns. Elsewhere, inside a loop over the batch, only
-        the call at its last record commits.
+        the call at its last record commits. In a loop over a copy, such as `list(batch)`, the first call commits all.
 
         Raises:
             LeaseExpired: Another member has taken the partition.
@@ -62,6 +62,9 @@ class Batch(BaseBatch["Group"]):
         """Give a `with` block a transaction of the store that also commits this batch, when the block ends.
 
         Its writes are applied exactly once for these records. If the block raises an exception, nothing is written.
+
+        In a loop over a copy, such as `list(batch)`, the first transaction commits all records, and the second raises
+        InvalidInput. Deployed consumers have their own rules; see `zcluster.consumer`.
 
         The errors of `commit` and `Transaction.commit` apply too.
 
@@ -87,6 +90,41 @@ class Group(BaseGroup):
     ...             step.increment("billed", len(batch))
 
     One thread at a time may consume; any thread may call `stop` or `close`. A pickled or forked copy is a new member.
+
+    Members:
+
+    * Partitions are served in turn, also by programs that leave after one batch. If a batch takes over a second,
+      members that are not slow themselves take over its member's other partitions meanwhile.
+    * An idle member costs the renewal of its lease and one watch, or two with `dead_letters`.
+    * If a member's lease ends, its batch can still be committed unless another member has taken it. A member that loses
+      a batch in this way warns, and lengthens its `ttl` up to eightfold.
+    * A restored backup includes the group's offsets, and running members go back to them. A commit of records that were
+      fetched after the backup is refused.
+
+    These failures use up an attempt:
+
+    * an exception that ends the transaction or the group's `with` block, or asking for a batch without a commit;
+    * the member's death, for any reason. It counts for the records that the member had fetched;
+    * a cancellation, as by `asyncio.wait_for`, or `zcluster.Timeout`, from the second time in a row.
+
+    These do not:
+
+    * NoQuorum, Unknown, Busy, LimitReached, or an exception raised `from` one of them;
+    * Ctrl-C, except in asyncio, where it is a cancellation;
+    * NotSupported, or an exception raised `from` it, if the keys or streams are outside a cluster. The partition waits,
+      and `info().blocked` has the error, with `attempts` 0;
+    * any failure after which the cluster does not answer within a second;
+    * a lease that ends while its process lives. But on etcd, a member on another machine or in another container takes
+      that for a death.
+
+    Outside its blocks, the group sees only refused appends of its own client. Attempts and pauses hold across programs,
+    because the group's state is in keys below `zcluster/streams/`. The logger `zcluster` warns of every uncommitted
+    batch.
+
+    A dead letter is appended in the transaction that commits its record. If the streams are full, a dead letter from a
+    stream with `until_consumed` waits in the store, below `zcluster/dead-letters/`, so that the stream can drain. A
+    member with the same `dead_letters` appends it once there is room. On other streams, asking for the next batch
+    raises LimitReached.
     """
 
     _wakeup_type = ThreadWakeup
@@ -178,6 +216,9 @@ class Group(BaseGroup):
 
         The members may be running. After an error or an interruption, call it again for the remaining letters.
 
+        The letters wait below `zcluster/replays/`, count as lag, and take turns with newer records. The stream of dead
+        letters is trimmed up to the first letter that is not replayed, or that a group of that stream has not read.
+
         Args:
             source: A stream of dead letters. Its letters whose group is unknown are then replayed too.
             progress: Is called with the number of letters so far.
@@ -213,7 +254,11 @@ class Group(BaseGroup):
         return run(self._stream.client.kv, admin.delete(self._stream.backend, self._keys))
 
     def close(self) -> None:
-        """Leave the group, so that other members get this one's partitions at once. Commits nothing. Idempotent."""
+        """Leave the group, so that other members get this one's partitions at once. Commits nothing. Idempotent.
+
+        While the cluster is down, this can take 20 seconds. Closing only the client leaves the partitions held for the
+        `ttl`.
+        """
         self._close(None)
 
     @shielded

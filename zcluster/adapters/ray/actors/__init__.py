@@ -13,4 +13,17 @@ The design follows from how Ray behaves (ray/actor.py, ray/exceptions.py):
   and a handle travels as that name.
 * The wrapper answers questions in Ray's event loop, and runs the object in another thread, so a busy actor can be found
   and listed.
+
+What a program can notice:
+
+* Methods do not run in the main thread.
+* Ending an actor kills its process, without SystemExit or `atexit` handlers.
+* A named actor lasts only as long as its Ray. Handles end with the program's last client, as does a Ray started by
+  `ray://`.
+* A call can be cancelled only until it is sent, which is usually at once. Calls never block, however many are
+  unanswered.
+* During a restart, a process that has not seen the death gets ActorDied for its next call. Its later calls wait.
+* CallCycle is raised by the wait, not by the call, which still runs later. A cycle through a task or an `await` is not
+  noticed.
+* `client.actors.list()` waits for actors that are starting or restarting, and `restarted` is at most 1.
 """
