@@ -1,4 +1,4 @@
-"""A lock never has two holders at once, and it passes to a waiter when its holder fails (docs/coordination.md).
+"""A lock never has two holders at once, and it passes to a waiter when its holder fails (docs/store.md).
 
 The tests use real processes, and they kill leaders, suspend holders and partition the network.
 """

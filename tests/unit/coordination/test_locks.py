@@ -1,4 +1,4 @@
-"""Waiters acquire a lock one at a time and in order, even if others die, hang or give up (docs/coordination.md)."""
+"""Waiters acquire a lock one at a time and in order, even if others die, hang or give up (docs/store.md)."""
 
 from __future__ import annotations
 
