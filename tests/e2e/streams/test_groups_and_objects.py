@@ -269,8 +269,9 @@ def test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_k
 
 
 def test_the_guide_to_objects_runs(tmp_path):
-    guide = (ROOT / "docs/objects.md").read_text()
-    module, *programs = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
+    guide = (ROOT / "docs/streams.md").read_text().partition("\n## Replicated objects\n")[2]
+    module, *programs = re.findall(r"```py\n(.*?)```", guide, re.DOTALL)
+    assert len(programs) == 2
     (tmp_path / "tickets.py").write_text(module)
     for source in programs:
         (tmp_path / "program.py").write_text(source)

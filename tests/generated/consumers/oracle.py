@@ -1,4 +1,4 @@
-"""The promises of docs/consumer-groups.md, checked against what a user could see."""
+"""The promises of consumer groups in docs/streams.md, checked against what a user could see."""
 
 from __future__ import annotations
 

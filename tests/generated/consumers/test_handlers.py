@@ -1,4 +1,4 @@
-"""A deployed consumer skips no record in silence, whatever its function does (docs/reference/streams.md)."""
+"""A deployed consumer skips no record in silence, whatever its function does (see `zcluster.consumer`)."""
 
 import pytest
 
