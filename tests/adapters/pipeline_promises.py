@@ -93,7 +93,7 @@ def large_results(client: zcluster.Client) -> None:
     assert doubled.result(60) == bytes(2 * LARGE)
 
 
-@promise("… and survive the death of a worker", POOLS, notes={"dask": "their tasks run again"})
+@promise("large results survive the death of a worker", POOLS, notes={"dask": "their tasks run again"})
 def large_input_of_dying_task(client: zcluster.Client) -> None:
     part = client.submit(bytes, LARGE)
     with tempfile.TemporaryDirectory() as directory:

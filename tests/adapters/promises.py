@@ -1,4 +1,4 @@
-"""The promises that hold on every backend. Each check is one row of a table in docs/reference/adapters.md.
+"""The promises that hold on every backend. The tables of docs/several-hosts.md show where the backends differ.
 
 A check receives a client. On a backend that `refused` names, the check must end with `NotSupported`. So the tables
 state what is true, and no difference goes unnoticed.
@@ -233,7 +233,11 @@ def computed_transaction(client: zcluster.Client) -> None:
     assert (kv.get(prefix + "from"), kv.get(prefix + "to")) == (b"-15", b"15")
 
 
-@promise("… and `list`, `count` or `delete_prefix`", STORES, refused={"etcd": "read first, and compare revisions"})
+@promise(
+    "`append` or `increment` in one transaction with `list`, `count` or `delete_prefix`",
+    STORES,
+    refused={"etcd": "read first, and compare revisions"},
+)
 def computed_transaction_with_range(client: zcluster.Client) -> None:
     change, prefix = client.kv.transaction(), fresh()
     change.increment(prefix + "n")
@@ -250,7 +254,7 @@ def expiring_key(client: zcluster.Client) -> None:
     assert kv.get(prefix + "k") is None
 
 
-@promise("… of half a second", STORES, refused={"etcd": "at least 2 s, whole seconds"})
+@promise("a ttl of half a second", STORES, refused={"etcd": "at least 2 s, whole seconds"})
 def short_ttl(client: zcluster.Client) -> None:
     client.kv.put(fresh() + "k", b"v", ttl=0.5)
 
@@ -277,7 +281,7 @@ def read_and_renew_ttl(client: zcluster.Client) -> None:
             kv.renew(key)
 
 
-@promise("… the last two in a transaction", STORES, refused={"etcd": "`put(ttl=…)`"})
+@promise("`renew` or `increment(ttl=…)` in a transaction", STORES, refused={"etcd": "`put(ttl=…)`"})
 def ttl_in_transaction(client: zcluster.Client) -> None:
     change, key = client.kv.transaction(), fresh()
     change.increment(key, ttl=600)
@@ -715,7 +719,7 @@ def executor(client: zcluster.Client) -> None:
     assert client.submit(add, 1).result(60) == 2  # the client is still open
 
 
-@promise("… with an `initializer`", POOLS, refused={"dask": "prepare in the task", "ray": "prepare in the task"})
+@promise("an `initializer` of `Executor`", POOLS, refused={"dask": "prepare in the task", "ray": "prepare in the task"})
 def initializer(client: zcluster.Client) -> None:
     with zcluster.Executor(client, initializer=add, initargs=(1,)) as pool:
         assert pool.submit(add, 1).result(60) == 2
@@ -731,17 +735,30 @@ def ask_again(client: zcluster.Client) -> int:
 
 
 # -- the documentation ------------------------------------------------------------------------------------------------
-def table(backends: tuple[str, ...], module: str) -> str:
-    """Return the table that docs/reference/adapters.md shows for these backends and the promises of one module.
+def table(backends: tuple[str, ...], *modules: str) -> str:
+    """Return the table that docs/several-hosts.md shows for these backends and the promises of these modules.
 
-    The first backend is zcluster, which keeps every promise and so needs no column.
+    It shows only differences from a cluster. A backend that keeps every promise, or refuses every one, has no column.
     """
-    shown = backends[1:]
+    promises = [
+        each
+        for module in modules
+        for each in PROMISES
+        if set(each.backends) <= set(backends) and each.check.__module__.endswith(f".{module}")
+    ]
+    shown = [
+        backend
+        for backend in backends
+        if any(cell(each, backend) != "yes" for each in promises)
+        and any(backend not in each.refused for each in promises)
+    ]
+    assert all(cell(each, "zcluster") == "yes" for each in promises)
     rows = [["call", *(TITLES[backend] for backend in shown)], ["---"] * (len(shown) + 1)]
-    for each in PROMISES:
-        if set(each.backends) <= set(backends) and each.check.__module__.endswith(f".{module}"):
-            assert cell(each, backends[0]) == "yes"
-            rows.append([each.call, *(cell(each, backend) for backend in shown)])
+    for each in promises:
+        cells = [cell(each, backend) for backend in shown]
+        if set(cells) != {"yes"}:
+            assert not each.call.startswith("…"), f"{each.call!r} needs the row before it, which may be left out"
+            rows.append([each.call, *cells])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 

@@ -59,9 +59,7 @@ def service(client: zcluster.Client) -> None:
         assert client.submit(lambda handle: handle.pid().result(), parser).result(PATIENCE_S) != os.getpid()
 
 
-@promise(
-    "… replicas follow the load, and are replaced", JOBS, NOT_ON_DASK, {"ray+etcd": "a death fails all sent calls"}
-)
+@promise("replicas follow the load, and are replaced", JOBS, NOT_ON_DASK, {"ray+etcd": "a death fails all sent calls"})
 def service_replicas(client: zcluster.Client) -> None:
     with running(client) as parser, closing(client.service_backend.open_store()) as records:
         until(lambda: [info.replicas for info in describe_services(records)] == [0], PATIENCE_S)
@@ -91,7 +89,7 @@ def service_takeover(client: zcluster.Client) -> None:
             is_over = True
 
 
-@promise("… generator methods", JOBS, {**NOT_ON_DASK, "ray+etcd": "return a list"})
+@promise("generator methods", JOBS, {**NOT_ON_DASK, "ray+etcd": "return a list"})
 def service_generator(client: zcluster.Client) -> None:
     with running(client) as parser:
         assert list(parser.count(3)) == [0, 1, 2]

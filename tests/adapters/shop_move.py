@@ -16,10 +16,20 @@ from pathlib import Path
 import zcluster
 from tests.adapters.hosts import COMMAND_S, Host, make_switch
 from tests.depth import DEPTH
+from tests.e2e.manual.pages import blocks
 from tests.polling import Polling
 
-PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "etcd-and-nats.md").read_text()
-OPEN, SERVERS, ADDRESSES, STOP, RESTORE, START, LOOK, RETURN = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+
+def block_with(command: str) -> str:
+    (block,) = (block for block in blocks("docs/several-hosts.md", "sh") if command in block)
+    return block
+
+
+STOP, SERVERS, ADDRESSES = map(block_with, ("backup move.zb", "nats-server", "KV=etcd://"))
+RESTORE, START = map(block_with, ("$KV restore", "--kv $KV"))
+OPEN = "zcluster up --nodes 1 --workers 2\nzcluster deploy shop\n"
+LOOK = "zcluster get billed/ada\nzcluster jobs\n"
+RETURN = "zcluster up\n"
 SHOP = """\
 import zcluster
 from payments import charge

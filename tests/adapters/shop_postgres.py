@@ -15,15 +15,16 @@ from tests.adapters.hosts import Host, make_switch, name_address
 from tests.adapters.postgres_server import USER, PgBouncer, PostgreSQL
 from tests.adapters.shop_move import (
     CUSTOMERS,
+    STOP,
     Orders,
     Payments,
+    block_with,
     carry_on_alone,
     catch_in_a_charge,
     check_each_job_ran,
     paste,
     run_and_stop_the_old_shop,
 )
-from tests.e2e.manual.pages import blocks
 
 SWITCH = "10.0.0.100"
 DIRECT, POOLED = "postgresql://db/shop", "postgresql://db:6432/shop"
@@ -32,16 +33,7 @@ ENQUEUE = "            jobs.enqueue(bill, record.key, record.value.decode())\n"
 APPEND = '            batch.client.stream("receipts").append(record.value, key=record.key, transaction=step)\n'
 SHOP = shop_move.SHOP.replace(ENQUEUE, ENQUEUE + APPEND)
 """Its consumer also appends in its transaction, which NATS refuses."""
-
-
-def block_with(command: str) -> str:
-    (block,) = (block for block in blocks("docs/postgresql.md", "sh") if command in block)
-    return block
-
-
-STOP, RESTORE, START = map(
-    block_with, ("backup move.zb", "restore move.zb", "up --kv postgresql://db/shop\nzcluster deploy")
-)
+RESTORE, START = map(block_with, ("restore move.zb --check", "up --kv postgresql://db/shop\nzcluster deploy"))
 BACKUP, RETURN = map(block_with, ("backup back.zb", "restore back.zb"))
 
 

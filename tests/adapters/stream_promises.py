@@ -217,7 +217,7 @@ def group_behind_retention(client: zcluster.Client) -> None:
         assert offsets(batch) == offsets(group.next(PATIENCE_S)) == [2]
 
 
-@promise("… `dead_letters`", STREAMS, notes={"nats": "a crash can store a dead letter twice"})
+@promise("a group's `dead_letters`", STREAMS, notes={"nats": "a crash can store a dead letter twice"})
 def dead_letters(client: zcluster.Client) -> None:
     stream, dead, committed = fresh_stream(client, 3), fresh_stream(client), []
     with stream.group("picky", partitions=1, attempts=2, dead_letters=dead.name) as group:
@@ -260,7 +260,7 @@ def consumers(client: zcluster.Client) -> None:
     assert [group.members for group in stream.groups()] == [[], []]
 
 
-@promise("… with a `timeout`", STREAMS, refused={"nats": "limit the time in the function"})
+@promise("a consumer's `timeout`", STREAMS, refused={"nats": "limit the time in the function"})
 def consumer_timeout(client: zcluster.Client) -> None:
     stream = fresh_stream(client, 1)
     with zcluster.apps.run(client, consumers_of(stream.name, timeout=PATIENCE_S)):

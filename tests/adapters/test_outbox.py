@@ -415,7 +415,7 @@ def test_another_role_needs_only_the_advised_grants(postgres, client, schema):
 
 
 def test_the_rights_in_the_manual_are_enough(postgres, client, schema):
-    manual = (Path(__file__).parents[2] / "docs" / "reference" / "postgresql.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs" / "several-hosts.md").read_text()
     to_enqueue, for_all = re.findall(r"```sql\n(GRANT.*?)```", re.sub(r"\b(zcluster|web)\b", schema, manual), re.DOTALL)
     postgres.administer(f"create user {schema} password '{postgres.password}'")
     postgres.execute(to_enqueue)

@@ -105,8 +105,7 @@ def test_large_results_of_another_client_and_after_close(
 
 TABLES = {
     "store": (STORES, "promises"),
-    "tasks": (POOLS, "promises"),
-    "pipelines": (POOLS, "pipeline_promises"),
+    "tasks": (POOLS, "promises", "pipeline_promises"),
     "actors": (POOLS, "actor_promises"),
     "jobs": (JOBS, "job_promises"),
     "services": (JOBS, "service_promises"),
@@ -116,6 +115,6 @@ TABLES = {
 
 @pytest.mark.parametrize("topic", TABLES)
 def test_table_in_the_docs_is_made_from_the_promises(topic: str) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "reference" / "adapters.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "several-hosts.md").read_text()
     expected = table(*TABLES[topic])
-    assert f"\n{expected}\n\n" in page, f"put this into docs/reference/adapters.md:\n{expected}"
+    assert f"\n{expected}\n\n" in page, f"put this into docs/several-hosts.md:\n{expected}"

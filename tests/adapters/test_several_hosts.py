@@ -1,6 +1,6 @@
 """The manual's commands move a running shop to two hosts, where it survives the loss of either.
 
-The pages are docs/postgresql.md and docs/reference/etcd-and-nats.md.
+The page is docs/several-hosts.md.
 """
 
 from __future__ import annotations
