@@ -77,9 +77,9 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
     terminated and the exit code is 6. COMMAND finds the lock's fencing token in ZCLUSTER_LOCK_TOKEN. With --json, its
     output goes to standard error.
 
-    COMMAND inherits the environment, file descriptors, terminal and ignored signals (SIGPIPE and SIGXFSZ only through
-    bin/zcluster). With -c, its environment names the cluster. A second zcluster process holds the lock. If COMMAND
-    leaves background processes, `zcluster lock` exits, but the lock stays held.
+    COMMAND inherits the environment, file descriptors, terminal and ignored signals (SIGPIPE and SIGXFSZ only through a
+    clone's launcher script). With -c, its environment names the cluster. A second zcluster process holds the lock. If
+    COMMAND leaves background processes, `zcluster lock` exits, but the lock stays held.
 
     SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2 are forwarded to COMMAND, and Ctrl-Z keeps the lock. In these
     cases, COMMAND and its descendants get signals:

@@ -6,6 +6,8 @@
 
 Both keep track of descendants that detach themselves (`platform.Descendants`). If the front dies, the keeper ends the
 tree and then releases the lock. If the keeper dies, the front kills the tree at once.
+
+The command inherits an ignored SIGPIPE or SIGXFSZ only through `bin/zcluster`, because Python ignores both by itself.
 """
 
 from __future__ import annotations
