@@ -181,7 +181,10 @@ def _require(rights: Rights, action: str, function: str) -> None:
 
 
 async def get_job(exchange: Exchange) -> Response:
-    """Describe a job. With `wait`, first wait that many seconds at most for its end."""
+    """Describe a job. With `wait`, first wait that many seconds at most for its end.
+
+    `queue` names the queue in which to look for the id.
+    """
     kv = exchange.client.kv
     job = await _find(exchange, exchange.caller.readable, "read")
     info = None
@@ -227,7 +230,10 @@ async def cancel(exchange: Exchange) -> Response:
 
 
 async def send(exchange: Exchange) -> Response:
-    """Send a workflow the JSON value in the body, or `true` if that is empty."""
+    """Send a workflow the JSON value in the body, or `true` if that is empty.
+
+    With `id`, a repeated message is stored only once.
+    """
     value = await exchange.read_json(object, default=b"true")
     check_plain([value])
     value_bytes_max = exchange.client.kv.backend.current_settings().value_bytes_max

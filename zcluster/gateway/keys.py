@@ -88,7 +88,10 @@ class Transaction(Input):
 
 # -- single keys ------------------------------------------------------------------------------------------------------
 async def get_key(exchange: Exchange) -> Response:
-    """Read a key. The ETag is its revision."""
+    """Read a key. The ETag is its revision.
+
+    The answer is the value's bytes. `consistency` is `cached` by default.
+    """
     key = exchange.names["key"]
     exchange.caller.require_read(f"kv/{key}")
     conditions = _conditions(exchange, key)
@@ -105,7 +108,11 @@ async def get_key(exchange: Exchange) -> Response:
 
 
 async def put_key(exchange: Exchange) -> Response:
-    """Write a key. The body is its value."""
+    """Write a key. The body is its value.
+
+    With `ttl`, the key expires after that many seconds. `If-Match: "7"` requires that revision, and `If-None-Match: *`
+    requires that the key does not exist. If a condition fails, the answer is 412.
+    """
     key = exchange.names["key"]
     exchange.caller.require_write(f"kv/{key}")
     kv = exchange.client.kv
@@ -132,7 +139,10 @@ def _with_etag(response: Response, revision: int) -> Response:
 
 
 async def delete_key(exchange: Exchange) -> Response:
-    """Delete a key, if it exists."""
+    """Delete a key, if it exists.
+
+    `If-Match` requires that the key has this revision.
+    """
     key = exchange.names["key"]
     exchange.caller.require_write(f"kv/{key}")
     plan = Plan(list(_conditions(exchange, key).values()), [Delete(key)], [])
@@ -189,7 +199,10 @@ def _readable_parts(exchange: Exchange) -> list[str]:
 
 
 async def list_keys(exchange: Exchange) -> Response:
-    """List one page of the keys with a prefix. Keys that the token may not read are left out."""
+    """List one page of the keys with a prefix. Keys that the token may not read are left out.
+
+    The page begins after the key in `after`. It has up to `limit` keys, and about 1 MiB at most.
+    """
     parts = _readable_parts(exchange)
     kv = exchange.client.kv
     query: ListQuery = exchange.query
@@ -225,7 +238,11 @@ async def _pairs(kv: AsyncKV, prefix: str, after: str | None, count: int) -> Asy
 
 # -- watches ----------------------------------------------------------------------------------------------------------
 async def watch(exchange: Exchange) -> None:
-    """Follow the changes of the keys with a prefix, from now, or after the revision in Last-Event-ID or `since`."""
+    """Follow the changes of the keys with a prefix, from now, or after the revision in Last-Event-ID or `since`.
+
+    Each event has `key`, `value` and `revision`. `value` is null if the key was deleted. The changes of one transaction
+    are separate events. With `limit`, the answer ends after that many events.
+    """
     parts = _readable_parts(exchange)
     prefix = exchange.query.prefix
     if len(parts) == 1:

@@ -59,9 +59,11 @@ def _operation(route: Route, schemas: dict[str, Any]) -> dict[str, Any]:
         responses["304"] = {"description": "Not Modified"}
     if route.path.startswith("/v1/services/"):
         success["description"] += ". A method that returns a zcluster.Response chooses the status and the media type"
+    summary, _, description = (inspect.getdoc(route.handle) or "").partition("\n\n")
     operation = {
         "operationId": route.handle.__name__,
-        "summary": inspect.getdoc(route.handle) or "",
+        "summary": summary,
+        "description": description,
         "parameters": parameters,
         "responses": responses,
     }

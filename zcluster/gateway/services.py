@@ -1,4 +1,40 @@
-"""The route of the services. Each request is one call of a handle, so replicas batch the calls of all requests."""
+"""The route of the services. Each request is one call of a handle, so replicas batch the calls of all requests.
+
+The replica converts the arguments; see `services.http_calls`. For a caller, the rules are as follows.
+
+With `validate=True`:
+* Pydantic converts, if the module's Python has it. A parameter may have a `Field`, in `Annotated` or as its default.
+* Otherwise, and for msgspec's and attrs' types, the converters of jobs do. With them, JSON fits neither `bytes` nor a
+  dict with integer keys. Neither way makes a NumPy array.
+* In a batched method, `list[Order]` makes each call's argument an `Order`.
+* `deploy` warns of a parameter that holds a path, or a class that JSON cannot fill. It also names an annotation that
+  cannot be checked, such as a name imported only for type checkers. That parameter then takes no JSON.
+* Unlike in FastAPI, an unknown keyword is rejected, and any exception of a validator gives 422. `null` stands for the
+  default, unless the annotation allows `None`.
+* The method gets keyword arguments, unless it has `*args` or positional-only parameters. A parameter that a decorator
+  fills needs a default. A call through a handle gets no default from a `Field`.
+* `detail` has at most ten errors for an argument. The log and the status name a rejected call's parameters, but not its
+  values.
+
+Without the option, the converters of jobs convert what fits. `deploy` and the log name such parameters.
+* An argument stays plain, without a warning, if its annotation is missing, is one of JSON's types, or is one that jobs
+  cannot use. Examples of the last are `Cat | Dog`, a union of a pydantic model with anything but `None`, and a name
+  imported only for type checkers.
+* An argument that does not fit stays plain too, even if a model's validation has failed. The caller learns of it from
+  the header `Argument-Mismatch`, a comment in a generator's first event, or an error's `detail`. Each replica warns at
+  most once a minute for a method.
+* After a mismatch, an `AttributeError` or `TypeError` gets 422. The log omits its message, which may quote the JSON.
+* If a decorator inserts a positional argument, send `kwargs`. `args` stay plain, with a warning. If defaults hide the
+  gap, they get the wrong parameters' annotations.
+* Pydantic's `Field` works only in a model, not on a parameter.
+
+In a value with over 1,000 items, a recent pydantic checks each collection only up to its first invalid item. In these
+cases it keeps every error, and 4 MiB of JSON can take a replica 1 GB:
+* A wrap validator, or a model's own `__init__` or `model_validate`, surrounds a collection.
+* A model has a `model_config`, and a named type, such as an alias or a dataclass, occurs twice. Enums, and models
+  without a `model_validator`, do not count.
+* The errors are keys that `extra="forbid"` refuses, or come from the first use of a model that pydantic builds late.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +96,13 @@ class Returned(msgspec.Struct):
 
 
 async def call(exchange: Exchange) -> Response | None:
-    """Call a method of a service. A generator answers with one event for each item, and then the event `end`."""
+    """Call a method of a service. A generator answers with one event for each item, and then the event `end`.
+
+    The body is JSON with `args` and `kwargs`, a file that becomes the first argument, or a form whose fields are
+    keyword arguments. `file=true` takes any body as a file. With `collect=true`, a generator answers with a list of up
+    to 4 MiB. A model in the result has the names of `model_dump()`, so by default no aliases. A caller that disconnects
+    ends its wait or its generator.
+    """
     name = exchange.names["name"]
     method = exchange.names["method"]
     exchange.caller.require_write(f"services/{name}")

@@ -86,7 +86,11 @@ class RecordPage(msgspec.Struct):
 
 
 async def append_records(exchange: Exchange) -> Response:
-    """Append the body as one record, or a list of records atomically."""
+    """Append the body as one record, or a list of records atomically.
+
+    A list has the type `application/vnd.zcluster.records+json`, and may be wrapped in `{"records": [...]}`. `key` is
+    the key of a single record. With `expect`, the append succeeds only if the first record gets that offset.
+    """
     name = exchange.names["name"]
     exchange.caller.require_write(f"streams/{name}")
     stream = exchange.client.stream(name)
@@ -134,7 +138,12 @@ async def _append(
 
 
 async def read_records(exchange: Exchange) -> Response | None:
-    """Read one page of records. With `Accept: text/event-stream`, follow the stream; an event's id is its offset."""
+    """Read one page of records. With `Accept: text/event-stream`, follow the stream; an event's id is its offset.
+
+    `start` is an offset or `end`, and `limit` is the most records. The stream is followed if `Accept` gives
+    `text/event-stream` a weight above 0, and no less than that of JSON. A deleted stream counts from 0 again. To notice
+    that when you resume, pass a page's `stream_id`.
+    """
     name = exchange.names["name"]
     exchange.caller.require_read(f"streams/{name}")
     stream = exchange.client.stream(name)
