@@ -55,7 +55,9 @@ class LazyClient(Client):
     Reading an attribute such as `jobs`, `kv` or `aio` counts as a use, and raises the errors of `connect`. The client
     connects again after such an error, after `close`, and when the environment names another cluster, as it does for
     each of zcluster's pytest fixtures. In the last case it closes the earlier connection. With an address of
-    PostgreSQL, `jobs` and `aio` only try a login. They connect at their first call without `connection=`.
+    PostgreSQL, `jobs` and `aio` only try a login. They connect at their first call without `connection=`. The login
+    reports an absent server or a wrong password. Other problems, such as a standby's address or a dead server behind a
+    pooler, show at the first call.
 
     Args:
         name, kv, streams: see `connect`.

@@ -6,6 +6,8 @@ connection that has merely expired is closed only when no other work is in progr
 The connection of any other thread, as of `asyncio.to_thread`, is dropped only once its driver has closed it.
 
 A connection that a process's set-up leaves open may hold state, such as a temporary table, so it never expires.
+The set-up is a service's constructor, or `on_start` in a service or consumer. If such a connection breaks, or a call
+leaves a transaction open, it is replaced with a warning. Its temporary tables, settings and advisory locks are lost.
 """
 
 from __future__ import annotations

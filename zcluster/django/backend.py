@@ -38,6 +38,26 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
     """Stores each task as a durable job. Name it as a `BACKEND` in the setting `TASKS`.
 
     Its only option, `CLUSTER`, is the argument of `zcluster.connect`. The backend connects on first use.
+
+    Results:
+    * `errors` has the last 20 failed attempts, and in a signal only the current one. Only an unsuccessful task's latest
+      error has a full traceback. A cancelled task is FAILED with `JobCancelled`.
+    * `worker_ids` has one placeholder for each attempt.
+
+    Signals:
+    * `task_enqueued` is sent in the enqueueing process, at the call and so before any commit.
+    * `task_started` and `task_finished` are sent in the job's process, for each attempt. A receiver's exception is only
+      logged.
+    * The status in `task_finished` is READY if the task will be retried. After a timeout or a lost process, only a
+      final failure sends the signal. A cancellation sends none.
+
+    A task of this backend may also be passed to `client.jobs.enqueue` or `enqueue_many`. That gives the same job as its
+    own `enqueue`, in that client's store. The client's `options` replace the task's queue, priority and `run_after`. If
+    the task also has `@zcluster.job`, and you use `id`, `unique` or `key`, pass it in the same way everywhere. These
+    options apply within one queue, and the task's name or `func` can lead to another queue than the task itself.
+
+    A language or time zone that a task activates ends with the task. `manage.py check` reports unknown options
+    (zcluster.E001) and invalid queue names (zcluster.E002), without connecting.
     """
 
     supports_defer = True

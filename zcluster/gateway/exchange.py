@@ -1,4 +1,8 @@
-"""One request, as the routes see it: its decoded path and query, its bounded body, and its waits."""
+"""One request, as the routes see it: its decoded path and query, its bounded body, and its waits.
+
+JSON is read in the `charset` of its `Content-Type`. Valid UTF-8 stays UTF-8 under a JSON type, and under the labels
+ISO-8859-1, windows-1252 and US-ASCII. Values and records stay bytes.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,16 @@ requests queue, slow senders and stalled readers lose their promises, and then t
 
 The answer of a call exists before its size is known, so it cannot wait for room. Without room, it goes to a file
 (see `sending`). If unread answers still exceed the budget, as streams can, calls of their methods are held back.
+
+For a caller, this means:
+* Up to 64 KiB, a body or an answer never waits for room. A larger body or read waits for its turn when its token's
+  share is full. Only an upload gives up, with 429 after 30 s.
+* The files of answers take at most half of their disk's free space. If none can be written, the answer stays in memory.
+* A generator's items stay in memory. While its token has many calls open, a new one runs only 64 KiB or one item ahead.
+* If a token's unread answers, apart from the largest, still exceed the budget, new calls wait for each method that
+  holds an eighth of it. Transactions count as one method.
+* Only while requests wait, slow callers lose theirs, and the log says so. A sender gets 408 if 64 KiB take it 3 s. A
+  reader is disconnected if its connection takes nothing for 20 s.
 """
 
 from __future__ import annotations

@@ -9,6 +9,19 @@ Only its ttl removes a receipt. Without room in the `budget` or the store, a new
 all the same, and its answer says that it has no receipt.
 
 The hashes of keys and requests must stay the same in all releases, or a repeat would not find its receipt.
+
+For a caller, this means:
+* A receipt also records a failed condition, and the values that its transaction has read. Reads and read-only
+  transactions ignore the header.
+* A new token does not know the idempotency keys of an earlier one, even under the same name.
+* With the header, transactions on one counter or stream take turns, while appends share commits. If other programs
+  write there constantly and the gateway dies just after a commit, the repeat gets 409 `ResultLost`, with the outcome
+  `applied`.
+* Beyond 95% of a token's room, or in a full store, a request whose only writes are deletes gets `Idempotency-Receipt:
+  not-stored`. A repeat would then delete again, which `If-Match` prevents.
+* The warning of `zcluster status` counts the room that is reserved for busy tokens.
+* Without a cluster, each gateway needs `receipts_bytes_max` and `receipt_seconds` itself, as flags of `zcluster
+  gateway` or keywords of `zcluster.gateway.app`.
 """
 
 from __future__ import annotations

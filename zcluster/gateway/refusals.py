@@ -2,7 +2,7 @@
 
 If a socket is closed with unread data, the kernel resets the connection. A caller that is still sending then sees a
 broken pipe instead of the answer, and a proxy reports 502. So the answer is sent at once, but it ends only when the
-rest of the body has been discarded (RFC 9112, section 9.6).
+rest of the body has been discarded (RFC 9112, section 9.6), or after 30 seconds.
 """
 
 from __future__ import annotations

@@ -2,6 +2,23 @@
 
 An upload stays in memory until its call has ended, because the call may move to another replica. JSON stays only in
 the compact form in which it is sent there.
+
+Without `?file=true`, a raw body is read as JSON if it is empty or a valid `{"args": ...}`, or if its type is JSON,
+`text/plain`, curl's default or missing.
+
+In a form:
+* A file is `bytes`. Other fields are text, or JSON where the annotation takes no text. A repeated field is a list.
+* An empty field that does not fit its annotation, or a file input without a file, leaves the parameter's default.
+* A number may be written as `.5`, `08`, `+3` or `1e3`.
+* A `bool` also takes `on`, `off`, `True`, `False`, `1` and `0`. A `datetime` needs its seconds, unless pydantic
+  converts it.
+* With `validate=False`, a field that fits stays plain: a dict for a model, and text for a date.
+
+Text is read in the `charset` of its body or part, or of the form's field `_charset_`. Without a known one, it is UTF-8.
+A `bytes` parameter gets the original bytes.
+
+The answer is 422 if a file would land in a path-like type or an open file, at any depth. If `validate` is given, the
+same holds for a form's text. A path that a model's own validator makes from a string is not detected.
 """
 
 from __future__ import annotations

@@ -64,10 +64,15 @@ class ServiceCall(NamedTuple):
 
 # -- defining ---------------------------------------------------------------------------------------------------------
 def on_start(function: F) -> F:
-    """Mark a function to be called once in each process that runs jobs, before the first job and outside any timeout.
+    """Mark a function to be called once in each process that runs jobs, before the first job.
 
     It takes no arguments, and may be an `async def`. If it is a generator, the code after its `yield` runs when the
     process ends in order. If it raises, the jobs wait and a deploy fails.
+
+    Hooks run in the order of their definition, and the code after the `yield` has two seconds. A job runner tries them
+    in one process when it starts. If one raises later, `zcluster status` says why the jobs wait. Up to a minute of a
+    hook does not count against the first job's timeout. Without `overlap`, the process's event loop runs only during an
+    async job or hook.
 
     Raises:
         WrongType: This is not a function, or it cannot be called without arguments.
@@ -89,6 +94,10 @@ def around(function: Function | Work, *more: Work) -> Function:
 
     To surround other work, name its kinds: `@around("jobs", "consumers", "services")`. For a consumer the hook gets the
     batch, and for a service a `ServiceCall`.
+
+    For a consumer, the hook's exception counts as the function's. For a service, it surrounds each call or batch. A
+    generator stays inside while other calls enter and leave, so give it its own SQL session. A deploy warns if a bare
+    `@around` leaves consumers or services without a hook.
 
     Raises:
         WrongType: This is not a generator function, or it cannot be called with one argument.

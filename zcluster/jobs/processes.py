@@ -5,6 +5,9 @@ for each `OwnProcesses` does a worker's duties: it starts them, passes on their 
 die with the job runner, because their parent kills a runner whose connection is closed.
 
     starting --the host connects--> serving --idle, used up, or stopped--> leaving --> gone
+
+A function with `overlap` gets at most one process for each worker, or for each reserved worker of its queue. These and
+the processes of `--workers` are not listed by `zcluster tasks`, and end after a minute without work.
 """
 
 from __future__ import annotations

@@ -4,6 +4,14 @@
 
 Unlike a pickle, this format survives changes of the code, and any program can display it. Every value is decoded once
 when it is encoded. An argument that comes back different is refused.
+
+* A union may have only one dataclass or model, unless its members are tagged `msgspec.Struct`s.
+* A datetime keeps its `ZoneInfo`, or the offset of any other time zone. A pydantic model keeps which fields were set.
+* Without an annotation, a job's result is simplified, with a warning. A tuple comes back as a list and a `UUID` as a
+  string. NumPy's numbers and subclasses of `str`, `int` and `float` come back plain, and a `defaultdict` loses its
+  factory. A result of any other type fails the job without a retry.
+* A step's result comes back as it was, from a pickle if necessary.
+* A program that has not imported the function gets results as plain data.
 """
 
 from __future__ import annotations

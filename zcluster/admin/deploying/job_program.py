@@ -12,6 +12,16 @@ Those imports overlap, so a start takes the time of two. After a crash they also
 `known_import`. A process that must import before it can be requested is a spare (`tasks.worker.spares`).
 
 A second import is impossible if the import listens on a port. Then the processes are forks, with a warning.
+
+If each process imports the module, a service is ready in the time of:
+
+    one import     after a crash of a replica or the job runner, or `restart jobs`
+    two imports    after a deploy, `up`, or a start after an edit or a failed start. The first runs alone
+
+Jobs wait for one more import, and so do consumers after a deploy. In portable mode, or if the import starts a
+`multiprocessing` process, a start other than a deploy takes two imports, or three with jobs. The processes also import
+the module if the check of the forks fails. They read a package of over 300 modules from disk. If they are forks because
+of a port, they must not use what the warning names.
 """
 
 from __future__ import annotations

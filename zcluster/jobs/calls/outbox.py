@@ -4,6 +4,27 @@
 
 Each move is a transaction that also deletes its source, so it happens once. Job runners make the moves, and so
 does a client that misses a job. A backup has the rows as keys, which are admitted on any backend.
+
+Draining and order:
+* Handles, `get`, listings and `cancel_all` drain the outbox too, and `queues` drains a slice if no job runner is up. A
+  long transaction anywhere slows draining. An unreadable row is kept as a key, which the log names.
+* If the job's `id` or `unique` text is taken, the handle leads to the existing job, and `IdTaken` is only logged. For
+  `unique` the handle does so for a day; `info().id` is the lasting id.
+* Jobs that are drained together are in the order of their calls, whatever their priority. A session autoflushes before
+  the call. Another client's later plain `enqueue` can come first, and be cancelled by their `replace`.
+* `delay` and `expires` count from the call.
+
+Connections:
+* The call uses the program's connection alone, also to look up a function's name and as the first call of a
+  `LazyClient`. For that, the schema must exist, the role must have all the rights that the manual lists, and zcluster's
+  address must name the same host, port and database as the connection. Otherwise the client also uses a connection of
+  its own.
+* Django's `assertNumQueries` counts two queries for each call. Execute wrappers and SQLAlchemy's events also see the
+  look-up of a name.
+* Under REPEATABLE READ or SERIALIZABLE, a name is looked up in the transaction's snapshot. After a deploy during that
+  transaction, the job can have the function's earlier options. The look-up causes no serialization failure.
+* A session that routes its reads elsewhere uses the engine on which it flushes. Of a session with several `binds`, pass
+  one connection.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A job runner watches how full the store is, and its `Sweeper` lets history give way in good time. If an enqueue finds
 the store full all the same, because no job runner is alive or it has filled quickly, the client deletes history itself.
+
+An enqueue that is part of the caller's transaction deletes nothing.
 """
 
 from __future__ import annotations

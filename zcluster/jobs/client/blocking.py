@@ -100,7 +100,8 @@ class BaseJobs(Generic[C]):
             replace: cancel the older jobs with the same key that have not begun.
             priority, queue: replace those of the function.
             transaction: add the job to this `kv.transaction()`. The job exists exactly if that is committed and
-                succeeds, and the transaction fails if the id or the `unique` text is taken.
+                succeeds, and the transaction fails if the id or the `unique` text is taken. Within one transaction, a
+                repeated id or text returns the first job.
             connection: write the job in the present transaction of this connection or session of psycopg, Django or
                 SQLAlchemy, whose PostgreSQL database must hold the jobs. The job exists exactly if that commits.
                 `id` and `unique` are decided after the commit.
@@ -172,11 +173,22 @@ class Job(BaseJob["Client"], Generic[T]):
         """Return a workflow's steps and children in order, with their times and outcomes, and the wait that it is in.
 
         A step appears when its function has ended. `hide_arguments` hides the results, unless `reveal` is true.
+
+        Sleeps, messages and transactions have only the time of their end. `hide_arguments` does not hide errors, output
+        or the job's final result.
         """
         return run(self._client.kv, step_report.describe(self._handle, reveal))
 
     def output(self, limit: int = 1000) -> list[OutputLine]:
         """Return the last lines that the job has printed or logged on this host, as far as the logs still have them.
+
+        Each line has its time and attempt. The lines stay until `logs/job-output.log` has been rotated twice, even if
+        the job is purged. On Dask and Ray, read their workers' logs instead.
+
+        Only `zcluster logs` has the output of subprocesses, C code, `sys.stdout.buffer`, a `sys.stdout` that the job
+        has opened itself, and threads in which `current_job()` does not work. A line that is redrawn with carriage
+        returns appears in its last state, once it ends. The shell and the dashboard escape other control characters,
+        including colours.
 
         Raises:
             NotSupported: This client's tasks do not run on a cluster of zcluster.
@@ -212,7 +224,8 @@ class Job(BaseJob["Client"], Generic[T]):
         A workflow then retries the children that have made it fail. After compensations, it begins without any step.
 
         Args:
-            now: also end the back-off of a job that waits for a retry. Delays and sleeps go on.
+            now: also end the back-off of a job that waits for a retry. Delays and sleeps go on. A step's back-off
+                ends too. The job gains no retries.
         """
         return run(self._client.kv, single_job.retry(self._handle, now))
 
@@ -252,6 +265,9 @@ class Jobs(BaseJobs["Client"]):
     def enqueue(self, function: str | DjangoTask, /, *args: Any, **kwargs: Any) -> Job[Any]: ...
     def enqueue(self, function: Any, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Store a call of a job function or a Django task, or of the one so named. It is durable when this returns.
+
+        A call by name stores no parameter names if it precedes the first deploy, or has more positional arguments than
+        the function names. Its arguments then go by position, so pass keywords, or add parameters only at the end.
 
         Raises:
             WrongType: the function does not take these arguments, or one would come back different.
@@ -368,10 +384,16 @@ class Jobs(BaseJobs["Client"]):
     ) -> JobPage:
         """Return one page of the jobs that meet all conditions, as in `describe`. Each call reads every job.
 
+        The page has `jobs`, their `total`, and the cursor `next`. A search reads 500 jobs at a time, and unpickles
+        nothing. Arguments above 1 KiB cost one more read each.
+
         Args:
             argument: a text that occurs in an argument, at any depth; or "NAME=VALUE", for a parameter or field with
-                exactly that value. Case is ignored. Hidden arguments never match.
-            error: a text that occurs in the latest error, such as "KeyError". Case is ignored.
+                exactly that value. Case is ignored. Hidden arguments never match, and neither do omitted defaults or
+                the field names of a `NamedTuple`. So "42" also finds 142, while "customer=42" and "name='ada'" are
+                exact. Name a nested field without its path. "?customer=42" is a text, since it begins with no name.
+            error: a text that occurs in the latest error, such as "KeyError". Case is ignored. Only the error's first
+                300 characters count, and not its traceback or cause.
             order: "newest" or "oldest" by the time of enqueueing, or "latest" for the last to have ended.
             after: the `next` of the previous page.
 
@@ -403,7 +425,20 @@ class Jobs(BaseJobs["Client"]):
         return [Job(self._client, Handle(job.queue, job.id, self._directory)) for job in retried]
 
     def trend(self, queue: str | None = None, seconds: float = DEFAULT_S) -> Trend:
-        """Watch a queue, by default "default", for `seconds`, and return whether it is catching up."""
+        """Watch a queue, by default "default", for `seconds`, and return whether it is catching up.
+
+        The answer's `direction` says what the backlog does:
+
+            caught up         it is empty
+            catching up       it shrinks by `change_per_s`, and `seconds_left` estimates its end
+            falling behind    it grows by `change_per_s`
+            steady            it has changed by at most 5% of the work that was finished
+            no progress       it is unchanged, and nothing was finished
+
+        For a queue, `reason` names a pause, a missing job runner, or the function that has waited longest. In the trend
+        of a consumer group, it names a blocking record or the lack of members. For a consumer that is deployed on this
+        host, it covers the last ten batches. The dashboard measures while it is open, and judges the last minute.
+        """
         read = partial(overview.read_backlog, checked_queue(self._one_queue(queue)), self._directory)
         return run(self._client.kv, measure(read, seconds))
 
@@ -435,6 +470,7 @@ class Jobs(BaseJobs["Client"]):
         """Delete the jobs that are done, failed or cancelled, as `state` says, and return their number.
 
         A job stays while its process is still ending, its parent may need its result, or its compensations are kept.
+        If the call is interrupted, repeat it.
 
         Args:
             older_than: only jobs that have ended at least this long ago.
@@ -454,7 +490,7 @@ class Jobs(BaseJobs["Client"]):
     ) -> int:
         """Cancel the jobs that are waiting, running or failed, as `state` says, and return their number.
 
-        Jobs that are enqueued during the call are left alone.
+        Jobs that are enqueued during the call are left alone. If the call is interrupted, repeat it.
 
         Args:
             older_than: only jobs that were enqueued, or have failed, at least this long ago.
@@ -521,6 +557,12 @@ class Jobs(BaseJobs["Client"]):
         self, *modules: Source, queues: Iterable[str] = (), skip_delays: bool = False, lease: float | None = None
     ) -> JobRunner:
         """Start a job runner in threads of this program, and return it.
+
+        It also finds the job functions that a module imports, and serves the queues of all its functions. It claims one
+        job for each worker, and more only of jobs that it has measured to be short.
+
+        If several job runners have a function, the oldest one of the defining module runs it, and the others stand by.
+        If all of them only import the function, the newest runs it.
 
         Args:
             modules: modules, their names or files, or single job functions. By default, the running script.

@@ -124,10 +124,12 @@ def job(
 
     Args:
         name: the name under which its jobs are stored; by default `module:function`.
-        queue, priority: the queue of its jobs, in which those with a higher priority start first.
+        queue, priority: the queue of its jobs, in which those with a higher priority start first. A priority above 0
+            also counts among a cluster's tasks, but every queue keeps getting turns.
         retries: the number of further attempts after an exception or a timeout.
         backoff, backoff_max: the wait before the first retry, which then doubles, and its limit (by default a day).
-        timeout: the time after which an attempt is stopped. Like all durations, seconds or a timedelta.
+        timeout: the time after which an attempt is stopped. Like all durations, seconds or a timedelta. The
+            process ends after a second for `finally` blocks, and the traceback shows where the job was.
         concurrency: the number of its jobs that may run at once.
         rate: the number of its jobs that may start per period, such as "10/s" or "3/5m". Starts are evenly spaced.
         cron, every: a cron line, or a fixed interval. A job without arguments is made at each of its times.

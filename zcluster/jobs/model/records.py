@@ -24,6 +24,8 @@ REF names one life of a job: its creation time and its id. A job that reuses an 
 A record is a MessagePack array of its fields, in the order of their declaration. The first field is the format. A
 field may be appended, with a default, if older code can safely drop it; any other change needs a new format. Times
 are nanoseconds since the epoch, and 0 stands for none.
+
+This module defines format 1. A job runner leaves a job of a newer format alone, and reading it raises `FormatTooNew`.
 """
 
 from __future__ import annotations

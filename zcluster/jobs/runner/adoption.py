@@ -7,6 +7,14 @@ children need no change. For that it joins the queue as an *adopter*, which clai
 Two modules may give one function different queues, such as one for each tenant. Neither adopts the other's jobs.
 
 A job runner is also an adopter wherever another one runs a function whose `concurrency` it must keep; see `neighbours`.
+
+* An adopted job's `id`, `unique` and `key` apply only in the queue where it lies. A repeated request by name still
+  finds its `id` or `unique` text from before the first deploy.
+* It has its function's other options, but does not use the workers that are reserved for the function's queue. It waits
+  while either queue is paused. Until the first deploy, nothing hides its arguments.
+* Two job runners of the same module may each adopt while the other is down.
+* The queues of one job runner share a function's `concurrency` by priority and age. The limit also holds across job
+  runners, but a busy one can keep the others waiting.
 """
 
 from __future__ import annotations

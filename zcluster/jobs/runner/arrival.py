@@ -1,6 +1,10 @@
 """The order in which a shared store has taken the jobs of a queue. Unlike their times, it depends on no host's clock.
 
 A watch delivers jobs in that order. A listing is sorted by revisions to match, so all job runners agree.
+
+This is the order of a key's jobs, also for `replace`. Overlapping calls of `enqueue` have no order. If a job was sent
+back by `retry()` and its claim has just been given back, a job runner that starts then puts it last. Jobs that share no
+key are ordered by the enqueuing programs' clocks. Leases, `concurrency` and `unique` depend on no clock.
 """
 
 from __future__ import annotations

@@ -4,6 +4,13 @@
     jobs deploy, jobs run  they are forks of the program, through a `Fork`
 
 On Dask and Ray every run is a task, and `overlap` only says that a function may share its process.
+
+With `worker_memory_bytes`, a process is replaced between jobs once it has used half of the room that its first job
+left. Each job with `rerun=False` then gets a new process. A job that exceeds the limit after earlier jobs in its
+process runs again in a new one, and fails only if it exceeds the limit there.
+
+After a job runner's death, the next one runs its jobs again once their old processes have ended. After two such deaths
+in a row, such jobs run one at a time.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ the most urgent first, and leaves one to a *peer* that comes earlier in that ord
 
 So a peer that is busy or lost delays a job only briefly, and a slow one gets fewer jobs. No promise depends on these
 rules. They need no writes, and each job runner measures their times by its own clock.
+
+A claimed job that waits half a second for a worker is given back for the other hosts. An election in etcd restarts the
+wait before a lost host's jobs and partitions are taken over. If the store itself is absent for 7 to 10 seconds, at the
+default `job_lease_seconds`, every host stops its jobs.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A job goes when its `keep` or `keep_failed` is over, or earlier if it is done or cancelled and the store is nearly full.
 In either case a child stays while `retention.needs_child` says so, and a failed job until its `on_failure` hooks have
 ended. A child may follow its parent in the same transaction, so a chain does not take a transaction for each link.
+
+The options with which a job last ran decide. A child stays while its parent exists and is not done. After that it stays
+for the parent's `keep`, unless it is purged or room is needed.
 """
 
 from __future__ import annotations

@@ -11,6 +11,14 @@ No version counts as newer than another, so the same rules hold for a rollback:
     started with a version that no claimant has. Its jobs would otherwise wait forever.
 
 A job runner declines a job at most once. One of release 0.6.0 never declines, and drops a job's `Routing`.
+
+A job does not fit if the function or its annotations reject the arguments, or if a stored step or a child's result
+cannot be read. While the hosts' code differs, it also does not fit if an argument's class lacks a stored field, or its
+parameter has another name. A `retry` by hand or a `restart` frees a workflow from its version.
+
+Hosts have the same version if the application's files that are imported at the start and define a function or class are
+equal. ABSENCE_MAX is 30 seconds, so the jobs of a host with another version wait through its restart. Their takeover
+after its loss is that much later.
 """
 
 from __future__ import annotations

@@ -1,4 +1,22 @@
-"""`run.aio`: the waits of an async workflow that hold up no other branch."""
+"""`run.aio`: the waits of an async workflow that hold up no other branch.
+
+They also work with asyncio's `as_completed` and semaphores, and beside `asyncio.to_thread(run.step, ...)`. During a
+step, a message or a child's result is noticed within a second. If a timeout is due too, the arrival wins.
+
+Other forms have limits:
+* `gather(run.sleep(...), ...)` and `wait_for(run.sleep(...), ...)`: if no branch or timeout exists yet, the sleep
+  passes in full before they begin, with a warning. Use `run.aio.sleep`.
+* `run.sleep` without `await`, beside a branch or timeout, blocks all branches. If the workflow keeps its result, the
+  code up to the next step runs early. If it then creates a task, the sleep is skipped. Both warn.
+* `run.sleep` in a `finally` block passes in full after an AnyIO scope has expired.
+* `asyncio.sleep` in a `finally` block delays each suspension that passes through the block.
+* Other awaits outside steps, such as a request: after 2 seconds, a replay continues without that branch, with a
+  warning. Another branch's sleep may suspend the run during the await.
+* `as_completed` of coroutines and the sets from `wait` have an arbitrary order. If that matters, pass tasks and sort
+  the sets.
+* The workflow's own threads, `asyncio.run`, and a loop other than asyncio's or uvloop's: no step is repeated, but their
+  order is not stored. So a later run may see another winner, with a warning. Every wait blocks all branches.
+"""
 
 from __future__ import annotations
 

@@ -41,6 +41,10 @@ def on_failure(hook: H) -> H:
     That includes jobs that time out or lose their process. It applies to the job runners that this program starts
     afterwards.
 
+    The hook sees hidden arguments. Its call is a job, `on_failure:MODULE:NAME`, which goes first in the same queue.
+    That job has 8 retries over about twenty minutes, and on a cluster a timeout of ten minutes. It is deleted when it
+    is done. If it fails for good, it stays and calls no hook.
+
     Raises:
         WrongType: The hook is not a function, or is a generator.
         InvalidInput: The hook cannot be called with one argument.

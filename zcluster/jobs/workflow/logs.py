@@ -3,6 +3,10 @@
 An attempt that will be repeated is a WARNING, and a final failure an ERROR, both with an exception. The job's process
 logs what the function has raised, so that an error tracker gets the real frames and the job's context. The job runner
 logs the rest, such as a timeout or a lost process, when it stores the outcome.
+
+`Retry` and cancellations are not logged as failures. Each attempt has its own Sentry scope, with the tags `job_id`,
+`job_function`, `job_queue` and `job_attempt`. If Sentry's logging integration is on, its `event_level` decides what is
+reported.
 """
 
 from __future__ import annotations

@@ -3,6 +3,20 @@
 A later job could wait for a lock or an executor that the thread holds, and its timeout would end the thread halfway.
 Each retired process holds one of the marks 1 to PROCESSES_MAX, so that hanging calls cannot fill the host's memory.
 A new process is expensive, so one whose threads end within SETTLE_S returns to service.
+
+* This also applies to jobs without compensations, and to an overlapping coroutine that has stopped waiting for a call
+  on a thread. It does not apply on Dask and Ray.
+* The jobs that are in a retired process finish. Its replacement costs a start, including the hooks of `on_start`.
+* During SETTLE_S (0.25 seconds) the process takes no new job. On a worker, the job's result waits too. A job whose
+  `timeout` leaves less than a second does not wait, and its process retires.
+* Beyond PROCESSES_MAX (16) in a cluster, a process goes on taking jobs, and logs a warning. Those jobs share the step's
+  locks and executor, and their timeouts can end it halfway.
+* After a try of a plain function has exceeded its `timeout`, a worker's process ends with the run. If the job has
+  compensations and has not succeeded, it stays for up to 30 seconds, so that the try can finish.
+* If the step still holds up a repeat or a compensation 30 seconds after its run, its process is ended. Other jobs that
+  are still in a job runner's own process, such as overlapping ones, are interrupted.
+* A retired process ends with its job runner, for example at a deploy, and does not wait for the step then. With
+  `client.jobs.run`, a worker's process belongs to the program instead, and ends when that closes its clients.
 """
 
 from __future__ import annotations

@@ -95,6 +95,9 @@ class EndedSleep(Coroutine[Any, Any, None]):
 class Run:
     """One run of a job, from `zcluster.current_job()`. The name of a step may be used once in a run.
 
+    A wait ends the run with a `BaseException`. No step begins in the `finally` and `except` blocks that it passes.
+    After a cancellation, the steps in `finally` blocks run without being stored, until the process stops.
+
     Attributes:
         id, queue, function: those of the job.
         attempt: 1 for the first attempt. Waking from a sleep or a wait is not a new attempt.
@@ -164,6 +167,9 @@ class Run:
         Each call is one write. Reports are dropped while the store is unavailable or full, and if a replay
         of a workflow only repeats them.
 
+        A replay skips up to 20,000 reports that repeat an earlier run's, so keep the clock out of them. A retry that
+        works outside steps for 0.25 seconds stores them again.
+
         Raises:
             WrongType: The value is not plain data, and so cannot be stored.
             TooLarge: The value exceeds `value_bytes_max`.
@@ -179,6 +185,14 @@ class Run:
 
         An exception of the function is passed on. A result that cannot be stored, or that no longer fits the code after
         a deploy, fails the job past any handler.
+
+        If the workflow catches the exception, later runs get it without the call, until a retry. They get it for good
+        if a different call of that name succeeds. Attributes of the exception that cannot be pickled or exceed 1 MiB
+        are dropped, with a warning.
+
+        A name identifies one call. If two steps call a helper that has a step, equal calls of that step share its
+        result, with a warning. Calls that differ or cannot be compared (lambdas, connections, over 1 MB) raise
+        `InvalidInput`. If the first step has failed, a later run only warns.
         """
         name = compensations.own_name(name)
         call = self._prepare_step(name, function, args, kwargs)
@@ -246,6 +260,17 @@ class Run:
         Compensations run newest first, before the job ends. One that raises an exception is tried again until it
         succeeds or raises `Abort`. The call is stored as a pickle; if that is impossible, the job fails.
 
+        Until the compensations have run, the job is `waiting` or `running`, and `info().undoing` has the state that
+        follows. The job's parent, its `on_failure` hooks and the next job of its `key` wait too. A direct call of the
+        job's function runs no compensation.
+
+        * A module's function is stored by name. A lambda, a script's function and a method's object are copied, and
+          copied code runs only on the same Python version.
+        * A compensation that raises, times out or loses its process has a back-off from a second to ten minutes.
+        * If a job's or step's retry passes another function or other arguments under the same name, both run.
+        * A retry after compensations is a restart. It refuses an earlier child as the holder of an `id` or `unique`
+          text.
+
         Raises:
             InvalidInput: The name comes twice, or the caller is a compensation.
         """
@@ -259,6 +284,10 @@ class Run:
 
         It keeps its id, options and unreceived messages. Its other branches end after their steps in flight, and its
         children go on alone. Its compensations run only if it is cancelled before its next step or wait.
+
+        Even then, a compensation whose name has been used again does not run. Transactions apply again, and children
+        are enqueued again, unless an earlier one still holds their `id`. Earlier children expire like other jobs. The
+        `id` of a message lasts for the job's life, so a message that is meant to come again needs a new one.
 
         Raises:
             WrongType, TooLarge: as for `Jobs.enqueue`.
@@ -310,6 +339,9 @@ class Run:
 
         The value may have been sent at any earlier time. Unlike other steps, this one may be repeated under its name,
         and then returns the values in the order of sending. In an `async def`, await `run.aio.receive` instead.
+
+        In a retry, the Nth call for a name gets what the Nth got before. So the timeout of a `run.aio.receive` is final
+        once a later call has got a message of that name.
 
         Args:
             keep: after the timeout, `send` keeps a value for the next call, instead of returning False.
@@ -449,8 +481,8 @@ class Run:
 
         Raises:
             Conflict: A comparison fails.
-            LimitReached: A limit refuses the transaction. If that is the quota, the job runs again instead, unless it
-                has `rerun=False`.
+            LimitReached: A limit refuses the transaction. If that is the quota, the job runs again each second
+                instead, unless it has `rerun=False`.
             Timeout, NoQuorum, Unknown: The store has not answered, and the job has `rerun=False`.
         """
         journal = self._journal
@@ -651,6 +683,13 @@ class Child(Generic[T]):
 
         If the child's failure makes the workflow fail, a retry of the workflow retries the child. In an
         `async def`, await `run.aio.result(child)` instead.
+
+        A workflow that catches `JobFailed` has handled the failure, and the child stays failed. An exception that
+        contains the `JobFailed`, or was raised from it, does not handle it.
+
+        If another job stands in for the child (see `Run.options`), the workflow never retries it, and notices its end
+        within 30 seconds. A workflow that only collects results, and has eight, may notice a further child's end up to
+        10 seconds late. The last child wakes it at once.
 
         Raises:
             JobFailed, JobCancelled: the child has no result.

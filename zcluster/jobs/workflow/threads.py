@@ -10,6 +10,32 @@ would queue behind that call, and programs rely on that. Such a note names no fu
 
     thread/ID          a NoteRecord. On the same host, the death of its owner makes the note void
     thread/ID/lease    exists while that process lives. It decides for other hosts, which cannot see the process
+
+The hold:
+* It begins when the next run is due, and happens once for each run that abandons steps. It ends no process.
+* None of the job's own timeouts counts it: neither its `timeout`, nor those of asyncio or of a wait. A deadline outside
+  the job does, such as that of a parent's `result(timeout=...)`. So does a date that the job compares with the clock.
+* There is none if the run has not ended. A sleep may pass while another branch works, or be over from an earlier
+  attempt.
+* The executor of `sync_to_async` has only one thread. For such an executor, calls outside steps count too.
+
+A *repeat* is a step with the same name or the same function. Functions among the arguments, as with
+`asyncio.to_thread`, must be the same too, while other arguments may differ. For a step inside another, the outermost
+one counts. Its wait ends the run, so code outside steps runs again afterwards. Any other step goes on after the hold,
+and the job logs one warning. A repeat within the same run, or in a job without compensations, can run beside the
+abandoned call. An equal compensation still runs only once.
+
+If a saga fails and has a retry left or a `concurrency`, its run first waits for its threads. It waits for at most 30
+seconds, and for at most half of the time that the job's `timeout` leaves. With ZCLUSTER_SAGAS_WAIT=1, it keeps its
+worker in the same way before a sleep, another wait or a retry. With 0, no process retires either. The variable belongs
+to the program that runs the jobs, or into a deployed module's environment file.
+
+Which threads count:
+* The threads of a step's `timeout`, `asyncio.to_thread` and `run_in_executor` do, but no others that a step starts. A
+  thread that a successful step leaves in the background counts only if that run fails.
+* A `run.step` that is itself called on a thread is not cancelled, so the next wait begins when its result is stored.
+  After a failure, a saga gives it up to 30 seconds to store that result before a retry.
+* Another host counts the step's process as ended after 30 seconds without contact with the store.
 """
 
 from __future__ import annotations

@@ -8,6 +8,14 @@ is a `receive` that runs out: it counts toward each longer timeout, or else a lo
 
 The run that wakes stores the pause. It takes the start from the times of the job's writes, so that is also known for
 a wait that release 0.6.0 has begun.
+
+For a workflow, this means:
+* A `receive` outside steps that runs out counts toward longer timers of asyncio and AnyIO, which fire at an awaited
+  step.
+* After any other pause, a timer keeps its remaining time. If the pause outlasts the timer's first deadline, the timer
+  gets its whole time again, unless an awaited sleep has begun since it was set.
+* A timeout in another branch keeps counting while its own step or awaited sleep lasts.
+* A delay that is computed from a date follows that date.
 """
 
 from __future__ import annotations
