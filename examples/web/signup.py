@@ -1,4 +1,4 @@
-"""A web application that answers at once, and leaves the slow work to a durable job. See docs/web.md."""
+"""A web application that answers at once, and leaves the slow work to a durable job. See docs/frameworks.md."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""Hooks of `around` surround a consumer's batch and a service's call if they name them (docs/job-runners.md)."""
+"""Hooks of `around` surround a consumer's batch and a service's call if they name them (docs/deploying.md)."""
 
 import subprocess
 import sys

@@ -118,6 +118,9 @@ def test_work_under_test_leaves_the_real_databases_alone(tmp_path: Path, command
 def test_guide_shows_code_that_is_tested() -> None:
     places = (PROJECT, ROOT / "examples" / "web", ROOT / "tests" / "libraries")
     sources = [path.read_text() for place in places for path in place.rglob("*.py")]
-    for block in re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "web.md").read_text(), re.DOTALL):
+    sections = (ROOT / "docs" / "frameworks.md").read_text().split("\n## ")
+    # test_from_celery.py runs the code of the two sections that are left out.
+    text = "".join(section for section in sections if not section.startswith(("Flask", "Coming from Celery")))
+    for block in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
         for part in block.strip().split("\n\n\n"):
             assert any(part in source for source in sources), part

@@ -1,4 +1,4 @@
-"""`LazyClient`, and the examples, calls and facts of docs/from-celery.md."""
+"""`LazyClient`, and what docs/frameworks.md says about Flask and Celery."""
 
 import inspect
 import os
@@ -19,7 +19,7 @@ from tests.e2e.cli.commands import z
 
 pytestmark = pytest.mark.zcluster(nodes=1, workers=1)
 
-PAGE = (Path(__file__).parents[3] / "docs" / "from-celery.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "frameworks.md").read_text()
 TWO_SMALL_CLUSTERS = """
 import pytest
 
@@ -45,9 +45,13 @@ def text(length) -> str:
 """
 
 
+def section(heading):
+    return PAGE.partition(f"# {heading}")[2].partition("\n##")[0]
+
+
 @pytest.fixture
 def project(tmp_path):
-    application, test, chord = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    application, test, chord = re.findall(r"```python\n(.*?)```", section("Flask") + section("A chord"), re.DOTALL)
     (tmp_path / "shop.py").write_text(application)
     (tmp_path / "test_shop.py").write_text(test + TWO_SMALL_CLUSTERS)
     (tmp_path / "feeds.py").write_text(chord + FURTHER_JOBS)
@@ -57,8 +61,7 @@ def project(tmp_path):
 
 def our_cells(heading):
     """Return the code in the last column of a section's table."""
-    section = PAGE.partition(f"## {heading}")[2].partition("\n## ")[0]
-    return re.findall(r"`(.*?)`", " ".join(re.findall(r"([^|]*)\|$", section, re.MULTILINE)))
+    return re.findall(r"`(.*?)`", " ".join(re.findall(r"([^|]*)\|$", section(heading), re.MULTILINE)))
 
 
 @pytest.mark.parametrize("command", ["flask --app shop routes", "pytest test_shop.py"])

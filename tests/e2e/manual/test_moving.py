@@ -1,4 +1,4 @@
-"""The commands of docs/moving.md do what the page says."""
+"""The commands of docs/deploying.md for moving and rolling back do what the page says."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.polling import until
 
 pytestmark = pytest.mark.medium
 
-PAGE = (Path(__file__).parents[3] / "docs" / "moving.md").read_text()
-LEAVE, ARRIVE, NEW_PYTHON, ROLL_BACK, ROLL_FORWARD = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+PAGE = (Path(__file__).parents[3] / "docs" / "deploying.md").read_text()
+_, ROLL_BACK, ROLL_FORWARD, LEAVE, ARRIVE, NEW_PYTHON = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 SECRET = "hunter2-in-the-env-file"
 OLDER = """
 import sys, zcluster

@@ -1,4 +1,4 @@
-"""Workflows that use PostgreSQL through SQLAlchemy. docs/web.md shows the first of them."""
+"""Workflows that use PostgreSQL through SQLAlchemy. docs/frameworks.md shows the first of them."""
 
 import asyncio
 from contextlib import suppress
