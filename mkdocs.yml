@@ -4,61 +4,44 @@ site_description: A whole distributed system on one machine, with a replicated s
 nav: # in the order of docs/README.md
   - Start: README.md
   - Contents: docs/README.md
-  - Start here:
-      - docs/install.md
+  - The system:
       - docs/cluster.md
+      - docs/tasks.md
+      - docs/task-state.md
+      - docs/store.md
+      - docs/messages.md
+      - docs/benchmarking.md
+      - docs/testing.md
+  - Built on it:
+      - docs/jobs.md
+      - docs/workflows.md
+      - docs/streams.md
+      - docs/actors-and-services.md
+      - docs/map-reduce.md
+      - docs/deploying.md
+      - docs/frameworks.md
+      - docs/gateway.md
+  - Running it:
+      - docs/operations.md
+      - docs/backup.md
+      - docs/monitoring.md
+      - docs/several-hosts.md
+  - Help:
+      - docs/install.md
       - docs/tutorial.md
-      - docs/from-celery.md
+      - examples/README.md
       - docs/troubleshooting.md
       - docs/limits.md
       - docs/upgrading.md
-  - Background jobs:
-      - docs/jobs.md
-      - docs/job-controls.md
-      - docs/job-runners.md
-      - docs/job-monitoring.md
-  - Applications:
-      - docs/deploying.md
-      - docs/services.md
-      - docs/web.md
-      - docs/gateway.md
-  - Shared data:
-      - docs/store.md
-      - docs/coordination.md
-      - docs/streams.md
-      - docs/consumer-groups.md
-      - docs/objects.md
-  - Parallel computing:
-      - docs/tasks.md
-      - docs/pipelines.md
-      - docs/actors.md
-      - docs/map-reduce.md
-      - docs/hadoop-streaming.md
-  - Running a cluster:
-      - docs/command-line.md
-      - docs/operations.md
-      - docs/archive.md
-      - docs/moving.md
-      - docs/postgresql.md
-      - docs/tracing.md
-      - docs/sharing.md
-      - docs/adapters.md
-  - Testing and measuring:
-      - docs/testing.md
-      - docs/faults.md
-      - docs/messages.md
-      - docs/checking.md
-      - docs/benchmarking.md
+      - docs/glossary.md
   - Reference:
+      - docs/reference/performance.md
       - docs/reference/python.md
       - docs/reference/settings.md
       - docs/reference/json.md
       - docs/reference/status.md
       - docs/reference/events.md
       - docs/reference/metrics.md
-      - docs/reference/performance.md
-      - examples/README.md
-      - docs/reference/glossary.md
       - Python docstrings: # written by bin/docs from docs/reference/python.md
           - reference/clusters-and-clients.md
           - reference/store.md
@@ -69,35 +52,11 @@ nav: # in the order of docs/README.md
           - reference/tasks-and-actors.md
           - reference/testing.md
           - reference/errors.md
-  - Edge cases:
-      - docs/reference/jobs.md
-      - docs/reference/workflows.md
-      - docs/reference/job-runners.md
-      - docs/reference/services.md
-      - docs/reference/web.md
-      - docs/reference/gateway.md
-      - docs/reference/store.md
-      - docs/reference/streams.md
-      - docs/reference/tasks.md
-      - docs/reference/task-state.md
-      - docs/reference/map-reduce.md
-      - docs/reference/hadoop-streaming.md
-      - docs/reference/operations.md
-      - docs/reference/platforms.md
-      - docs/reference/tracing.md
-      - docs/reference/postgresql.md
-      - docs/reference/adapters.md
-      - docs/reference/etcd-and-nats.md
-      - docs/reference/testing.md
-      - docs/reference/faults.md
-      - docs/reference/benchmarking.md
-      - docs/reference/your-process.md
   - Internals:
       - docs/internals/architecture.md
-      - docs/internals/extending.md
-      - docs/internals/paxos.md
-      - docs/internals/simulator.md
+      - docs/internals/consensus.md
       - docs/internals/decisions.md
+      - docs/internals/extending.md
       - benchmarks/README.md
       - CONTRIBUTING.md
 theme:

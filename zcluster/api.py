@@ -121,7 +121,7 @@ class Client(metaclass=HidesInternals):
     def register(self, service: str, address: str, *, ttl: float = 10, name: str | None = None) -> Registration:
         """Register an instance of a service until this client or the returned registration is closed.
 
-        See docs/coordination.md.
+        See docs/store.md.
 
         Args:
             ttl: maximum number of seconds for which the instance stays listed after this program has died.
@@ -862,7 +862,7 @@ def connect(
 
     Args:
         name: a cluster's name, the path of its directory, or an adapter address such as "dask://host:8786" (see
-            docs/adapters.md). Inside a task the default is the task's own cluster, and inside a job its own store.
+            docs/several-hosts.md). Inside a task the default is the task's own cluster, and inside a job its own store.
             Elsewhere it is $ZCLUSTER_NAME, which takes the same forms, or else "default".
         kv: with a Dask or Ray address, the key-value store to use: a PostgreSQL or etcd address, or a cluster's name.
         streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222". For an

@@ -75,7 +75,7 @@ def test_commands_for_data_take_the_address(
     assert "up --kv postgresql://" in command("status", 2)
 
 
-@pytest.mark.medium(guide="postgresql.md")
+@pytest.mark.medium(guide="several-hosts.md")
 def test_every_client_of_a_host_uses_the_database(postgres: PostgreSQL, host: Cluster) -> None:
     with zcluster.connect() as client:
         assert client.submit(lambda: zcluster.connect().kv.get("booked")).result(60) == b"tea"

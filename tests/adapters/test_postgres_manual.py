@@ -10,11 +10,9 @@ from zcluster.admin import lifecycle
 
 PROGRAMS = {
     **programs("docs/store.md"),
-    **programs("docs/coordination.md"),
     **programs("docs/streams.md"),
-    **programs("docs/consumer-groups.md"),
     **programs("docs/jobs.md"),
-    **programs("docs/job-controls.md"),
+    **programs("docs/workflows.md"),
     "feed": (ROOT / "examples" / "feed.py").read_text(),
     "shop": (ROOT / "examples" / "shop.py").read_text(),
 }
@@ -24,7 +22,6 @@ replace_local_cluster({directory!r}, {address!r})
 """
 
 
-@pytest.mark.deep(keep=[name for name in PROGRAMS if not name.startswith(("coordination", "job-controls"))])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_program_runs_on_postgresql(name, postgres, tmp_path, monkeypatch):
     address, directory = postgres.address(), str(tmp_path / "home" / "shared")

@@ -37,7 +37,7 @@ def case(backend: str, promise: Promise) -> Any:
 
 
 @pytest.mark.parametrize(("backend", "promise"), [case(*each) for each in CASES])
-@pytest.mark.medium(guide="adapters.md")
+@pytest.mark.medium(guide="several-hosts.md")
 def test_backend_keeps_promise(backend: str, promise: Promise, connect: Callable[[str], zcluster.Client]) -> None:
     client = connect(backend)
     if backend in promise.refused:

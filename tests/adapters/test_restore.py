@@ -264,7 +264,7 @@ def test_a_stream_is_not_held_in_memory(old, target, backup):
         tracemalloc.stop()
 
 
-@pytest.mark.medium(guide="etcd-and-nats.md")
+@pytest.mark.medium(guide="several-hosts.md")
 def test_jobs_messages_objects_and_coordination_go_on(old, target, backup):
     new = target.client
     with old.kv.pipeline() as pipeline:  # so that revisions fall in the move

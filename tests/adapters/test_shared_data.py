@@ -51,7 +51,7 @@ def problems(cluster: Cluster) -> list[str]:
     return [problem.code for problem in cluster.describe().problem_details]
 
 
-@pytest.mark.medium(guide="etcd-and-nats.md")
+@pytest.mark.medium(guide="several-hosts.md")
 def test_every_client_of_a_host_uses_the_shared_data(host: Cluster) -> None:
     class Reader:
         def read(self) -> bytes | None:

@@ -39,7 +39,7 @@ def test_sample_of_all_crash_states_recovers(name: str) -> None:
     assert_good(walk(name, "fsync", NARROW, limit=60, inner=20, onward=10), 30)
 
 
-@pytest.mark.small(guide="faults.md")
+@pytest.mark.small(guide="testing.md")
 def test_sample_of_crash_states_during_background_syncs_recovers() -> None:
     assert_good(walk("group commit", "buffered", NARROW, limit=60, inner=20, onward=10), 30)
 

@@ -124,7 +124,7 @@ def test_a_schedule_is_run_now_and_the_report_shows_its_job_without_internal_key
     )
 
 
-@pytest.mark.medium(guide="web.md")
+@pytest.mark.medium(guide="frameworks.md")
 def test_fastapi_example_passes_its_test_and_a_failure_shows_the_jobs(tmp_path: Path) -> None:
     directory = shutil.copytree(ROOT / "examples" / "web", tmp_path / "web")
     passing = (directory / "test_signup.py").read_text()

@@ -26,7 +26,7 @@ class Model:
 """
 
 
-@pytest.mark.small(guide="services.md")
+@pytest.mark.small(guide="actors-and-services.md")
 def test_decorators_accept_undefined_names(tmp_path: Path) -> None:
     script = SCRIPT.replace('"Missing"', "Missing") if sys.version_info >= (3, 14) else SCRIPT
     (tmp_path / "main.py").write_text(script)

@@ -1,4 +1,4 @@
-"""Adapters that carry out the calls of a client on PostgreSQL, Dask, Ray, etcd or NATS. See docs/adapters.md.
+"""Adapters that carry out the calls of a client on PostgreSQL, Dask, Ray, etcd or NATS. See docs/several-hosts.md.
 
     systems     what a client is composed of: the interface `System`, and a zcluster cluster as one
     external    the `System` of each adapter

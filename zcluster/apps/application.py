@@ -204,7 +204,7 @@ class Application(metaclass=HidesInternals):
 def run(client: Client, module: ModuleType | str, *, skip_delays: bool = False) -> Application:
     """Run the jobs, services and consumers of a module in the background of this program, as a deployment would.
 
-    This also works with the clients of other systems; see docs/adapters.md.
+    This also works with the clients of other systems; see docs/several-hosts.md.
 
     Args:
         module: a module, its name, or the path of a .py file.

@@ -1,4 +1,4 @@
-"""Locks, elections and shared dictionaries, built on leases, transactions and watches. See docs/coordination.md.
+"""Locks, elections and shared dictionaries, built on leases, transactions and watches. See docs/store.md.
 
     Lock, ReadWriteLock,
     Semaphore, Election          for threads; granted in order of arrival

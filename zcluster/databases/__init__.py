@@ -1,4 +1,4 @@
-"""Support for the SQL databases that a program uses through Django or SQLAlchemy. See docs/reference/web.md.
+"""Support for the SQL databases that a program uses through Django or SQLAlchemy. See docs/frameworks.md.
 
     connections        closing Django's broken and expired connections around each job, batch and call
     watching           which uncommitted writes a block of code makes
@@ -8,5 +8,5 @@
     statements         running a statement on the program's connection, for a job in its transaction
     redirection        leading the runners of a test to Django's test databases, and keeping them from the others
 
-Neither library is imported unless the program has imported it. `jobs.uncommitted` applies this to steps.
+Neither library is imported unless the program has imported it. `jobs.workflow.uncommitted` applies this to steps.
 """

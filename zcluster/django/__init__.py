@@ -1,4 +1,4 @@
-"""A backend for `django.tasks` (Django 6) that stores and runs tasks as durable jobs. See docs/web.md.
+"""A backend for `django.tasks` (Django 6) that stores and runs tasks as durable jobs. See docs/frameworks.md.
 
     backend   `JobsBackend`, in the web process: enqueueing, and looking up results
     serving   `serve_tasks`, in the job runner: finding a project's tasks

@@ -1,4 +1,4 @@
-"""Replicated objects: a plain Python class whose calls are linearizable for all programs. See docs/objects.md.
+"""Replicated objects: a plain Python class whose calls are linearizable for all programs. See docs/streams.md.
 
 An object is a fold over a stream. A call is appended as a record, and each program applies the records in order to a
 copy of its own. Replicas therefore run no user code. A snapshot in the store lets a new copy skip the old records.

@@ -1,4 +1,4 @@
-"""Tracing with OpenTelemetry. See docs/tracing.md.
+"""Tracing with OpenTelemetry. See docs/monitoring.md.
 
     __init__      whether this process traces, and the flush at its end; imports nothing of OpenTelemetry
     spans         the spans with their names and attributes, and the carriers that connect them

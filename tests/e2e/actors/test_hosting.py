@@ -335,7 +335,7 @@ def test_an_import_error_does_not_delete_the_arguments_of_a_named_actor(cluster,
     assert not list((cluster.directory / "actors").iterdir())
 
 
-@pytest.mark.medium(guide="actors.md")
+@pytest.mark.medium(guide="actors-and-services.md")
 def test_under_random_kills_every_call_ends_and_none_runs_twice(cluster, client, tmp_path: Path) -> None:
     choose = random.Random(SEED)
     paths = [tmp_path / "first", tmp_path / "second"]

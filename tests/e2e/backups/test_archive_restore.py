@@ -39,7 +39,7 @@ def test_a_stored_archive_opens_whole(number: int, tmp_path: Path) -> None:
     assert {path: path.stat().st_mtime_ns for path in archive.rglob("*")} == before
 
 
-@pytest.mark.medium(guide="archive.md")
+@pytest.mark.medium(guide="backup.md")
 def test_the_drills_bring_deleted_keys_and_a_lost_cluster_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     (tmp_path / "zcluster.toml").write_text("nodes = 1\nworkers = 0\n")

@@ -189,7 +189,7 @@ def test_interrupted_bench_shows_complete_rounds(private_home: Path) -> None:
 
 @pytest.mark.deep(keep=["raft"])
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-@pytest.mark.medium(guide="command-line.md")
+@pytest.mark.medium(guide="cluster.md")
 def test_demo(engine: str) -> None:
     story = z_json("demo", "--engine", engine)
     assert story["engine"] == engine

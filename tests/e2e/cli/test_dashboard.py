@@ -15,7 +15,7 @@ import pytest
 import zcluster
 
 
-@pytest.mark.medium(guide="command-line.md")
+@pytest.mark.medium(guide="cluster.md")
 def test_kill_from_the_page() -> None:
     with zcluster.LocalCluster(nodes=1, workers=0) as cluster:
         command = [sys.executable, "-P", "-m", "zcluster", "dashboard", "--json", "-c", str(cluster.directory)]

@@ -157,7 +157,7 @@ def test_a_map_only_job_has_its_files_and_its_configuration(directory: Path) -> 
     assert not Path("leftover").exists()
 
 
-@pytest.mark.medium(guide="hadoop-streaming.md")
+@pytest.mark.medium(guide="map-reduce.md")
 def test_keyed_input_is_aggregated_and_compressed() -> None:
     Path("in").write_text("a,1\nb,5\na,2\n")
     job(

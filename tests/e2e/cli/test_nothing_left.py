@@ -120,7 +120,7 @@ def start(program: str) -> subprocess.Popen[bytes]:
     ("program", "number"), [*(("script", number) for number in SIGNALS), ("executor", signal.SIGINT)]
 )
 @pytest.mark.deep(keep=["script-9", "script-2", "executor-2"])
-@pytest.mark.small(only=["script-9"], guide="command-line.md")
+@pytest.mark.small(only=["script-9"], guide="cluster.md")
 def test_a_signal_to_a_running_owner_leaves_nothing(program: str, number: signal.Signals, place: Path) -> None:
     with start(program) as process:
         assert process.stdout is not None

@@ -99,7 +99,7 @@ def test_lock_has_one_holder_at_a_time_while_leaders_die() -> None:
         assert client.kv.list("zcluster/") == {}
 
 
-@pytest.mark.medium(guide="coordination.md")
+@pytest.mark.medium(guide="store.md")
 def test_holder_that_hangs_loses_its_turn_and_can_do_no_harm() -> None:
     with (
         zcluster.LocalCluster(nodes=3, workers=0) as cluster,

@@ -277,7 +277,7 @@ def test_restarts_of_everything_in_mid_traffic(private_home: Path, tmp_path: Pat
     assert_linearizable(traffic, tmp_path)
 
 
-@pytest.mark.small(guide="checking.md")
+@pytest.mark.small(guide="testing.md")
 def test_a_killed_supervisor_and_a_killed_leader_at_once(seed: int, tmp_path: Path) -> None:
     """Nobody is there to restart the leader at first; the next supervisor finds it missing."""
     with zcluster.LocalCluster(workers=0, **FAST) as cluster:

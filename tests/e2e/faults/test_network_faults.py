@@ -97,7 +97,7 @@ def test_a_leader_cut_off_is_replaced_and_says_nothing_stale() -> None:
         assert term(cluster) <= before + 2
 
 
-@pytest.mark.medium(guide="faults.md")
+@pytest.mark.medium(guide="testing.md")
 def test_the_smaller_side_waits_and_the_larger_one_serves() -> None:
     with zcluster.LocalCluster(nodes=5, workers=0) as cluster, cluster.connect() as client, load(cluster) as traffic:
         leader = cluster.wait_leader().name

@@ -57,7 +57,7 @@ def test_the_interpreter_differs_only_as_the_manual_says(run_program):
         assert afterwards <= kept
 
 
-@pytest.mark.medium(guide="your-process.md")
+@pytest.mark.medium(guide="limits.md")
 def test_naming_an_error_changes_nothing_and_reads_no_other_sources(run_program):
     run_program("""
         import concurrent.futures.process, sys, typing, interpreter

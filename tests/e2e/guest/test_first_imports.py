@@ -13,7 +13,7 @@ from tests.e2e.guest.fakes import FAKES
         pytest.param("import zcluster; zcluster.connect().close()", id="features", marks=pytest.mark.deep),
     ],
 )
-@pytest.mark.medium(only=["package-patch.dict"], guide="your-process.md")
+@pytest.mark.medium(only=["package-patch.dict"], guide="limits.md")
 def test_the_first_import_may_happen_under_a_fake(run_program, library, before):
     run_program(f"""
         {FAKES[library]}

@@ -225,7 +225,7 @@ def test_limits_hold_across_a_restart_and_hold_up_no_other_function(tmp_path: Pa
     assert min(later - earlier for earlier, later in zip(starts, starts[10:], strict=False)) > 0.9
 
 
-@pytest.mark.medium(guide="job-controls.md")
+@pytest.mark.medium(guide="jobs.md")
 def test_hooks_hear_of_every_kind_of_final_failure(cluster: zcluster.LocalCluster, client: zcluster.Client) -> None:
     for how in ("abort", "listed", "unlisted", "die"):
         client.jobs.options(id=how).enqueue(f"{WATCHED}:fail", how, bytes(5000))

@@ -87,7 +87,7 @@ def test_log_lines_carry_the_id_of_their_job(cluster: zcluster.LocalCluster) -> 
     until(lambda: "ERROR zcluster.jobs: job 'slow' (shop:slow)" in output(cluster, "logs", "jobs", "-n", "10000"))
 
 
-@pytest.mark.medium(guide="job-monitoring.md")
+@pytest.mark.medium(guide="jobs.md")
 def test_metrics_commands_and_dashboard_agree(cluster: zcluster.LocalCluster) -> None:
     def metric(name: str, **labels: str) -> Any:
         wanted = (labels | {"function": "shop:charge"}).items()

@@ -185,7 +185,7 @@ def runner_pid() -> int:
     return next(row["pid"] for row in z_json("jobs")["job_runners"] if row["module"] == "app" and row["deployed"])
 
 
-@pytest.mark.medium(guide="job-runners.md")
+@pytest.mark.medium(guide="deploying.md")
 def test_a_job_has_the_import_and_the_hooks_of_the_deployed_program(client: Client) -> None:
     Path("app.py").write_text("raise SystemExit")
     try:

@@ -139,6 +139,7 @@ def test_retry_all_takes_children_first(cluster, client: zcluster.Client, runner
 
 
 # -- messages ---------------------------------------------------------------------------------------------------------
+@pytest.mark.medium(guide="workflows.md")
 def test_values_of_one_name_are_received_in_order(client: zcluster.Client, runner: JobRunner) -> None:
     job = client.jobs.options(delay=3600).enqueue(flows.collect, 5)
     assert [job.send("item", value) for value in (1, None, 3)] == [True] * 3

@@ -143,7 +143,7 @@ def test_apps_names_the_python_in_use_and_a_pending_restart(site_directory: Path
     assert (apps()["ledger"]["python"], apps()["ledger"]["restart_pending"]) == (str(new_python), None)
 
 
-@pytest.mark.medium(guide="moving.md")
+@pytest.mark.medium(guide="deploying.md")
 def test_a_rollback_loses_none_of_the_newer_jobs(site_directory: Path) -> None:
     z("deploy", "shop", "--directory", "releases/2")
     z("jobs", "schedule", "reminder", "shop:send_sms", "--cron", "@yearly")

@@ -27,11 +27,9 @@ ZCLUSTER = [sys.executable, "-m", "zcluster"]
 TYPED = {
     **programs("docs/cluster.md"),
     **programs("docs/store.md"),
-    **programs("docs/coordination.md"),
     **programs("docs/streams.md"),
-    **programs("docs/consumer-groups.md"),
     **programs("docs/jobs.md"),
-    **programs("docs/job-controls.md"),
+    **programs("docs/workflows.md"),
     **programs("docs/map-reduce.md"),
     **programs("docs/actors-and-services.md"),
 }
@@ -39,7 +37,7 @@ PROGRAMS = {
     **TYPED,
     **programs("docs/tasks.md"),
     **programs("docs/task-state.md"),
-    **programs("docs/checking.md"),
+    "testing_1": blocks("docs/testing.md", "python")[-1],  # its other blocks are tests for pytest
     **programs("docs/messages.md"),
 }
 
@@ -66,7 +64,7 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if name != "cluster_1"])
-@pytest.mark.medium(guide="pipelines.md")
+@pytest.mark.medium(guide="task-state.md")
 def test_program_runs(name: str, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(PROGRAMS[name])
@@ -110,16 +108,16 @@ def test_tutorial_prints_what_it_shows(clone: Path) -> None:
 
 def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
     """All but the commands that wait for a person or need lost data."""
-    use, streams, actors, manage, _, faults = blocks("docs/command-line.md", "sh")
-    backup, wipe, _ = blocks("docs/operations.md", "sh")
+    manage, wipe, _ = blocks("docs/operations.md", "sh")
+    backup, *_ = blocks("docs/backup.md", "sh")
+    (faults,) = blocks("docs/testing.md", "sh")
     faults = faults.replace("--every 5s --for 1m", "--every 1s --for 1s --rate 100")
     set_up, session, job = blocks("README.md", "sh")
     demo, _ = set_up.splitlines()  # .ci/newcomer runs the other line, `bin/test`
 
-    output, failed = paste([demo, shortened(session), job, use, streams, actors, manage, backup, wipe, faults], clone)
+    output, failed = paste([demo, shortened(session), job, manage, backup, wipe, faults], clone)
 
     assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
-    assert "2432902008176640000\n" in output
     assert "\nsent to ada in attempt 2\n" in output
     assert "paxos · durability buffered" in output
     assert "\n1024\n" in output
@@ -131,6 +129,7 @@ def test_tour_of_a_cluster_shows_each_part(clone: Path) -> None:
 
     assert failed == [], output
     assert "5/5 up" in output
+    assert "2432902008176640000\n" in output
     assert "wrote a checkpoint" in output
     assert "paxos n=3 · durability buffered" in output
     (turns,) = re.findall(r"^\[\d(?:, \d){5}\]$", output, re.MULTILINE)

@@ -100,7 +100,7 @@ def container() -> Sequence[str]:
     return CONTAINER
 
 
-@pytest.mark.medium(guide="sharing.md")
+@pytest.mark.medium(guide="operations.md")
 def test_a_group_is_admitted_and_can_be_shut_out_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path))
     try:

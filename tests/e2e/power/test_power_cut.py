@@ -42,7 +42,7 @@ def acknowledge(machine, function, *arguments):
     assert machine.named_too_early == []
 
 
-@pytest.mark.small(guide="faults.md")
+@pytest.mark.small(guide="testing.md")
 def test_log_votes_checkpoints_and_streams_survive(machine):
     (machine.root / "settings.toml").write_text('stream_segment_bytes = 65536\ncheckpoint_bytes = "1G"')
     machine.write_back()
@@ -76,7 +76,7 @@ def state_of_the_log(machine):
     return json.loads(machine.call(command, "recover --json"))["nodes"][0]["state"]
 
 
-@pytest.mark.small(guide="faults.md")
+@pytest.mark.small(guide="testing.md")
 def test_buffered_log_loses_only_its_unsynced_end_and_knows_a_power_cut_from_a_kill(machine):
     acknowledge(machine, command, "up --nodes 1 --workers 0 --durability buffered")
     machine.call(program.put_side_by_side, "key/early", 1, 60)
@@ -95,7 +95,7 @@ def test_buffered_log_loses_only_its_unsynced_end_and_knows_a_power_cut_from_a_k
 
 
 @pytest.mark.parametrize("keep_names", [False, pytest.param(True, marks=pytest.mark.deep)])
-@pytest.mark.medium(guide="faults.md")
+@pytest.mark.medium(guide="testing.md")
 def test_settings_secrets_deployments_actors_and_output_survive(machine, keep_names):
     for module in ("shop", "retired"):
         (machine.root / f"{module}.py").write_text(SHOP)
@@ -132,7 +132,7 @@ def test_settings_secrets_deployments_actors_and_output_survive(machine, keep_na
     assert machine.call(program.schedules) == ["yearly"]
 
 
-@pytest.mark.medium(guide="faults.md")
+@pytest.mark.medium(guide="testing.md")
 def test_backups_archives_restores_and_removals_survive(machine):
     acknowledge(machine, command, "up --nodes 1 --workers 0")
     acknowledge(machine, command, "config set archive mount/shop/vault")
@@ -154,7 +154,7 @@ def test_backups_archives_restores_and_removals_survive(machine):
     assert machine.call(command, "-c monday get invoice") == "paid"
 
 
-@pytest.mark.medium(guide="faults.md")
+@pytest.mark.medium(guide="testing.md")
 def test_changes_of_members_and_a_recovery_survive(machine):
     acknowledge(machine, command, "up --nodes 1 --workers 0 --engine paxos")
     machine.call(command, "put invoice paid")

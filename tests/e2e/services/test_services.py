@@ -287,7 +287,7 @@ def test_replicas_follow_the_load_from_zero_up_to_the_limit_and_back(client: Cli
     until(lambda: info(client, "elastic").replicas == 0)
 
 
-@pytest.mark.medium(guide="services.md")
+@pytest.mark.medium(guide="actors-and-services.md")
 def test_a_deploy_lets_calls_finish_and_a_broken_one_changes_nothing(client: Client) -> None:
     model, old = model_with_two_replicas(client), Path("version").read_text()
     errors = deploy("broken", code=2)

@@ -107,7 +107,7 @@ def program(source: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-@pytest.mark.medium(guide="consumer-groups.md")
+@pytest.mark.medium(guide="streams.md")
 def test_sums_are_exact_and_keys_in_order_while_consumers_and_leaders_are_killed(cluster, client):
     chance, numbers, copy = random.Random(SEED), client.stream("numbers"), client.stream("numbers/copy")
     numbers.configure(until_consumed=True)
@@ -247,7 +247,7 @@ def test_a_forked_child_is_a_member_of_its_own(client):
         assert group.lag() == 0
 
 
-@pytest.mark.medium(guide="objects.md")
+@pytest.mark.medium(guide="streams.md")
 def test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_killed(cluster, client):
     lines = []
     for round_ in range(deep(1)):

@@ -59,7 +59,7 @@ def conventional_names() -> set[str]:
     return names
 
 
-@pytest.mark.medium(guide="tracing.md")
+@pytest.mark.medium(guide="monitoring.md")
 def test_one_request_is_one_trace_without_secrets(collector, client, call):
     trace = os.urandom(16).hex()
     request = {"function": "traced:order", "args": ["open sesame"]}

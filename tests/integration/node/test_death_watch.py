@@ -22,7 +22,7 @@ def envelope(incarnation, pid):
     return Envelope(1, "c", 2, incarnation, 1, pid, start_ticks(pid))
 
 
-@pytest.mark.small(guide="faults.md")
+@pytest.mark.small(guide="testing.md")
 def test_only_the_exit_of_that_incarnation_is_a_death():
     with closing(DeathWatch()) as deaths, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as peer:
         try:
@@ -43,7 +43,7 @@ def test_only_the_exit_of_that_incarnation_is_a_death():
         assert (deaths.verify(2, 6), deaths.newly_dead(), len(deaths.descriptors())) == (False, [], 1)
 
 
-@pytest.mark.small(guide="faults.md")
+@pytest.mark.small(guide="testing.md")
 def test_process_that_cannot_be_watched_is_not_dead(monkeypatch):
     def refuse(pid):
         raise OSError(errno.EMFILE, "too many open files")

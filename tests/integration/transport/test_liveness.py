@@ -12,7 +12,7 @@ import pytest
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE, ProcessWatch, start_ticks
 
 
-@pytest.mark.small(guide="faults.md")
+@pytest.mark.small(guide="testing.md")
 def test_death_is_believed_on_proof_only() -> None:
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     ticks = start_ticks(child.pid)

@@ -186,6 +186,8 @@ def append(
     \b
     zcluster streams append orders '{"id": 17}' --key ada
     tail -f access.log | zcluster streams append visits
+
+    An empty line is a record too. Without --raw, UTF-16 and text whose lines end with CR alone are refused.
     """
     _refuse_object(name)
     from_input = values in ((), ("-",))
@@ -594,7 +596,11 @@ def replay_dead(app: App, name: str, group: str, source: str | None) -> None:
 @click.option("--group", metavar="NAME", help="Delete only this consumer group, and keep the stream.")
 @pass_app
 def delete(app: App, name: str, group: str | None) -> None:
-    """Delete a stream with its records and its groups; exit 9 if it does not exist."""
+    """Delete a stream with its records and its groups; exit 9 if it does not exist.
+
+    The stream zcluster/objects/NAME holds the calls of a replicated object. Deleting it removes the object, and
+    `append`, `configure` and `trim` refuse it.
+    """
     with app.connect() as client:
         stream, info = _existing(app, client, name)
         if group is None and name.startswith(OBJECTS_PREFIX):
