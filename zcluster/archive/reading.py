@@ -169,7 +169,7 @@ def _read_manifest(target: Target, name: str) -> Manifest:
 
 # -- logs -------------------------------------------------------------------------------------------------------------
 def read_entries(target: Target, history: History, chain: Chain, after: Index) -> Generator[list[Entry], None, None]:
-    """Yield the entries of a chain behind the index `after`, log by log, up to its end or to the first damage.
+    """Yield the entries of a chain after the index `after`, log by log, up to its end or to the first damage.
 
     A log is held back until the next one, or the head, has confirmed its digest, or has turned out to be lost.
     """

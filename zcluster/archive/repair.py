@@ -26,7 +26,7 @@ class Patch(NamedTuple):
 
     Attributes:
         chains: take the place of `before`.
-        closes: the last of them leads into the chain behind the gap.
+        closes: the last of them leads into the chain after the gap.
     """
 
     before: Chain
@@ -100,7 +100,7 @@ def with_logs(head: Head, patch: Patch) -> Head:
 
 
 def _with_setbacks(chain: Chain, head: Head) -> Chain:
-    """Add the lost setbacks, since the logs alone do not show one that lies right behind a gap."""
+    """Add the lost setbacks, since the logs alone do not show one that lies right after a gap."""
     lost = (setback for loss in head.losses for setback in loss.setbacks)
     setbacks = {
         one.index: one for one in (*chain.setbacks, *lost) if chain.first_index <= one.index <= chain.last_index
@@ -116,7 +116,7 @@ def _is_covered(loss: Loss, chains: tuple[Chain, ...]) -> bool:
 def count_gaps(head: Head) -> int:
     """Count the spans of time that cannot be restored: those between chains, and a start that was lost."""
     has_lost_start = any(loss.index <= base.index for loss in head.losses for base in head.bases[:1])
-    remnants = [  # logs behind a loss that no base leads into: the gaps on their two sides are one
+    remnants = [  # logs after a loss that no base leads into: the gaps on their two sides are one
         chain
         for chain in head.chains[1:-1]
         if any(loss.last_index + 1 == chain.first_index for loss in head.losses)

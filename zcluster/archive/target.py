@@ -36,7 +36,7 @@ class Target(Protocol):
         """Return the last parts of the names of the objects and folders directly in `folder`, sorted."""
 
     def objects(self, folder: str, after: str = "") -> dict[str, Listed]:
-        """Describe the objects directly in `folder`, by the last parts of their names, which sort behind `after`."""
+        """Describe the objects directly in `folder`, by the last parts of their names, which sort after `after`."""
 
     def delete(self, name: str) -> None:
         """Remove an object, if it exists."""

@@ -147,7 +147,7 @@ class HistoryWriter:
         return chain, [own[-1], *attempts]
 
     def start_chain(self, anchor: Anchor) -> None:
-        """Go on behind `anchor`, at the start of the history or after a gap."""
+        """Go on after `anchor`, at the start of the history or after a gap."""
         chain = Chain(first_index=anchor.last + 1, last_index=anchor.last)
         self._announce(Tip(anchor))
         self.publish(replace(self.head, chains=(*self.head.chains, chain)))

@@ -5,7 +5,7 @@ it is, that class would be a copy, and its instances unequal to the script's own
 name in the running script, if there is one, as `pickle` would. The names of cloudpickle's functions below, and
 `given_class`, are part of the stored format.
 
-A stored class or function includes bytecode, which crashes other versions of Python. `stamped` puts the version behind
+A stored class or function includes bytecode, which crashes other versions of Python. `stamped` puts the version after
 the pickle's end, where older loaders ignore it.
 """
 

@@ -29,7 +29,7 @@ class DjangoWrite(Write):
         connection.on_commit(self.note_commit)
         self._callbacks = connection.run_on_commit
         self._entry = self._callbacks.pop()
-        self._callbacks.insert(0, self._entry)  # Django skips the callbacks behind one that raises
+        self._callbacks.insert(0, self._entry)  # Django skips the callbacks after one that raises
 
     def note_commit(self) -> None:
         """Count the write as committed, unless an error has aborted the transaction, whose COMMIT then rolls back."""

@@ -207,7 +207,7 @@ class Exchange:
                 await answers.hold_back(self.caller.name, self.unread.source)
 
     def queueing(self, *, has_unread_body: bool = False) -> Wait:
-        """Return a context for a wait for memory. A disconnect shows only behind the body."""
+        """Return a context for a wait for memory. A disconnect shows only after the body."""
         return Wait(self.caller, None if has_unread_body else self._receive, is_call=False, is_first=True)
 
     def _check_untransformed(self) -> None:

@@ -151,7 +151,7 @@ class Fold:
             self.pass_over(record)
 
     def pass_over(self, record: bytes) -> None:
-        """Move behind the record at `progress.offset`."""
+        """Move past the record at `progress.offset`."""
         self.progress.offset += 1
         self.progress.cost += len(record) + RECORD_COST
         if self.progress.offset >= self.progress.check_at:
@@ -361,5 +361,5 @@ def _reorder_sets(value: object) -> None:
         for filler in padding:  # `difference_update` would shrink the table again
             members.remove(filler)
         if next(iter(members)) is first:
-            # The next `pop` begins behind the last one. A member that is added again may land a few slots later.
+            # The next `pop` begins after the last one. A member that is added again may land a few slots later.
             members.update([members.pop() for _ in range((len(members) + 1) // 2)])

@@ -45,13 +45,13 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class Upgrade(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The end of all lower versions. Newer code goes on from a snapshot just behind this record."""
+    """The end of all lower versions. Newer code goes on from a snapshot just after this record."""
 
     version: int
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The end of all existing copies. They go on from a snapshot behind this record.
+    """The end of all existing copies. They go on from a snapshot after this record.
 
     Attributes:
         skip: The offsets of calls that the snapshot leaves out.

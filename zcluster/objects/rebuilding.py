@@ -35,7 +35,7 @@ class _Replay(versions.TrustedReplay):
 
 
 class _History:
-    """The snapshot and the records behind it."""
+    """The snapshot and the records after it."""
 
     def __init__(self, storage: Storage, definition: Definition, snapshot: Snapshot) -> None:
         self.name = storage.name
@@ -53,7 +53,7 @@ class _History:
         return {offset: entry for offset, entry in self.entries.items() if isinstance(entry, Repair)}
 
     def before(self, end: int) -> Sequence[Record]:
-        """Return the records behind the snapshot whose offsets are below `end`."""
+        """Return the records after the snapshot whose offsets are below `end`."""
         return self.records[: end - self.head.progress.offset]
 
     def replay(self, records: Sequence[Record], skip: set[int], droppable_from: int | None = None) -> Fold:
@@ -121,7 +121,7 @@ def replayed(storage: Storage, definition: Definition, head: Head, end: int) -> 
     history = _history(storage, definition, head.stream_id)
     if history.head != head:
         return None
-    history.repairs = {}  # they lie behind `end`, since the caller's copy has not stopped
+    history.repairs = {}  # they lie after `end`, since the caller's copy has not stopped
     return history.replay(history.before(end), set())
 
 
@@ -159,7 +159,7 @@ def withdraw(storage: Storage, definition: Definition, stream_id: int, offset: i
 def finish(
     storage: Storage, definition: Definition, stream_id: int, offset: int, droppable_from: int | None = None
 ) -> set[int]:
-    """Make sure that the snapshot lies behind the Repair record at `offset`. Return what this program left out."""
+    """Make sure that the snapshot lies after the Repair record at `offset`. Return what this program left out."""
     skip: set[int] = set()
     while (head := storage.head()) is None or head.stream_id != stream_id or head.progress.offset <= offset:
         history = _history(storage, definition, stream_id)

@@ -3,7 +3,7 @@
     replay the old version's calls  -->  try the migration  -->  append Upgrade  -->  replay up to it
     -->  migrate  -->  store a snapshot
 
-Older code stops at the Upgrade record, and its calls behind that record are void. Any program with the newer class can
+Older code stops at the Upgrade record, and its calls after that record are void. Any program with the newer class can
 finish an interrupted upgrade. The compare-and-set of the head decides whose result counts, and all load that one.
 """
 

@@ -189,7 +189,7 @@ class BaseReader:
             records = records[: end - page.start]
         waits_for_time = self._follow and isinstance(self._start, datetime)  # that time may still lie ahead
         if records or not waits_for_time:
-            # One statement, so that an interruption cannot come between the records and the position behind them.
+            # One statement, so that an interruption cannot come between the records and the position after them.
             self._records, self._start = deque(records), page.start + len(records)
         self._stream_id = page.stream_id
         self._end = end

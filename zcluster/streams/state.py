@@ -115,7 +115,7 @@ class StreamState:
 
     # -- finding records: None means the tail -------------------------------------------------------------------------
     def segment_holding(self, offset: int) -> Segment | None:
-        """Return the segment that holds this offset, or None if the offset lies behind all segments."""
+        """Return the segment that holds this offset, or None if the offset lies after all segments."""
         number = bisect_right(self.segments, offset, key=attrgetter("end"))
         if number < len(self.segments):
             return self.segments[number]

@@ -16,7 +16,7 @@ def add_directory(directory: str) -> None:
     """Let a command import from a directory, which comes first as that of a script does.
 
     A file such as `queue.py` must not replace a standard module of the client. So the client is imported first, and
-    the directory then goes behind the standard library, for the sake of the runners, which get this path. It stays in
+    the directory then goes after the standard library, for the sake of the runners, which get this path. It stays in
     front if it also has a module like `statistics.py`, which only the user's code can mean, with a warning.
     """
     names = namesakes_in(directory)

@@ -110,7 +110,7 @@ class Actors:
             self.report()
 
     def report(self) -> None:
-        """Send HOSTED, behind the output that has been collected."""
+        """Send HOSTED, after the output that has been collected."""
         if self._incarnations:
             self._outbox.flush()
             self._send([p.pack(p.HOSTED, [incarnation.report for incarnation in self._incarnations.values()])])

@@ -9,7 +9,7 @@ create table outbox (
     primary key (added, backend, number)
 ) with (vacuum_truncate = off);
 
--- The key that a row becomes; see `jobs.model.records`. A late commit sorts behind all that was collected before it.
+-- The key that a row becomes; see `jobs.model.records`. A late commit sorts after all that was collected before it.
 create function outbox_key(revision int8) returns bytea language sql stable
 as $$ select convert_to('zcluster/job-outbox/' || lpad(to_hex(revision), 16, '0'), 'UTF8') $$;
 

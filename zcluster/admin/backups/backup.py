@@ -2,7 +2,7 @@
 
     a read barrier: index I covers every acknowledged write
     -> one node, a follower if there is one, writes a checkpoint at I or later, while it keeps serving
-    -> the checkpoint and the files that it names are copied behind a manifest (`node.backup`, `storage.backup_file`)
+    -> the checkpoint and the files that it names are copied after a manifest (`node.backup`, `storage.backup_file`)
 
 For data in PostgreSQL, `postgres_checkpoint` makes the checkpoint. `restore` creates a cluster from a backup.
 """

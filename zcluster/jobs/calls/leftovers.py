@@ -28,7 +28,7 @@ def delete_all(keys: QueueKeys, alive: Container[str]) -> Steps[bool]:
                 gone.append(ref)
         yield from delete(keys, gone)
         has_found = has_found or bool(gone)
-        after = max(*page, keys.signal(refs[-1], "\U0010ffff"))  # behind all signals of the last job
+        after = max(*page, keys.signal(refs[-1], "\U0010ffff"))  # after all signals of the last job
     return has_found
 
 

@@ -67,7 +67,7 @@ def confirm_read(key: str, value: bytes | None = None) -> Steps[bool]:
 
 
 def listing(prefix: str, after: str | None = None, limit: int | None = None) -> Steps[dict[str, bytes]]:
-    """Return up to `limit` keys with this prefix and their values, in order, from behind the key `after`."""
+    """Return up to `limit` keys with this prefix and their values, in order, that follow the key `after`."""
     pairs: dict[str, bytes] = yield lambda kv, timeout: kv.list(prefix, after=after, limit=limit, timeout=timeout)
     return pairs
 
@@ -80,7 +80,7 @@ def queue_names() -> Steps[list[str]]:
         name, slash, _ = next(iter(first))[len(ROOT) :].partition("/")
         after = ROOT + name
         if slash:
-            after += "/\U0010ffff"  # behind all keys of this queue
+            after += "/\U0010ffff"  # after all keys of this queue
         if slash and name not in names:
             names.append(name)
     return sorted(names)

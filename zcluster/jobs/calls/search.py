@@ -48,7 +48,7 @@ class _Place(NamedTuple):
 
 
 def page(query: Query, order: Order, limit: int, after: str | None, directory: str) -> Steps[JobPage]:
-    """Count the jobs that match, and describe the first `limit` of those behind the cursor `after`."""
+    """Count the jobs that match, and describe the first `limit` of those after the cursor `after`."""
     if order not in _RANKS:
         raise InvalidInput(f"order must be one of {', '.join(_RANKS)}, not {order!r}")
     options.checked_integer("limit", limit, 1)

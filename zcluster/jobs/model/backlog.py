@@ -448,7 +448,7 @@ class Backlog:
     def _next_place(self, queued: int) -> int:
         """Return the place of a job that joins the order."""
         if self.is_loading and self._is_future(self._last_moved_place):
-            queued += self._last_moved_place  # behind the known jobs, and in order among themselves
+            queued += self._last_moved_place  # after the known jobs, and in order among themselves
         if queued > self._last_place:
             self._last_place = queued
             return queued
