@@ -10,7 +10,7 @@ append, so lines from different processes do not interleave. Events that cannot 
 are dropped without an error. Readers skip anything that is not an event, so a line truncated by a full disk loses only
 that event.
 
-`cli.observe.events` turns events into sentences.
+`cli.observe.events.SENTENCES` declares each event, and turns it into a sentence.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The table of all metrics. Tests check docs/reference/metrics.md and examples/grafana against it."""
+"""The table of all metrics. docs/reference/metrics.md is generated from it, and a test checks examples/grafana."""
 
 from __future__ import annotations
 

@@ -85,7 +85,7 @@ def sentence(event: Event, engine: str = words.RAFT) -> str:
 
     With Paxos: `proposes under ballot 7.2 after n1`.
     """
-    known = _SENTENCES.get(event["event"])
+    known = SENTENCES.get(event["event"])
     if known is not None:
         with suppress(KeyError, TypeError, ValueError, AttributeError):  # a newer or a foreign line: show what there is
             return escape(known({**event, _ENGINE: engine}))
@@ -268,84 +268,183 @@ def _recovered(event: Event) -> str:
 
 
 _REPLACED: Final = {"sockets_removed": "its sockets were removed", "python_gone": "its Python executable was removed"}
-_SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
+SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
+    #: started, adopted: the supervisor started a process, or found it running
     "started": _started,
+    "adopted": lambda e: f"adopted by a new supervisor, pid {e['pid']}",
+    #: a process exited
+    #: Fields: `exit_code` (negative for a signal, absent if unknown); `reason`: `exit 0`, `SIGKILL`, …, or `stopped on
+    #: request` if a stop came while it was starting or exiting
     "died": lambda e: f"process ended: {e['reason']}",
+    #: killed, signalled: a fatal or other signal was sent on purpose
+    #: Fields: `signal`
     "killed": lambda e: f"fault: {e['signal']} sent",
     "signalled": lambda e: f"fault: {e['signal']} sent",
+    #: paused, resumed: a process got SIGSTOP or SIGCONT
+    #: Fields: `paused_ms`
     "paused": lambda e: "fault: paused",
     "resumed": _resumed,
+    #: stop_asked, restart_asked: a stop or restart of a process was requested
     "stop_asked": lambda e: "stop requested",
+    "restart_asked": lambda e: "restart requested",
+    #: a process did not stop in time and gets SIGKILL
     "stop_overdue": lambda e: "did not stop in time: SIGKILL sent",
+    #: an unusable process is restarted
+    #: Fields: `code`: `sockets_removed` or `python_gone`
     "replaced": lambda e: f"restarted: {_REPLACED[e['code']]}",
+    #: start_failed, write_failed: the supervisor cannot start processes or write `cluster.json`; it retries without
+    #: repeating the event
+    #: Fields: `error`, `reason`
     "start_failed": lambda e: f"cannot start processes: {e['reason']}",
     "write_failed": lambda e: f"cannot write cluster.json: {e['reason']}",
+    #: the program that owns a private cluster has exited
     "owner_gone": lambda e: "the program that owns the cluster has exited",
+    #: a log file was full, and was rotated
+    #: Fields: `file`
     "log_trimmed": lambda e: f"{e['file']} was full, and was rotated",
-    "restart_asked": lambda e: "restart requested",
-    "adopted": lambda e: f"adopted by a new supervisor, pid {e['pid']}",
-    "deployed": lambda e: f"deployed {e['module']}",
-    "deploy_failed": lambda e: f"{e['module']} was not deployed: {e['reason']}",
-    "undeployed": lambda e: f"undeployed {e['module']}",
+    #: the whole cluster is being stopped
+    #: Fields: `code`: `signal` if the supervisor received one
+    "down": lambda e: "the cluster is shutting down",
+    #: a [balancing policy](../tasks.md#balancing) failed; repeated failures are recorded once a minute
+    #: Fields: `policy`, `reason`, `failures` so far, `active`: whether it is still asked
     "balance_failed": lambda e: f"{e['policy']} {'failed' if e['active'] else 'is out of service'}: {e['reason']}",
+    #: deployed, undeployed, deploy_failed: a module of jobs was deployed, undeployed, or refused
+    #: Fields: `module`; `reason` of a failure
+    "deployed": lambda e: f"deployed {e['module']}",
+    "undeployed": lambda e: f"undeployed {e['module']}",
+    "deploy_failed": lambda e: f"{e['module']} was not deployed: {e['reason']}",
+    #: a replica has read its disk
+    #: Fields: `incarnation`, `last_index`, `damage` (if any)
     "replica_started": _replica_started,
+    #: a node asks for votes
+    #: Fields: `term`
     "election": lambda e: f"{'prepares' if e[_ENGINE] == words.PAXOS else 'stands for election in'} {_term(e)}",
+    #: a new leader serves, or the same leader serves again
+    #: Fields: `term`, `previous`, `resumed`, `without_service_ms`, `since_exit_ms`
     "leader": _leader,
+    #: a running leader lost its role
+    #: Fields: `term` that it led; `unserved_ms` since it last saw service
     "stepped_down": _stepped_down,
-    "hands_over": lambda e: f"hands over leadership: {e['why']}",
+    #: transfer, transfer_failed: a node was asked to lead; it did not take over
+    #: Fields: `previous` (the current leader); `error`, `reason`
     "transfer": lambda e: f"was asked to take over from {e['previous']}",
     "transfer_failed": lambda e: f"did not take over: {e['reason']}",
+    #: a leader gives up leadership on its own
+    #: Fields: `code`: `disk_stuck`, `loop_hangs`, `suspect_voter` or `preferred_leader`; `why`
+    "hands_over": lambda e: f"hands over leadership: {e['why']}",
+    #: a replica has proof that another one exited
+    #: Fields: `peer`
     "peer_exited": lambda e: f"noticed that {e['peer']} exited",
+    #: a membership change is committed
+    #: Fields: `voters`, `learners`
     "membership": _membership,
+    #: `config set` has stored a new value
+    #: Fields: `setting`, `value`, `previous`
     "setting_changed": lambda e: f"{e['setting']} changed from {e['previous']!r} to {e['value']!r}",
+    #: change_asked, change_done, change_not_done: a `scale` or wipe begins, finishes, or has not finished in time
+    #: Fields: `what`; `seconds`; `error`, `reason`
     "change_asked": lambda e: f"requested: {e['what']}",
     "change_done": lambda e: f"done: {e['what']}, in {e['seconds']:.1f} s",
     "change_not_done": lambda e: str(e["reason"]),
+    #: node_created, node_phase, node_removed: a membership change takes a step
+    #: Fields: `replica_id`; `phase`: joining, member, leaving
     "node_created": lambda e: f"created as replica {e['replica_id']}",
     "node_phase": _node_phase,
     "node_removed": lambda e: "removed with its data",
+    #: the network is cut; this replaces all earlier cuts
+    #: Fields: `cuts` (pairs of from and to), `text`, `seconds`
     "partition": _partition,
+    #: slow, flaky: links are delayed (0 ends the delay), or drop and duplicate messages
+    #: Fields: `nodes`, `seconds`; `delay_ms`; `loss`, `duplicate`
     "slow": _slow,
     "flaky": _flaky,
+    #: network faults are ended
+    #: Fields: `untold`: nodes that could not be reached; `took_ms` to tell the others
     "heal": _heal,
+    #: a node's network faults ended without `heal`
+    #: Fields: `code`: `expired` or `peer_exited`; `why`; `left`: its remaining rules
     "network_over": _network_over,
+    #: chaos, chaos_ended, chaos_failed: a chaos run begins, ends or is aborted
+    #: Fields: `seed`, `faults`, `seconds`; `verdict`, `operations`, `stopped`, `problems`; `error`, `reason`
     "chaos": _chaos,
-    "chaos_fault": _chaos_fault,
-    "chaos_measured": _chaos_measured,
     "chaos_ended": _chaos_ended,
     "chaos_failed": lambda e: "; ".join([f"chaos was aborted: {e['reason']}", *(e.get("problems") or [])]),
+    #: chaos_fault, chaos_measured: a chaos fault begins; its cost has been measured
+    #: Fields: `number`, `text`, `nodes`, `lasts_s`; `without_write_ms`, `problem`
+    "chaos_fault": _chaos_fault,
+    "chaos_measured": _chaos_measured,
+    #: a backup was written
+    #: Fields: `file`, `index`, `keys`, `seconds`
     "backup": _backup,
+    #: the archiver begins a new history
+    #: Fields: `history`, `reason`
     "archive_history": lambda e: f"begins the history {e['history']} in the archive: {e['reason']}",
+    #: archive_base, archive_trimmed: a base was archived; retention has dropped all before a base
+    #: Fields: `index`, `code`: `first`, `age`, `upgrade`, `gap`, `damage` or `request`; `index`
     "archive_base": lambda e: f"archived a base at entry {e['index']:,} ({e['code']})",
-    "archive_gap": lambda e: f"GAP in the archive: the entries after {e['after']:,} left the log before their upload",
     "archive_trimmed": lambda e: f"the archive now begins at entry {e['index']:,}",
+    #: entries left the log before they were archived
+    #: Fields: `after`: the last archived one; `index`: where the archive goes on
+    "archive_gap": lambda e: f"GAP in the archive: the entries after {e['after']:,} left the log before their upload",
+    #: the target was emptied, or a log, a base or the head is missing or damaged
+    #: Fields: `reason`
     "archive_damaged": lambda e: f"the archive is DAMAGED: {e['reason']}",
+    #: archive_failed, archive_resumed: archiving has begun to fail, or works again
+    #: Fields: `reason`
     "archive_failed": lambda e: f"cannot archive, and will try again: {e['reason']}",
     "archive_resumed": lambda e: "archiving works again",
+    #: restored, recovered: a cluster was created from a backup or from one node's data; this is its first event
+    #: Fields: `file`, `of`, `keys`, `index`; `index`, `kept`
     "restored": lambda e: (
         f"restored from the backup {e['file']} of {e['of']}: {e['keys']:,} keys, up to entry {e['index']:,}"
     ),
     "recovered": _recovered,
+    #: a cluster was replaced by `recover`; this is its last event
+    #: Fields: `kept`: its new name
     "set_aside": lambda e: f"a new cluster was created from the data of {e['node']}; this one is kept as {e['kept']}",
+    #: `verify` or `status` found that the replicas' states differ
+    #: Fields: `index`, `odd`, `digests`
     "diverged": lambda e: f"STATES DIFFER at entry {e['index']:,}: mismatch on {_value(e['odd'])}",
+    #: checkpoint, checkpoint_failed: a checkpoint was written, or failed
+    #: Fields: `index`; `bytes`, `took_ms` or `error`, `reason`
     "checkpoint": lambda e: f"wrote a checkpoint at {e['index']:,}, {e['bytes']:,} bytes",
-    "checkpoint_damaged": lambda e: f"checkpoint at {e['index']:,} is DAMAGED, and will be replaced: {e['reason']}",
     "checkpoint_failed": lambda e: f"checkpoint at {e['index']:,} failed: {e['reason']}",
+    #: checkpoint_sent, checkpoint_received: a checkpoint was transferred to a node that is far behind
+    #: Fields: `to`, `delivered`; `index`, `from`
     "checkpoint_sent": lambda e: f"checkpoint to {e['to']}: {'delivered' if e['delivered'] else 'not delivered'}",
     "checkpoint_received": lambda e: f"received the checkpoint at {e['index']:,} from {e['from']}",
+    #: the newest checkpoint was needed, but is missing, damaged or unreadable. The node sets it aside and writes a new
+    #: one
+    #: Fields: `index`, `reason`
+    "checkpoint_damaged": lambda e: f"checkpoint at {e['index']:,} is DAMAGED, and will be replaced: {e['reason']}",
+    #: file_damaged, file_repaired: a stream segment is missing or damaged on this node; it is intact again
+    #: Fields: `file`; `reason`
     "file_damaged": lambda e: f"a stream segment is DAMAGED, and will be fetched from another node: {e['reason']}",
     "file_repaired": lambda e: f"repaired the stream segment {e['file']}",
+    #: no node has an intact copy of a stream segment
+    #: Fields: `file`
     "file_lost": lambda e: f"NO NODE has an intact copy of the stream segment {e['file']}",
+    #: a stream segment could not be written; the node tries again every second
+    #: Fields: `file`, `error`, `reason`
     "file_failed": lambda e: f"cannot write a stream segment, and will try again: {e['reason']}",
+    #: a node that has stream segments has less than 256 MiB of free space
+    #: Fields: `free_bytes`
     "disk_low": lambda e: f"the disk is nearly full, with {e['free_bytes']:,} bytes free: appends are refused",
+    #: a sync of the log took 100 ms or more (recorded at most once a second)
+    #: Fields: `ms`
     "slow_sync": lambda e: f"the disk took {e['ms']:.0f} ms to sync",
+    #: a copy was put over the node's files, and newer ones are still in force
     "copy_not_restored": lambda e: "a copy was put over its files, and newer ones are still in force",
+    #: the node's files are [an older copy](operations.md#older-copies)
+    #: Fields: `rolled_back`: it goes on from them, without a repair
     "older_copy": lambda e: older_copy_text(rolled_back=e["rolled_back"]),
+    #: a damaged or older log is complete again
     "repaired": lambda e: "repaired: its log is complete again",
+    #: draining, stopped: a node is stopping cleanly; it has stopped
     "draining": lambda e: "stopping: handing over leadership and writing a checkpoint",
     "stopped": lambda e: "stopped cleanly",
-    "down": lambda e: "the cluster is shutting down",
 }
+"""Every event that zcluster records. `bin/docs tables` copies the comments into docs/reference/events.md."""
 
 
 class Teller:
