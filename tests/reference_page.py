@@ -70,9 +70,9 @@ class Fields:
         lacking: set[str] = set()
         for key, value in printed.items():
             name = prefix + key
+            self.seen.add(name)
             if name == "version":  # every object has it
                 continue
-            self.seen.add(name)
             inside = f"{name}[]." if isinstance(value, list) else f"{name}."
             if any(other.startswith(inside) for other in known):
                 lacking |= self.missing(owner, value, inside)
@@ -83,9 +83,9 @@ class Fields:
                     lacking |= self._objects(kind, value)
         return lacking
 
-    def unseen(self) -> set[str]:
-        """Return the documented fields that no object has had so far."""
-        return {name for known in self.known.values() for name in known} - self.seen
+    def unseen(self, absent: tuple[str, ...]) -> set[str]:
+        """Return the documented fields that no object has had so far, except those of the `absent` objects."""
+        return {name for owner, known in self.known.items() if owner not in absent for name in known} - self.seen
 
     def _objects(self, kind: str, value: Any) -> set[str]:
         """Check one object of that kind, or a list or map of them."""

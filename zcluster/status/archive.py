@@ -17,11 +17,11 @@ class ArchiveStatus(Struct, kw_only=True):
     """A cluster's archive and its archiver.
 
     Attributes:
-        state: of the archiver: "running", "paused", "down", "stopped" with the cluster, or "unsupported" by the
-            running supervisor.
-        index: every write up to this entry can be restored; 0 until the first base is stored, and
-            from a loss until the next one.
-        lag_seconds: the age of the oldest write that is not archived, or 0. If no node can tell, an upper bound.
+        state: of the archiver: `running`, `paused`, `down`, `stopped` with the cluster, or `unsupported` by the running
+            supervisor.
+        index: the last entry that can be restored; 0 until the first base is stored, and from a loss until the next
+            one.
+        lag_seconds: the age of the oldest write that is not archived, or 0. Without a leader, it is an upper bound.
         gaps: how many spans of time cannot be restored.
         error: the last error, until the archiver has overcome it.
     """

@@ -11,7 +11,11 @@ from zcluster.status.replies import NodeReply
 
 
 class Comparison(Struct):
-    """The states of `nodes` at one log index. `odd`: the nodes whose state differs from the majority's."""
+    """The states of the nodes at one log index.
+
+    Attributes:
+        nodes, odd: the nodes that were compared; those that differ from the majority.
+    """
 
     index: int
     equal: bool

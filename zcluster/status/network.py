@@ -27,8 +27,9 @@ class Network(Struct, kw_only=True):
     """The faults among the replicas.
 
     Attributes:
-        slow: node -> the delay of its messages, in milliseconds.
-        seconds_left: until the last fault ends; None if there is no fault, or one that only `heal` ends.
+        cuts: pairs of nodes (from, to) whose link is cut.
+        slow, flaky: node → delay in ms; node → `loss`, `duplicate`.
+        seconds_left: the time until the network heals; None if there is no fault, or one that only `heal` ends.
     """
 
     cuts: list[Link] = []

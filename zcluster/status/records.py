@@ -1,4 +1,8 @@
-"""`Status` and its parts. As JSON, a `Status` is what `status --json` prints and `Cluster.status` returns."""
+"""`Status` and its parts. As JSON, a `Status` is what `status --json` prints and `Cluster.status` returns.
+
+`bin/docs tables` copies the fields of `Status` and its parts, with their `Attributes`, into docs/reference/json.md. So
+links there are relative to that page, and a **bold** word names an object that has its own table on it.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,11 @@ STOPPED: Final = "stopped"
 
 
 class Usage(Struct):
-    """The resources of a live process; 0 where they were not measured. `cpu_percent` is the mean since its start."""
+    """The resources of a live process; 0 where they were not measured.
+
+    Attributes:
+        cpu_seconds, cpu_percent, rss_bytes: CPU time; mean CPU use since the start; resident memory.
+    """
 
     uptime_seconds: float = 0.0
     cpu_seconds: float = 0.0
@@ -38,7 +46,12 @@ class Usage(Struct):
 
 
 class Down(Struct, rename=lambda name: f"down_{name}"):
-    """How and when a node went down. `code`: "failed", "killed", "stopped" or "down"."""
+    """How and when a node went down.
+
+    Attributes:
+        reason, seconds, text: for a node that is down: the reason, such as `SIGKILL`; for how long; both as text.
+        code: `killed`, `stopped`, `failed` or `down`; absent while the node runs.
+    """
 
     reason: str | None = None
     code: str = "down"
@@ -49,11 +62,19 @@ class Down(Struct, rename=lambda name: f"down_{name}"):
 class NodeStatus(Record, kw_only=True):
     """One node. It has `usage` while its replica's process lives, and `down` otherwise.
 
+    `reply` is None if the replica did not answer.
+
     Attributes:
-        reply: None if the replica did not answer.
-        role: the replica's own role, or "learner", "leaving", "draining", "paused", "silent", "failed" or "down".
-        stale: the replica did not answer, so `term` and the indexes are those that an earlier status saw.
-        lag: the number of committed entries that it has not applied.
+        name, replica_id: the id changes when a node is wiped.
+        role: `leader`, `follower`, `pre_candidate`, `candidate`, `learner`, `leaving`, `draining`, `paused`, `silent`,
+            `down`, `failed`; with Paxos `proposer`, `acceptor`, `trial`.
+        state: `up`, `down`.
+        responsive, stale: whether the node answers; whether its term and indexes are those that an earlier status saw.
+        phase: `fresh`, `joining`, `member`, `leaving`.
+        lag: the number of entries by which the node's applied index trails the leader's commit index.
+        failure: why the node cannot run, as text.
+        failure_code: `DiskFull`, `OutOfMemory`, `DataLost`, `StorageError`, `FormatTooNew`, `QuorumChanged`,
+            `WrongCluster`, `Corrupt` or `Refused`; empty if unknown; None without a failure.
     """
 
     INLINED = ("reply", "usage", "down")
@@ -98,7 +119,11 @@ class ProcessStatus(Record, kw_only=True):
 
 
 class WorkerStatus(ProcessStatus, kw_only=True):
-    """A running worker. `registered`: the router knows it. `draining`: it is being removed, and finishes its task."""
+    """A running worker.
+
+    Attributes:
+        node, registered, draining: for a worker: its node; whether the router knows it; whether `scale` is removing it.
+    """
 
     node: str
     registered: bool = True
@@ -118,7 +143,13 @@ class SupervisorStatus(Struct):
 
 
 class Quorums(Struct, kw_only=True):
-    """The number of voters that a write needs and that the election of a leader needs, and how many may be down."""
+    """The sizes of a cluster's quorums.
+
+    Attributes:
+        voters: the number of voters.
+        write, write_may_be_down: the voters that a write needs; how many may be down while writes continue.
+        leader, leader_may_be_down: the same for electing a leader.
+    """
 
     voters: int
     write: int
@@ -128,7 +159,17 @@ class Quorums(Struct, kw_only=True):
 
 
 class ActorStatus(Struct, kw_only=True):
-    """An actor. `cause` says why it ended or last lost its process. Only a service's replica has a `service`."""
+    """An actor.
+
+    Attributes:
+        name: None for an actor that ends with its creator.
+        state: `starting`, `running`, `restarting`, `ending`; with `--ended` also `dead`.
+        node, worker, pid, rss_bytes: where its process runs, and its memory; None while it has none.
+        creator_pid, age_seconds: the process that created it; the time since then.
+        restarts, restarts_max: the restarts that it has used; its option `restarts`.
+        cause: why it was ended, or why its last process died; otherwise None.
+        service: the service whose replica it is; otherwise None.
+    """
 
     id: str
     name: str | None
@@ -176,7 +217,13 @@ class RecentCalls(Struct, kw_only=True):
 
 
 class MethodStatus(Struct, kw_only=True):
-    """A method of a service. The counts and histograms are those of `services.records.CallCounts`."""
+    """A method of a service. The counts and histograms are those of `services.records.CallCounts`.
+
+    Attributes:
+        latency, wait, run: histograms.
+        last_error: None if no call has failed.
+        recent: the calls in the minute up to the method's last one.
+    """
 
     name: str
     calls: int
@@ -194,12 +241,12 @@ class ServiceStatus(Struct, kw_only=True):
     """A service. Its figures count from the start of its job runner, and are None while it is down or unknown.
 
     Attributes:
-        state: "running"; "idle" (it has no replica, and needs none); "starting"; "failing" or "down", for the reason
-            `problem`; or "unknown" (the store does not answer, or its job runner is paused).
-        replicas: those that serve.
-        load: the unanswered calls.
-        latency: the calls' time from the submit. Each percentile is of the recent calls, and is a bucket's upper bound.
-        methods: those that have been called, by name.
+        state, problem: `running`; `idle` (it has no replica, and needs none); `starting`; `failing` or `down`, for the
+            reason `problem`; or `unknown` (the store does not answer, or its job runner is paused).
+        replicas, load: the replicas that serve; the unanswered calls.
+        latency: a histogram of the calls' time from the submit.
+        latency_p50_seconds, latency_p99_seconds: upper bounds of buckets, for the [recent calls](services.md#figures).
+        methods: those that have been called, each a **method status**.
     """
 
     name: str
@@ -225,14 +272,13 @@ class ConsumerStatus(Struct, kw_only=True):
     """A deployed consumer. Its figures count from the start of its job runner.
 
     Attributes:
-        name: "STREAM/GROUP".
-        state: "running" or "starting"; "failing", "blocked" or "down", for the reason `problem`; or "unknown" (its job
-            runner is paused).
+        name: `STREAM/GROUP`.
+        state, problem: `running` or `starting`; `failing`, `blocked` or `down`, for the reason `problem`; or `unknown`
+            (its job runner is paused).
         lag: the records that its group has not committed; None if the store does not answer or lacks the group.
         errors: the batches that were not committed.
-        dead_letter_count: the records that the stream `dead_letters` holds now; None if the consumer has no such
-            stream, or the store does not answer.
-        warnings: why it gets single records, and the offsets that it has committed before a failure, since its deploy.
+        dead_letters, dead_letter_count: the name of that stream, or None; the records that it holds now.
+        warnings: texts about [its commits](../consumer-groups.md#what-a-deployed-consumer-commits) since the deploy.
     """
 
     name: str
@@ -256,10 +302,10 @@ class GroupStatus(Struct, kw_only=True):
     """A consumer group, deployed or not.
 
     Attributes:
-        behind_seconds: its oldest uncommitted record is at least this old; 0 up to `open_problems.BEHIND_S`.
-        blocked: the first record that has used up its attempts, and its error.
+        behind_seconds: its oldest uncommitted record is at least this old; 0 up to a minute.
+        blocked: the first record that has used up its attempts, and its error; or None.
         compacted: retention has removed records that it has not read.
-        dead_letters: stream -> its records, for the streams of its dead letters that have records but no group.
+        dead_letters: stream → its records, for the streams of its dead letters that have records but no group.
     """
 
     stream: str
@@ -299,21 +345,49 @@ class DueSetting(Struct, frozen=True):
 class Status(Struct, kw_only=True):
     """A cluster at one moment. `judge.judge` sets `state`, `quorum`, `electable`, and the problems and fixes.
 
+    Every view of a status shows the `open_` problems and fixes. `job_queues` and `groups` are also None if they were
+    not asked for.
+
     Attributes:
-        quorum: the cluster serves, or will once it has a leader.
-        electable: enough voters answer to elect another leader.
-        draining: the nodes that are no longer members, and only finish their tasks.
-        router: None if the router did not answer.
-        job_queues: None if the store did not answer or was not asked.
-        shared_data: None unless the cluster runs, and keeps its data on servers.
-        outdated: process -> version, for those that a release before `installed_version` started.
-        verified: the latest comparison of the replicas' states.
-        groups: None if they could not be read, or were not asked for.
-        unchecked: the parts that were asked for, and could not be read.
-        problems, fix: `problem_details` and `fix_details` as sentences.
-        open_problem_details, open_fix_details: all that is wrong, and the fixes. Every view of a status shows these.
-            `problem_details` lacks the kinds of `status.open_problems`.
-        open_problems, open_fix: the same as sentences.
+        ephemeral: true for a private cluster, which ends with its Python program.
+        state: `healthy`, `degraded` (serving, but something is wrong), `no_quorum` (not serving), `stopped`.
+        open_problems, open_problem_details: all that is wrong: as text, and as [codes](status.md).
+        open_fix, open_fix_details: commands that fix the problems: as text, and as codes.
+        problems, problem_details, fix, fix_details: the same without the [further
+            problems](status.md#further-problems), such as failed jobs.
+        unchecked: the parts that could not be read: `jobs`, `services`, `consumer groups`.
+        engine, accept_quorum, durability, transport, balance: [settings](settings.md#settings).
+        leader: the leader's name, or None if there is none.
+        quorum, electable: whether the cluster serves, or will once it has a leader; whether enough voters answer to
+            elect another leader.
+        voters, draining: names; draining nodes have left the configuration and are finishing their tasks.
+        change: the [membership change](status.md#changesteps) in progress, or None.
+        nodes: each a **node**.
+        workers, routers: each a **process**.
+        workers_down: workers that are being restarted; `exit` is how their previous process ended.
+        queued, tasks_per_s: queued tasks; tasks finished in the last second.
+        router: the router's own report, or None: the fields of `tasks`, without `queue`, `programs` and
+            `queue_order`.
+        actors: each an **actor**.
+        job_queues: each a `zcluster.jobs.info.QueueInfo`; None if the store does not answer. Its `awaited_modules` are
+            the deployed modules for whose start jobs wait, each with `module`, `state` (`starting` or `failed`),
+            `functions` and `waiting`.
+        job_runners: each a **job runner**.
+        deployments_ignored: the reason for the problem `job_deployments_ignored`, or None.
+        deployments_inactive: those of the problem `job_deployment_inactive`; an empty `python` is the cluster's.
+        services: each a **service status**.
+        consumers: each a **consumer status**.
+        groups: all consumer groups; None if they cannot be read.
+        gateway: None without a gateway.
+        archive: None without an archive.
+        supervisor: None if it does not run.
+        shared_data: None unless the cluster runs on [shared data](../postgresql.md). Each of its fields is None if
+            absent or unknown.
+        capacities: a `limit` of 0 means none.
+        receipt_seconds: the retention of the gateway's receipts. Their size is the capacity `receipts_bytes`.
+        due_restarts: the processes that need a restart to get the value of a setting.
+        installed_version, outdated: this zcluster's version; process → version, for those that an older one started.
+        verified: the last comparison of the nodes' states.
     """
 
     format: int = FORMAT

@@ -1,7 +1,8 @@
 """The status that a supervisor, a replica or the router sends, as the tools read it.
 
-Only the fields that a tool reads are declared; see `Reply` for the others, and for the replies of other releases. The
-senders are `supervisor.handlers.RequestHandlers.status`, `node.observe.describe_node` and `tasks.router.queries`.
+A field is declared if a tool reads it, or if the manual takes its description from here (see `records`). See `Reply`
+for the others, and for the replies of other releases. The senders are `supervisor.handlers.RequestHandlers.status`,
+`node.observe.describe_node` and `tasks.router.queries`.
 """
 
 from __future__ import annotations
@@ -58,10 +59,12 @@ class JobRunner(Reply, kw_only=True):
     """The process of a deployed module.
 
     Attributes:
-        state: "starting", "running", "failed" or "retiring".
+        state, error: `starting`, `running`, `failed` (with `error`) or `retiring` (finishing its jobs).
         python: the executable of its process; without a process, that of its next start.
         python_gone: it runs, but could not start again, because the executable has been removed.
-        restart_pending: why its next start will use another Python, if it will.
+        restart_pending: why its next start will use another Python, or None.
+        version: that of the supervisor that started it.
+        consumers: each a **deployed consumer**.
     """
 
     name: str
@@ -72,6 +75,10 @@ class JobRunner(Reply, kw_only=True):
     python: str | None = None
     python_gone: bool = False
     restart_pending: str | None = None
+    env_file: str | None = None
+    workers: dict[str, int] | None = None
+    max_jobs: int | None = None
+    grace_s: float | None = None
     deployed_ms: int | None = None
     pid: int | None = None
     version: str | None = None
@@ -92,7 +99,12 @@ class Change(Reply, kw_only=True):
 
 
 class GatewayProcess(Struct, kw_only=True):
-    """The HTTP gateway. Its `state` is "starting", "running", or "failed" for the reason `error`."""
+    """The HTTP gateway.
+
+    Attributes:
+        state, error: `starting`, `running`, or `failed` (with `error`).
+        requests: those since its start, as in the [metrics](metrics.md).
+    """
 
     name: str
     url: str
@@ -125,7 +137,12 @@ class SupervisorReply(Reply, kw_only=True):
 
 # -- a replica --------------------------------------------------------------------------------------------------------
 class FaultRule(Struct, kw_only=True):
-    """An injected fault. `peer` is None for all peers, and `seconds_left` is None if only `heal` ends it."""
+    """An injected fault.
+
+    Attributes:
+        kind, direction, peer: `cut`, `slow`, `flaky`; `in`, `out`; None means all peers.
+        seconds_left: None if only `heal` ends it.
+    """
 
     kind: str
     direction: str
@@ -137,7 +154,12 @@ class FaultRule(Struct, kw_only=True):
 
 
 class SegmentFiles(Struct, kw_only=True):
-    """A node's stream segments. A node has `damaged` ones itself; of the `lost` ones no node has an intact copy."""
+    """A node's stream segments.
+
+    Attributes:
+        damaged, lost: those that are damaged on this node; those of which no node has an intact copy.
+        failure: that of the last write.
+    """
 
     count: int = 0
     bytes: int = 0
@@ -180,20 +202,46 @@ class NodeMetrics(Struct, kw_only=True):
 
 
 class NodeReply(Reply, kw_only=True):
-    """A replica's status. `leader`, `voters`, `learners` and the keys of `match_index` are replica ids.
+    """A replica's status.
 
     Attributes:
-        repair: its log is incomplete, and it does not vote until its peers have repaired it.
-        suspect: it may have lost acknowledged writes, in a power failure or a rollback.
-        older_copy: its process found an older copy of its files. `rolled_back`: and went on from it without a repair.
+        term, leader, leader_name: as this node sees them; `leader` is a replica id.
+        first_index, last_index, checkpoint_index: the range of the node's log; the last entry that the newest
+            checkpoint covers.
+        voters, learners, accept_quorum: from the current configuration; members are given as replica ids.
+        configuration_index, change_committed: the entry that holds that configuration; whether it is committed.
+        match_index: on a leader: replica id → the last entry on that replica's disk.
+        incarnation: how often this replica has been started.
+        repair, damage: whether its log is being repaired from its peers, during which it does not vote; the damage
+            found at its start.
+        older_copy, rolled_back: its process started from [an older copy](operations.md#older-copies); it went on from
+            there without a repair.
+        stuck_followers: on a leader: those that cannot catch up.
+        received_bytes, loading_checkpoint: how much of an incoming checkpoint has arrived; whether it is loading that
+            one.
+        checkpoint_lost, receive_failure: its newest checkpoint is damaged and not yet replaced; why it could not store
+            the last one that it was sent.
         unpacked_over: its process found a copy that was put over newer files, which are still in force.
-        disk_wait_ms: for how long its log has waited for a write or a sync that is due.
-        checkpoint_lost: its newest checkpoint is damaged, and not yet replaced.
-        receive_failure: why it could not store the last checkpoint that it was sent.
-        leases: the leases and the `ttl_keys` together. `lease_keys`: the keys of the lease that has most.
-        limits: setting -> the value in force; empty if the node runs an older release.
-        digests: log index -> the digest of its state at that index.
-        digesting: the index whose digest it is computing.
+        suspect: true after a power failure with weak durability, or a rollback: the node may lack acknowledged writes.
+        engine, durability: [settings](settings.md#settings).
+        cluster_version, cluster_version_known: the current version, and the newest that the node's code knows; see
+            [Upgrading](../upgrading.md).
+        loss_window_ms: the writes that a power failure may lose: 0 means none, None means unbounded.
+        disk_wait_ms: how long its log has waited for a write or a sync that is due.
+        unsynced_bytes, unsynced_ms: the part of the log that is not yet synced, and the age of its oldest write.
+        bytes_written, syncs: for the log, since the node started.
+        last_sync_us, max_sync_us: the duration of the latest and of the longest sync.
+        frames_applied: client requests applied since the node started.
+        store_bytes, quota_bytes, ttl_keys: the store's size as the [quota](../store.md#the-quota) counts it; the
+            current quota (0 means none); keys with their own ttl.
+        leases, watches: leases and keys with a ttl; watches waiting at this node, if it leads.
+        limits, sessions, lease_keys, stream_readers: setting → the limit in force; client sessions; keys of the largest
+            lease; readers that wait for a record.
+        streams, streams_bytes, streams_bytes_max: the number of [streams](../streams.md), their size, and its limit.
+        files: its [stream segments](../operations.md#a-damaged-stream-segment), if it has any.
+        checkpointing: whether a checkpoint is being written.
+        digests, digesting: index → digest of the state at that index; the index whose digest is being computed.
+        counters: messages that could not be sent or were dropped, by reason.
         metrics, log: sent only on request.
     """
 
@@ -208,6 +256,7 @@ class NodeReply(Reply, kw_only=True):
     checkpoint_index: int | None = None
     voters: list[int] = []
     learners: list[int] = []
+    accept_quorum: int | None = None
     configuration_index: int = 0
     change_committed: bool = True
     match_index: dict[str, int] = {}
@@ -220,9 +269,14 @@ class NodeReply(Reply, kw_only=True):
     unpacked_over: bool = False
     checkpoint_lost: bool = False
     receive_failure: str | None = None
+    received_bytes: int = 0
     loading_checkpoint: bool = False
+    checkpointing: bool = False
     stuck_followers: list[StuckFollower] = []
     uptime_ms: int = 0
+    engine: str | None = None
+    durability: str | None = None
+    loss_window_ms: int | None = None
     cluster_version: int = 1
     cluster_version_known: int = 1
     syncs: int = 0
@@ -232,13 +286,14 @@ class NodeReply(Reply, kw_only=True):
     unsynced_ms: int | None = None
     disk_wait_ms: int | None = None
     bytes_written: int = 0
+    frames_applied: int = 0
     leases: int = 0
     ttl_keys: int = 0
     lease_keys: int = 0
     sessions: int = 0
     watches: int = 0
     stream_readers: int = 0
-    limits: dict[str, int] = {}
+    limits: dict[str, int] = {}  # empty if the node runs an older release
     store_bytes: int | None = None
     quota_bytes: int | None = None
     streams: int = 0

@@ -22,7 +22,7 @@ class SharedData(Struct, kw_only=True):
         kv, streams: the addresses without their secrets, which are equal for PostgreSQL; None if there is none, or
             it cannot be read.
         kv_error, streams_error: why the system cannot be used.
-        kv_down, streams_down: server -> why it does not serve, for an address that names several servers.
+        kv_down, streams_down: server → why it does not serve, for an address that names several servers.
         size_bytes, quota_bytes: of the store, which includes its history. Only etcd has a quota; 0 means none.
         compacted: whether etcd has ever discarded history.
         durable: whether PostgreSQL syncs its writes to the disk.

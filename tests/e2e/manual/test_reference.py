@@ -91,6 +91,7 @@ jobs cancel a
 jobs retry a
 deploy script
 apps
+status
 jobs
 jobs list
 jobs show a
@@ -108,6 +109,7 @@ streams read a --limit 1
 run script.py
 streams
 streams seek a group end
+status
 streams trend --for 1ms
 streams skip-lost a group
 streams replay-dead a group
@@ -139,6 +141,9 @@ version
 """
 RARE = {"url", "port", "previous_base64", "partial"}
 """The fields of `dashboard` and `watch`, which never exit, and of an interrupted `bench`."""
+ABSENT_PARTS = ("gateway.", "archive.", "shared_data.", "files.")
+ABSENT_OBJECTS = ("service status", "method status")
+"""The parts of a status that this cluster lacks. Their tables are generated from the records that hold them."""
 SHELL = """
 import os, sys
 import zcluster.admin.lifecycle, zcluster.api
@@ -208,4 +213,5 @@ def test_the_reference_has_every_field_and_no_other(tmp_path: Path) -> None:
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", SHELL], stdin=pipe, stdout=pipe, text=True, cwd=tmp_path) as shell:
         assert {name for command in COMMANDS.splitlines() for name in lacking(command, shell)} == set()
-    assert FIELDS.unseen().difference(*SLOW_FIELDS.values()) == RARE
+    unseen = {name for name in FIELDS.unseen(ABSENT_OBJECTS) if not name.startswith(ABSENT_PARTS)}
+    assert unseen.difference(*SLOW_FIELDS.values()) == RARE
