@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Fix, Problem, older_copy_text, text
+from zcluster.base.problems import DATA_PROBLEMS, DISK_FULL, OUT_OF_MEMORY, Fix, Problem, older_copy_text, text
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
 from zcluster.consensus.quorum import prepare_quorum_size
 from zcluster.status.app_problems import explain_apps
@@ -24,22 +24,6 @@ from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS
 from zcluster.text import engine_words as words
 from zcluster.text.formatting import age_text
 
-DATA_PROBLEMS: Final = frozenset(
-    {
-        "segments_lost",
-        "segments_unwritten",
-        "disk_low",
-        "disk_stalled",
-        "quota_reached",
-        "streams_full",
-        "capacity_reached",
-        "postgresql_unusable",
-        "etcd_unusable",
-        "etcd_full",
-        "nats_unusable",
-    }
-)
-"""The problems with which data is lost or refused. They make a cluster degraded although all of its processes run."""
 STALLED_MS: Final = 10_000
 DATA_LOST: Final = "DataLost"
 BUSY_ADVICE: Final = "The machine may be short of processor time, or its disk slow; try again, or allow more time"

@@ -6,10 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from zcluster.base.problems import text
+from zcluster.base.problems import DATA_PROBLEMS, text
 from zcluster.config import ClusterSpec, Settings, highest_value
 from zcluster.status.capacities import describe_capacities, explain_capacities
-from zcluster.status.judge import DATA_PROBLEMS
 from zcluster.status.replies import NodeReply, RouterReply
 
 CAPACITIES = {

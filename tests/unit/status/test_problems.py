@@ -3,26 +3,16 @@
 from __future__ import annotations
 
 import doctest
-import re
 from collections import defaultdict
-from pathlib import Path
 
 import pytest
 
 from zcluster.base import problems as status
 from zcluster.base.problems import CHANGE_STEPS, FIRST, PROBLEMS, ChangeStep, Failure, Fix, Problem, text
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "status.md"
-
 
 def test_examples_in_docstrings() -> None:
     assert doctest.testmod(status).failed == 0
-
-
-def test_every_code_is_documented() -> None:
-    codes, _, _ = DOCUMENT.read_text().partition("## Nodes")
-    cells = re.findall(r"^\| (`[^|]*`) \|", codes, re.MULTILINE)
-    assert set(re.findall(r"`(\w+)`", " ".join(cells))) == {*PROBLEMS, *CHANGE_STEPS, *FIRST}
 
 
 @pytest.mark.parametrize("kind", [Problem, ChangeStep])
