@@ -122,7 +122,7 @@ PROCESS_PROBLEMS: Final = {
     #: are left to elect a leader
     "node_repairing": "{nodes} is being repaired from its peers",
     "majority_repairing": "too few nodes have complete data to elect a leader, and only a leader can repair the others",
-    #: the node is [suspect](operations.md#older-copies), so the cluster might not survive the loss of another one
+    #: the node is [suspect](../operations.md#older-copies), so the cluster might not survive the loss of another one
     "node_suspect": "{nodes} may have lost writes; until it has caught up in a new term, its vote needs all the others",
     #: network_cut, network_deaf: a `partition` cuts `sides` apart; the nodes receive nothing from `unheard`
     "network_cut": "{sides} cut off from each other",
@@ -152,7 +152,7 @@ DATA_PROBLEMS: Final = {
     "quota_reached": "the store is full, at {percent}% of its quota of {quota_bytes:,} bytes: adding data fails",
     #: the streams are 99% full (`streams_bytes`, `streams_bytes_max`, `percent`)
     "streams_full": "the streams are full, at {percent}% of their {streams_bytes_max:,} bytes: appends fail",
-    #: postgresql_unusable, etcd_unusable, nats_unusable: the [shared data](../postgresql.md) cannot be read (`reason`)
+    #: postgresql_unusable, etcd_unusable, nats_unusable: the [shared data](../several-hosts.md#moving-to-postgresql) cannot be read (`reason`)
     "postgresql_unusable": "the keys, jobs and streams cannot be read",
     "etcd_unusable": "the keys and jobs cannot be read",
     "nats_unusable": "the streams cannot be read",
@@ -218,7 +218,7 @@ WARNINGS: Final = {
     #: frozen by `pause`
     "job_runner_paused": "the job runner {nodes} is paused",
     #: job_runner_restart_pending, job_runner_python_gone: it still runs on the [previous
-    #: Python](../moving.md#a-new-python); its Python has been removed (`module`, `python`; `reason`)
+    #: Python](../deploying.md#a-new-python); its Python has been removed (`module`, `python`; `reason`)
     "job_runner_restart_pending": "the job runner of {module} still runs on {python}",
     "job_runner_python_gone": "the job runner of {module} could not start again, because {python} has been removed",
     #: only the original of this restored, recovered or copied cluster ran the `module`, with these `parts`
@@ -269,7 +269,7 @@ FURTHER_PROBLEMS: Final = {
     #: (`reason`, `seconds`, `age`)
     #: Closes when: it makes progress
     "node_stuck": "{nodes} cannot catch up, and has made no progress for {age}",
-    #: the nodes went on from [older copies](operations.md#older-copies) of their files
+    #: the nodes went on from [older copies](../operations.md#older-copies) of their files
     #: Closes when: a day has passed, or they restart
     "data_rolled_back": "{nodes} started from older copies of the files; later writes that no other node had are lost",
     #: a copy was put over the nodes' files, and newer files are still in force
@@ -379,7 +379,7 @@ FIRST: Final = {
     #: enable_fsync, check_lost_writes: PostgreSQL does not sync; the server has lost writes
     "enable_fsync": "set fsync = on in postgresql.conf, and reload the server",
     "check_lost_writes": "repeat the lost writes, and look for jobs that have run twice; this warning ends after a day",
-    #: compact_etcd, shrink_etcd: etcd [keeps all its history](etcd-and-nats.md#etcds-history), or is nearly full
+    #: compact_etcd, shrink_etcd: etcd [keeps all its history](../several-hosts.md#operating-etcd-and-nats), or is nearly full
     "compact_etcd": "start each node of etcd with --auto-compaction-retention=5m",
     "shrink_etcd": "run etcdctl compact and etcdctl defrag, or raise --quota-backend-bytes; then etcdctl alarm disarm",
     #: `cluster.json` disagrees with the data

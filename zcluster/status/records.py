@@ -245,7 +245,7 @@ class ServiceStatus(Struct, kw_only=True):
             reason `problem`; or `unknown` (the store does not answer, or its job runner is paused).
         replicas, load: the replicas that serve; the unanswered calls.
         latency: a histogram of the calls' time from the submit.
-        latency_p50_seconds, latency_p99_seconds: upper bounds of buckets, for the [recent calls](services.md#figures).
+        latency_p50_seconds, latency_p99_seconds: upper bounds of buckets, for the [recent calls](../actors-and-services.md#times-and-errors).
         methods: those that have been called, each a **method status**.
     """
 
@@ -278,7 +278,7 @@ class ConsumerStatus(Struct, kw_only=True):
         lag: the records that its group has not committed; None if the store does not answer or lacks the group.
         errors: the batches that were not committed.
         dead_letters, dead_letter_count: the name of that stream, or None; the records that it holds now.
-        warnings: texts about [its commits](../consumer-groups.md#what-a-deployed-consumer-commits) since the deploy.
+        warnings: texts about [its commits](../streams.md#what-a-deployed-consumer-commits) since the deploy.
     """
 
     name: str
@@ -381,7 +381,7 @@ class Status(Struct, kw_only=True):
         gateway: None without a gateway.
         archive: None without an archive.
         supervisor: None if it does not run.
-        shared_data: None unless the cluster runs on [shared data](../postgresql.md). Each of its fields is None if
+        shared_data: None unless the cluster runs on [shared data](../several-hosts.md#moving-to-postgresql). Each of its fields is None if
             absent or unknown.
         capacities: a `limit` of 0 means none.
         receipt_seconds: the retention of the gateway's receipts. Their size is the capacity `receipts_bytes`.

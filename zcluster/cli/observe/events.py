@@ -435,7 +435,7 @@ SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "slow_sync": lambda e: f"the disk took {e['ms']:.0f} ms to sync",
     #: a copy was put over the node's files, and newer ones are still in force
     "copy_not_restored": lambda e: "a copy was put over its files, and newer ones are still in force",
-    #: the node's files are [an older copy](operations.md#older-copies)
+    #: the node's files are [an older copy](../operations.md#older-copies)
     #: Fields: `rolled_back`: it goes on from them, without a repair
     "older_copy": lambda e: older_copy_text(rolled_back=e["rolled_back"]),
     #: a damaged or older log is complete again
