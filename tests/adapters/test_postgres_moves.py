@@ -372,7 +372,7 @@ def test_a_cluster_takes_what_only_postgres_has_allowed(backup, postgres, stack,
     assert transaction.commit()
     assert back.stream("another").append(next(back.stream("wide").read()).value) == 0
 
-    monkeypatch.setitem(config.settings._RANGES, "streams_max", (1, 1000))
+    monkeypatch.setitem(config.RULES, "streams_max", config.Rules(bounds=(1, 1000)))
     with pytest.warns(UserWarning, match="streams_max of 1,001"):
         backup(postgres.address(name))
 

@@ -90,7 +90,7 @@ LOCAL = _paths(
     """
     actors.backend actors.cycles actors.items actors.lifetime actors.link actors.server
     actors.stacks actors.unseen
-    apps.application apps.consumer_part apps.parts
+    apps.application apps.consumer_part apps.parts config.settings.Rules
     jobs.model.backlog jobs.calls.single_job jobs.model.info jobs.model.request jobs.runner.workload
     jobs.model.transitions.Policy jobs.model.transitions.Version jobs.model.transitions.Write jobs.runner.adoption
     jobs.runner.neighbours jobs.runner.discovery jobs.calls.search apps.pace coordination.trend

@@ -110,7 +110,7 @@ def _describe_class(node: ast.ClassDef, kind: str) -> str:
     if kind in ("struct", "record"):
         options = [ast.unparse(option) for option in (*node.bases, *node.keywords)]
         lines.append(f"({', '.join(option for option in options if not option.startswith(('gc=', 'frozen=')))})")
-        lines += [ast.unparse(member) for member in node.body if isinstance(member, ast.AnnAssign | ast.Assign)]
+        lines += [_field(member) for member in node.body if isinstance(member, ast.AnnAssign | ast.Assign)]
     elif kind == "class":
         constructors = [member for member in node.body if getattr(member, "name", "") == "__init__"]
         lines.append(_parameters(constructors[0]) if constructors else "()")
@@ -122,6 +122,11 @@ def _describe_class(node: ast.ClassDef, kind: str) -> str:
         returns = [one for one in ast.walk(reducer) if isinstance(one, ast.Return)]
         lines += [f"{reducer.name}: {ast.unparse(one)}" for one in returns]
     return "\n    ".join(lines)
+
+
+def _field(member: ast.AnnAssign | ast.Assign) -> str:
+    """Return a field's source. Of a setting, only the type and the default count, because decoding ignores the rest."""
+    return re.sub(r"Annotated\[(\w+), Rules\(.*\)\] = ", r"\1 = ", ast.unparse(member))
 
 
 def _parameters(function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:

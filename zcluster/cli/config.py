@@ -21,15 +21,12 @@ from zcluster.cli.shared.settings import (
     warn_of_unused,
     with_defaults,
 )
-from zcluster.config import Settings
+from zcluster.config import RULES
 from zcluster.system.setting_changes import BY_RESTART, BY_SCALING, with_changes
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
     from zcluster.admin.settings import Change
-
-SIZES_IN_MEGABYTES = ("quota_bytes", "receipts_bytes_max", "streams_bytes_max", "worker_memory_bytes")
-"""With a small number and no unit, these settings stop nearly all work."""
 
 
 @click.group("config", cls=VerbGroup)
@@ -67,7 +64,7 @@ def show(app: App, origin: bool, config_file: Path | None) -> None:
 
 
 def _complete_setting(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:
-    return [name for name in Settings.__struct_fields__ if name.startswith(typed)]
+    return [name for name in RULES if name.startswith(typed)]
 
 
 @config.command("get")
@@ -143,7 +140,7 @@ def set_setting(app: App, name: str, text: str) -> None:
         raise
     app.emit({"cluster": cluster.name, "setting": name, "value": value, **change._asdict()})
     app.say(_outcome(name, value, change))
-    if name in SIZES_IN_MEGABYTES and 0 < value < 1 << 20 and text.isdigit():
+    if RULES[name].warns_if_small and 0 < value < 1 << 20 and text.isdigit():
         app.say(f"warning: that is {value:,} bytes; a size may have a unit, as in {value}M")
     if name in ("archive", "archive_env_file"):
         warn_of_failing_archive(app, cluster)

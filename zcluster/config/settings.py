@@ -1,13 +1,13 @@
-"""The settings of a cluster, their validation and their stored form."""
+"""The settings of a cluster, their validation and their stored form. Every list of settings is derived from here."""
 
-from __future__ import annotations
-
+# No `from __future__ import annotations`: every process would have to compile the declarations to read them.
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Literal, get_args
+from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
+from msgspec import Meta
 
 from zcluster.errors import InvalidInput
 from zcluster.guest.unfaked import os
@@ -24,6 +24,7 @@ NAMED_BALANCERS: Final[tuple[str, ...]] = get_args(Balance)
 AUTO_BALANCE: Final = "auto"
 """Places tasks for speed: it prefers warm workers, hands out short tasks in batches, and lends workers to clients."""
 BALANCERS: Final = (AUTO_BALANCE, *NAMED_BALANCERS)
+BALANCE_CHOICES: Final = f"{', '.join(BALANCERS)}, or your own module:function"
 STORED_AUTO_BALANCE: Final = "round_robin"
 """The name of `auto` up to 0.6.0; see `to_stored`."""
 _NAMED_MARK: Final = "balance_is_named"
@@ -34,64 +35,198 @@ NODES_MAX: Final = 9
 WORKERS_MAX: Final = 64
 
 
+class Rules(msgspec.Struct, frozen=True, kw_only=True):
+    """The values that a setting may have, how it changes, and its flag.
+
+    Without `restarts`, `scales`, `while_stopped` or `never`, running processes must follow a new value at once.
+    """
+
+    bounds: tuple[int, ...] = ()  # lowest and highest; in `Meta`, they would keep a stored file from opening
+    choices: tuple[str, ...] = ()  # other text has its check in `make_settings`
+    restarts: Sequence[str] = ()  # the kinds of processes that read it at their start; their values may differ safely
+    scales: bool = False  # it changes as `zcluster scale` does
+    while_stopped: str = ""  # the reason why a running cluster cannot change it
+    never: str = ""  # the reason why it is fixed
+    only_raised: bool = False  # with a lower value, stored data could not be deleted or written again
+    is_replayed: bool = False  # see REPLAYED_LIMITS
+    warns_if_small: bool = False  # a size that stops nearly all work if the user forgets its unit
+    if_absent: int | str | None = None  # its value in a file from before it existed, if that is not the default
+    flag: str = ""  # the names and the metavar of its option of `up`
+    flag_after: str = ""  # the setting whose flag it follows in the help, if that is not the order of the fields
+
+
+# The formatter would give each part of a declaration its own line.
+# fmt: off
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything a user may choose at `up`. Build it with `make_settings`, which validates."""
+    """Everything a user may choose at `up`. Build it with `make_settings`, which validates.
+
+    A description is Markdown for docs/reference/settings.md. Its first line is also the help of a flag.
+    """
 
     __module__ = "zcluster.config"
-    nodes: int = 3  # how many there are to be; `supervisor.plan` makes it so
-    workers: int = 1  # per node
-    engine: str = "raft"
-    accept_quorum: int = 0  # Paxos: how many nodes accept a write before it counts (phase-2 quorum); 0: a majority
-    durability: str = "fsync"
-    balance: str = AUTO_BALANCE  # one of BALANCERS, or "module:function"
-    transport: str = "ipc"
-    group: str = ""  # the Unix group whose members may connect, by name or number; empty: only the owner may
-    preferred_leader: str = ""  # a node's name: it leads whenever it can
-    gateway: int = 0  # the port of the HTTP gateway; 0: there is none
-    gateway_host: str = "127.0.0.1"
-    upload_bytes_max: int = 32 << 20  # a file or form that the gateway passes to a service
-    receipts_bytes_max: int = 0  # the gateway's receipts in the store; 0: half of the room that other data leaves
-    receipt_seconds: int = 86_400  # how long an Idempotency-Key is remembered
-    archive: str = ""  # an absolute path or s3://BUCKET/PREFIX that gets every write; empty: there is no archive
-    archive_env_file: str = ""  # the absolute path of a file with the archive's AWS_* variables; empty: the shell's
-    archive_keep_seconds: int = 7 * 86_400  # how far back the archive can be restored
-    election_timeout_ms: int = 600
-    heartbeat_ms: int = 150
-    key_bytes_max: int = 4096
-    value_bytes_max: int = 1 << 20
-    checkpoint_bytes: int = 8 << 20  # log since the last checkpoint
-    checkpoint_seconds: int = 300  # 0: by bytes only; nothing is written when nothing changed
-    verify_seconds: int = 600  # how often the replicas' states are compared beside service; 0: only on request
-    segment_bytes: int = 16 << 20
-    sessions_max: int = 10_000
-    transaction_ops_max: int = 1_000  # comparisons and operations of one transaction
-    leases_max: int = 100_000  # before cluster version 6, also the limit of keys with a ttl
-    ttl_keys_max: int = 0  # keys with a ttl of their own; 0: only the quota bounds them
-    lease_keys_max: int = 10_000  # keys bound to one lease: they are deleted in one step
-    history_changes: int = 100_000  # the last changes of keys, for watchers; also bounded by checkpoint_bytes
-    watchers_max: int = 10_000
-    quota_bytes: int = 0  # size of the store beyond which writes that add data are refused; 0: derived from memory
-    streams_max: int = 1_000
-    streams_bytes_max: int = 4 << 30  # size of all streams, on each node, beyond which appends are refused
-    record_bytes_max: int = 1 << 20  # key and value of one record of a stream
-    stream_segment_bytes: int = 4 << 20  # a stream's newest records move from memory to a file at this size
-    queue_max: int = 100_000  # tasks waiting in the router; then `submit` blocks
-    queue_order: str = "turns"  # of programs with equal priority; or "arrival"
-    abandoned_tasks: str = "stop"  # the running tasks of a closed client; or "spare"
-    attempts_max: int = 3  # starts of one task whose worker died under it
-    job_lease_seconds: int = 10  # a job runner that is silent for this long is replaced
-    worker_memory_bytes: int = 0  # a task that makes its processes need more is ended; 0: no limit
-    oom_score_adj: int = 1000  # of the processes that run users' code; 0: they keep the cluster's
+    nodes: Annotated[int, Rules(bounds=(1, NODES_MAX), scales=True, flag="-n --nodes N"), Meta(
+        description="Number of nodes (default 3)."
+    )] = 3
+    workers: Annotated[int, Rules(bounds=(0, WORKERS_MAX), scales=True, flag="-w --workers N"), Meta(
+        description="Workers per node (default 1); auto: one for each usable core, spread over the nodes.\n"
+        "Only flags take [`auto`](../operations.md#changing-the-workers)."
+    )] = 1
+    engine: Annotated[str, Rules(choices=ENGINES, flag="--engine NAME",
+            never="the nodes' logs are those of one protocol"), Meta(
+        description="Consensus protocol: raft (default) or paxos.\nSee [Paxos](../internals/paxos.md)."
+    )] = "raft"
+    accept_quorum: Annotated[int, Rules(bounds=(0, NODES_MAX), flag="--accept-quorum N",
+            never="another quorum might miss writes that were committed with this one"), Meta(
+        description="Paxos only: number of nodes that must accept a write (default: a majority)."
+    )] = 0
+    durability: Annotated[str, Rules(restarts=["replica"], flag="--durability MODE"), Meta(
+        description="When writes are synced to disk: fsync (default; before each answer), buffered[:10ms] (in the "
+        "background), interval:10ms (writes wait for each sync), none. Without fsync, a power cut can lose the latest "
+        "writes.\nSee [Durability](../operations.md#durability)."
+    )] = "fsync"
+    balance: Annotated[str, Rules(restarts=["router"], flag="--balance POLICY"), Meta(
+        description=f"How the router spreads tasks over workers: {BALANCE_CHOICES}. The default, auto, is the fastest "
+        "for very short tasks; any other policy places every task.\nA [policy's name](../tasks.md#balancing) "
+        "may have hyphens."
+    )] = AUTO_BALANCE
+    transport: Annotated[str, Rules(choices=TRANSPORTS, flag="--transport KIND",
+            while_stopped="processes with different kinds of sockets cannot reach each other"), Meta(
+        description="Socket type: ipc (default), tcp.\nThese are Unix sockets, and 127.0.0.1 with encryption."
+    )] = "ipc"
+    group: Annotated[str, Rules(flag="--group GROUP",
+            while_stopped="the sockets must be created again, and the members of the previous group disconnected",
+    ), Meta(
+        description="Unix group, by name or number, whose members may connect. They can run code as you (default: "
+        "none).\nGive a number as text. See [Sharing](../sharing.md)."
+    )] = ""
+    preferred_leader: Annotated[str, Rules(flag="--preferred-leader NODE"), Meta(
+        description="Node that takes the leadership whenever it can (default: none)."
+    )] = ""
+    gateway: Annotated[int, Rules(bounds=(0, 65_535), restarts=["gateway"], flag="--gateway PORT"), Meta(
+        description="Keep an HTTP gateway alive on this port; 0 switches it off.\nSee [Gateway](../gateway.md)."
+    )] = 0
+    gateway_host: Annotated[str, Rules(restarts=["gateway"], flag="--gateway-host ADDRESS"), Meta(
+        description="Address on which the gateway listens (default 127.0.0.1)."
+    )] = "127.0.0.1"
+    upload_bytes_max: Annotated[int, Rules(bounds=(1, 1 << 30)), Meta(
+        description="Maximum size of a file or form that the gateway passes to a service. It also sizes the gateway's "
+        "[memory](gateway.md#memory)."
+    )] = 32 << 20
+    receipts_bytes_max: Annotated[int, Rules(bounds=(0, 1 << 50), warns_if_small=True), Meta(
+        description="Budget of the gateway's [receipts](gateway.md#receipts); 0 means half of the room that other data "
+        "leaves in the store."
+    )] = 0
+    receipt_seconds: Annotated[int, Rules(bounds=(2, 28 * 86_400)), Meta(
+        description="How long a new `Idempotency-Key` is remembered."
+    )] = 86_400
+    archive: Annotated[str, Rules(restarts=["archiver"], flag="--archive PLACE"), Meta(
+        description="Copy every write to this directory or s3://BUCKET/PREFIX; '' switches it off.\n"
+        "See [Archive](../archive.md)."
+    )] = ""
+    archive_env_file: Annotated[str, Rules(restarts=["archiver"], flag="--archive-env-file FILE"), Meta(
+        description="Give the archive's AWS_* variables in FILE to the archiver alone, at each start; '': use the "
+        "shell's again.\nSee [S3](../archive.md#s3)."
+    )] = ""
+    archive_keep_seconds: Annotated[int, Rules(bounds=(1, 36_500 * 86_400), restarts=["archiver"]), Meta(
+        description="How far back the archive can be restored."
+    )] = 7 * 86_400
+    election_timeout_ms: Annotated[int, Rules(bounds=(100, 60_000),
+            while_stopped="a leader's lease is safe only if all nodes have the same timeout"), Meta(
+        description="How long a leader may be silent before an election; at least three heartbeats."
+    )] = 600
+    heartbeat_ms: Annotated[int, Rules(bounds=(5, 6_000), restarts=["replica"]), Meta(
+        description="Interval between the leader's heartbeats."
+    )] = 150
+    key_bytes_max: Annotated[int, Rules(bounds=(16, 65_536), only_raised=True, is_replayed=True), Meta(
+        description="Maximum size of a key."
+    )] = 4096
+    value_bytes_max: Annotated[int, Rules(bounds=(1024, 16 << 20), only_raised=True, is_replayed=True), Meta(
+        description="Maximum size of a value."
+    )] = 1 << 20
+    checkpoint_bytes: Annotated[int, Rules(bounds=(4096, 1 << 40), restarts=["replica"], flag="--checkpoint-bytes SIZE",
+            flag_after="durability"), Meta(
+        description="Write a checkpoint, and trim the log, after this much log (default 8M).\nThe size of the last "
+        "checkpoint counts if it is larger. A busy cluster waits for up to four times as much."
+    )] = 8 << 20
+    checkpoint_seconds: Annotated[int, Rules(bounds=(0, 86_400), restarts=["replica"], flag="--checkpoint-seconds TIME",
+            flag_after="durability"), Meta(
+        description="Also write a checkpoint this often, if anything has changed (default 300); 0: by size only."
+    )] = 300
+    verify_seconds: Annotated[int, Rules(bounds=(0, 86_400), restarts=["replica"]), Meta(
+        description="Interval between background comparisons of the replicas' states; with 0, only `zcluster verify` "
+        "compares them."
+    )] = 600
+    segment_bytes: Annotated[int, Rules(bounds=(64 << 10, 1 << 30), restarts=["replica"]), Meta(
+        description="Size of one log file."
+    )] = 16 << 20
+    sessions_max: Annotated[int, Rules(bounds=(16, 1_000_000), is_replayed=True), Meta(
+        description="Maximum number of client sessions, which keep a retried write from being applied twice."
+    )] = 10_000
+    transaction_ops_max: Annotated[int, Rules(bounds=(1, 16_384), only_raised=True, is_replayed=True), Meta(
+        description="Maximum comparisons and operations in one transaction."
+    )] = 1_000
+    leases_max: Annotated[int, Rules(bounds=(1, 1_000_000), is_replayed=True), Meta(
+        description="Maximum number of leases."
+    )] = 100_000
+    ttl_keys_max: Annotated[int, Rules(bounds=(0, 1_000_000_000)), Meta(
+        description="Maximum number of keys with a ttl; with 0, only the quota bounds them."
+    )] = 0
+    lease_keys_max: Annotated[int, Rules(bounds=(1, 100_000), is_replayed=True), Meta(
+        description="Maximum keys of one lease, which are deleted in one step."
+    )] = 10_000
+    history_changes: Annotated[int, Rules(bounds=(16, 10_000_000), restarts=["replica"]), Meta(
+        description="Number of recent changes kept for watches; they also take at most `checkpoint_bytes`."
+    )] = 100_000
+    watchers_max: Annotated[int, Rules(bounds=(1, 1_000_000)), Meta(
+        description="Maximum number of open watches, and separately of readers that wait for a stream's next record."
+    )] = 10_000
+    quota_bytes: Annotated[int, Rules(bounds=(0, 1 << 50), warns_if_small=True, flag="--quota-bytes --quota SIZE",
+            flag_after="preferred_leader"), Meta(
+        description="Storage quota, such as 512M or 2G; writes that would exceed it are refused. 0: derive it from the "
+        "machine's memory.\nSee [The quota](../store.md#the-quota)."
+    )] = 0
+    streams_max: Annotated[int, Rules(bounds=(1, 10_000)), Meta(
+        description="Maximum number of streams."
+    )] = 1_000
+    streams_bytes_max: Annotated[int, Rules(bounds=(1024, 1 << 50), warns_if_small=True), Meta(
+        description="Size of all streams, on each node, above which appends are refused."
+    )] = 4 << 30
+    record_bytes_max: Annotated[int, Rules(bounds=(16, 15 << 20), only_raised=True), Meta(
+        description="Maximum size of a record's key and value together."
+    )] = 1 << 20
+    stream_segment_bytes: Annotated[int, Rules(bounds=(128, 16 << 20)), Meta(
+        description="Size at which a stream's newest records move from memory to a file."
+    )] = 4 << 20
+    queue_max: Annotated[int, Rules(bounds=(1, 10_000_000), restarts=["router"]), Meta(
+        description="Maximum number of queued tasks; `submit` blocks when it is reached."
+    )] = 100_000
+    queue_order: Annotated[str, Rules(choices=("turns", "arrival"), restarts=["router"], if_absent="arrival"), Meta(
+        description="Whether programs [take turns](../tasks.md#several-programs)."
+    )] = "turns"
+    abandoned_tasks: Annotated[str, Rules(choices=("stop", "spare"), restarts=["router"]), Meta(
+        description="Whether a closed client's task [may run on](tasks.md#how-runners-end) in a runner that another "
+        "client uses."
+    )] = "stop"
+    attempts_max: Annotated[int, Rules(bounds=(1, 100), restarts=["router", "jobs"]), Meta(
+        description="Maximum number of starts of a task whose worker dies."
+    )] = 3
+    job_lease_seconds: Annotated[int, Rules(bounds=(1, 3_600), restarts=["jobs"]), Meta(
+        description="Silence after which a job runner is replaced. Running jobs survive an outage of the store of half "
+        "this time. `jobs.run(lease=)` overrides it."
+    )] = 10
+    worker_memory_bytes: Annotated[int, Rules(bounds=(0, 1 << 50), restarts=["worker", "jobs"],
+            warns_if_small=True), Meta(
+        description="A task that uses more memory is stopped; 0 means no limit."
+    )] = 0
+    oom_score_adj: Annotated[int, Rules(bounds=(0, 1000), restarts=["worker", "jobs"]), Meta(
+        description="How strongly the kernel prefers your code [when memory runs "
+        "out](../limits.md#memory-and-processes); 0 leaves the scores unchanged."
+    )] = 1000
+# fmt: on
 
 
-REPLAYED_LIMITS: Final = (
-    "key_bytes_max",
-    "value_bytes_max",
-    "sessions_max",
-    "transaction_ops_max",
-    "leases_max",
-    "lease_keys_max",
-)
+RULES: Final[dict[str, Rules]] = {name: field.__metadata__[0] for name, field in Settings.__annotations__.items()}
+REPLAYED_LIMITS: Final = tuple(name for name, rules in RULES.items() if rules.is_replayed)
 """The settings whose first values decide the results of a cluster's log, until an entry changes them.
 
 In `cluster.json`, `settings` keeps these first values for good, and later ones are under `changed_limits`. Releases
@@ -117,52 +252,13 @@ def parse_durability(text: str) -> tuple[str, int]:
     raise InvalidInput(f"durability {text!r}: use fsync, buffered, none, buffered:10ms or interval:10ms (1 ms to 60 s)")
 
 
-_RANGES: Final[dict[str, tuple[int, int]]] = {
-    "nodes": (1, NODES_MAX),
-    "workers": (0, WORKERS_MAX),
-    "accept_quorum": (0, NODES_MAX),
-    "gateway": (0, 65_535),
-    "receipts_bytes_max": (0, 1 << 50),
-    "receipt_seconds": (2, 28 * 86_400),
-    "archive_keep_seconds": (1, 36_500 * 86_400),
-    "election_timeout_ms": (100, 60_000),
-    "heartbeat_ms": (5, 6_000),
-    "key_bytes_max": (16, 65_536),
-    "value_bytes_max": (1024, 16 << 20),
-    "checkpoint_bytes": (4096, 1 << 40),
-    "checkpoint_seconds": (0, 86_400),
-    "verify_seconds": (0, 86_400),
-    "segment_bytes": (64 << 10, 1 << 30),
-    "sessions_max": (16, 1_000_000),
-    "transaction_ops_max": (1, 16_384),
-    "leases_max": (1, 1_000_000),
-    "ttl_keys_max": (0, 1_000_000_000),
-    "lease_keys_max": (1, 100_000),
-    "history_changes": (16, 10_000_000),
-    "upload_bytes_max": (1, 1 << 30),
-    "watchers_max": (1, 1_000_000),
-    "quota_bytes": (0, 1 << 50),
-    "streams_max": (1, 10_000),
-    "streams_bytes_max": (1024, 1 << 50),
-    "record_bytes_max": (16, 15 << 20),
-    "stream_segment_bytes": (128, 16 << 20),
-    "queue_max": (1, 10_000_000),
-    "attempts_max": (1, 100),
-    "job_lease_seconds": (1, 3_600),
-    "worker_memory_bytes": (0, 1 << 50),
-    "oom_score_adj": (0, 1000),
-}
-_CHOICES: Final[dict[str, tuple[str, ...]]] = {
-    "engine": ENGINES,
-    "transport": TRANSPORTS,
-    "queue_order": ("turns", "arrival"),
-    "abandoned_tasks": ("stop", "spare"),
-}
+def setting_description(setting: str) -> str:
+    return str(Settings.__annotations__[setting].__metadata__[1].description)
 
 
 def highest_value(setting: str) -> int:
     """Return the highest value that a numeric setting may have."""
-    return _RANGES[setting][1]
+    return max(RULES[setting].bounds)
 
 
 def balance_name(given: str) -> str:
@@ -240,12 +336,13 @@ def make_settings(**values: Any) -> Settings:
     if "balance" in values:
         values["balance"] = balance_name(values["balance"])
     for name, value in values.items():
-        if name in _RANGES:
-            low, high = _RANGES[name]
+        rules = RULES[name]
+        if rules.bounds:
+            low, high = rules.bounds
             if type(value) is not int or not low <= value <= high:
                 raise InvalidInput(f"{name} must be a whole number from {low} to {high}, not {value!r}")
-        elif name in _CHOICES and value not in _CHOICES[name]:
-            raise InvalidInput(f"{name} must be one of {', '.join(_CHOICES[name])}, not {value!r}")
+        elif rules.choices and value not in rules.choices:
+            raise InvalidInput(f"{name} must be one of {', '.join(rules.choices)}, not {value!r}")
         elif name == "balance":
             _check_balance(value)
         elif name == "durability":
@@ -284,8 +381,7 @@ def from_stored(stored: Mapping[str, Any]) -> dict[str, Any]:
     known = {name: value for name, value in stored.items() if name in Settings.__struct_fields__}
     if known.get("balance") == STORED_AUTO_BALANCE and not stored.get(_NAMED_MARK):
         known["balance"] = AUTO_BALANCE
-    known.setdefault("queue_order", "arrival")  # the only order up to 0.7.0
-    return known
+    return {name: rules.if_absent for name, rules in RULES.items() if rules.if_absent is not None} | known
 
 
 def check_accept_quorum(settings: Settings) -> None:

@@ -26,8 +26,9 @@ from zcluster.cli.data.restore_notes import Notes
 from zcluster.cli.data.restore_shared import check_move, move
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.cli.shared.arguments import DURATION, parse_moment, quota_option
-from zcluster.cli.shared.settings import BALANCE_CHOICES, warn_of_unused
+from zcluster.cli.shared.arguments import DURATION, parse_moment
+from zcluster.cli.shared.settings import setting_option, warn_of_unused
+from zcluster.config import BALANCE_CHOICES
 from zcluster.text.escaping import escape, shell_line
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
 )
 @click.option("--balance", metavar="POLICY", help=f"How the router spreads tasks over workers: {BALANCE_CHOICES}.")
 @click.option("--transport", metavar="KIND", help="Socket type: ipc, tcp.")
-@quota_option
+@setting_option("quota_bytes")
 @click.option("--streams", metavar="ADDRESS", help="With -c etcd://…: the NATS that gets the streams.")
 @click.option("--check", "only_check", is_flag=True, help="With -c ADDRESS: only say what would change or be refused.")
 @click.option(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,102 +14,38 @@ from zcluster.cli.lifecycle.up_foreground import run_in_foreground
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.archiving import tell_of_backups, watching_previous_archive
-from zcluster.cli.shared.arguments import DURATION, Size, quota_option
-from zcluster.cli.shared.cores import AUTO, parse_workers, tell_of_unused_cores, workers_per_node
+from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.cores import AUTO, tell_of_unused_cores, workers_per_node
 from zcluster.cli.shared.settings import (
-    BALANCE_CHOICES,
     cluster_settings,
     gather,
-    parse_value,
+    parse_flags,
+    setting_option,
     warn_of_misspelt_variables,
     warn_of_unused,
 )
 from zcluster.cli.shared.startup import StepReporter, show_ending
+from zcluster.config import BALANCERS, FALLBACK_BALANCE, RULES, Settings, find_directory
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
     from zcluster.system.shared_data import Addresses
 
 
-SETTING_FLAGS: Final = (
-    "nodes",
-    "workers",
-    "engine",
-    "accept_quorum",
-    "durability",
-    "checkpoint_bytes",
-    "checkpoint_seconds",
-    "balance",
-    "transport",
-    "group",
-    "preferred_leader",
-    "quota_bytes",
-    "gateway",
-    "gateway_host",
-    "archive",
-    "archive_env_file",
+SETTING_FLAGS: Final = sorted(
+    (name for name, rules in RULES.items() if rules.flag),
+    key=lambda name: list(RULES).index(RULES[name].flag_after or name),
 )
+
+
+def _setting_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    for setting in reversed(SETTING_FLAGS):
+        command = setting_option(setting)(command)
+    return command
 
 
 @verb("up")
-@click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default 3).")
-@click.option(
-    "-w",
-    "--workers",
-    type=parse_workers,
-    metavar="N",
-    help="Workers per node (default 1); auto: one for each usable core, spread over the nodes.",
-)
-@click.option("--engine", metavar="NAME", help="Consensus protocol: raft (default) or paxos.")
-@click.option(
-    "--accept-quorum",
-    type=int,
-    metavar="N",
-    help="Paxos only: number of nodes that must accept a write (default: a majority).",
-)
-@click.option(
-    "--durability",
-    metavar="MODE",
-    help="When writes are synced to disk: fsync (default; before each answer), buffered[:10ms] (in the background), "
-    "interval:10ms (writes wait for each sync), none. Without fsync, a power cut can lose the latest writes.",
-)
-@click.option(
-    "--checkpoint-bytes",
-    type=Size(),
-    metavar="SIZE",
-    help="Write a checkpoint, and trim the log, after this much log (default 8M).",
-)
-@click.option(
-    "--checkpoint-seconds",
-    metavar="TIME",
-    help="Also write a checkpoint this often, if anything has changed (default 300); 0: by size only.",
-)
-@click.option(
-    "--balance",
-    metavar="POLICY",
-    help=f"How the router spreads tasks over workers: {BALANCE_CHOICES}. The default, auto, is the fastest for "
-    "very short tasks; any other policy places every task.",
-)
-@click.option("--transport", metavar="KIND", help="Socket type: ipc (default), tcp.")
-@click.option(
-    "--group",
-    metavar="GROUP",
-    help="Unix group, by name or number, whose members may connect. They can run code as you (default: none).",
-)
-@click.option(
-    "--preferred-leader", metavar="NODE", help="Node that takes the leadership whenever it can (default: none)."
-)
-@quota_option
-@click.option("--gateway", type=int, metavar="PORT", help="Keep an HTTP gateway alive on this port; 0 switches it off.")
-@click.option("--gateway-host", metavar="ADDRESS", help="Address on which the gateway listens (default 127.0.0.1).")
-@click.option(
-    "--archive", metavar="PLACE", help="Copy every write to this directory or s3://BUCKET/PREFIX; '' switches it off."
-)
-@click.option(
-    "--archive-env-file",
-    metavar="FILE",
-    help="Give the archive's AWS_* variables in FILE to the archiver alone, at each start; '': use the shell's again.",
-)
+@_setting_options
 @click.option(
     "--kv", metavar="ADDRESS", help="From now on, keep the data at postgresql://… or etcd://…, for several hosts."
 )
@@ -152,8 +89,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
     With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed. The command also
     stays if some nodes cannot start, as long as the others serve.
     """
-    if flags["checkpoint_seconds"] is not None:
-        flags["checkpoint_seconds"] = parse_value("checkpoint_seconds", flags["checkpoint_seconds"])
+    flags = parse_flags(flags)
     data = None
     if flags["kv"] is not None or flags["streams"] is not None or flags["own_data"]:
         from zcluster.cli.lifecycle.up_data import plan_change
@@ -165,7 +101,6 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
         return _start(app, given, unused, wait_s, foreground, data)
 
     if foreground:
-        from zcluster.config import find_directory
         from zcluster.system.outsiders import require_owner
 
         require_owner(find_directory(app.name).absolute(), "run it in the foreground")
@@ -230,7 +165,6 @@ def _tell_of_group(app: App, cluster: Cluster) -> None:
 
 def _warn_of_lost_policy(app: App, cluster: Cluster) -> None:
     """Warn if a user's balancing policy from an earlier start can no longer be imported."""
-    from zcluster.config import BALANCERS, FALLBACK_BALANCE
     from zcluster.errors import InvalidInput
 
     spec = cluster.spec
@@ -249,8 +183,6 @@ def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> tupl
 
     A new cluster gets all settings, and an existing one only the explicit ones.
     """
-    from zcluster.config import Settings, find_directory
-
     fits_cores = flags["workers"] == AUTO
     if fits_cores:
         flags = flags | {"workers": None}  # until the number of nodes is known

@@ -136,17 +136,6 @@ class Size(_IntType):
             self.fail(str(error), param, ctx)
 
 
-quota_option = click.option(
-    "--quota-bytes",
-    "--quota",
-    "quota_bytes",
-    type=Size(),
-    metavar="SIZE",
-    help="Storage quota, such as 512M or 2G; writes that would exceed it are refused. 0: derive it from the "
-    "machine's memory.",
-)
-
-
 class Share(_FloatType):
     """5% or 0.05; gives a float from 0 to 1."""
 

@@ -14,25 +14,27 @@ import re
 import reprlib
 import shlex
 import tomllib
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import click
 import msgspec
 
 from zcluster.cli.shared.app import App
-from zcluster.cli.shared.arguments import parse_duration, parse_size
+from zcluster.cli.shared.arguments import Size, parse_duration, parse_size
+from zcluster.cli.shared.cores import parse_workers
 from zcluster.config import (
-    AUTO_BALANCE,
-    NAMED_BALANCERS,
     PATH_SETTINGS,
+    RULES,
     Settings,
     balance_name,
     decode_text,
     find_directory,
     load_spec,
     make_settings,
+    setting_description,
     user_directory,
 )
 from zcluster.errors import Error, InvalidInput
@@ -45,7 +47,7 @@ FILE_NAME = "zcluster.toml"
 FILE_BYTES_MAX = 64 << 10
 LINE_MAX = 500
 """Characters of a line without its comment. This bounds numbers and dotted keys, which are slow to parse when long."""
-BALANCE_CHOICES = f"{AUTO_BALANCE}, {', '.join(NAMED_BALANCERS)}, or your own module:function"
+_KINDS = {key: type(value) for key, value in msgspec.structs.asdict(Settings()).items()}  # int or str
 _BEFORE_COMMENT = re.compile(r"""([^#"']|"([^"\\]|\\.)*"|'[^']*')*#""")
 
 
@@ -55,6 +57,24 @@ class Sourced(NamedTuple):
     value: Any
     origin: str
     explicit: bool = False
+
+
+def setting_option(setting: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return the decorator that gives a command a setting's flag. A time stays text, for `parse_flags`."""
+    *names, metavar = RULES[setting].flag.split()
+    kind: Any = str if _is_time(setting) else _KINDS[setting]
+    if _is_size(setting):
+        kind = Size()
+    elif setting == "workers":
+        kind = parse_workers
+    first_line = setting_description(setting).partition("\n")[0]
+    return click.option(*names, setting, type=kind, metavar=metavar, help=first_line)
+
+
+def parse_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of settings' flags, with times in seconds. Raise InvalidInput if a time is malformed."""
+    times = {name: text for name, text in flags.items() if _is_time(name) and text is not None}
+    return {**flags, **{name: parse_value(name, text) for name, text in times.items()}}
 
 
 def gather(
@@ -79,7 +99,7 @@ def gather(
     for path, required in _files(config_file, environment, directory or Path.cwd()):
         for key, value in read_file(path, required=required).items():
             found[key] = Sourced(value, str(path), explicit=required)
-    for key in _kinds():
+    for key in _KINDS:
         variable = f"ZCLUSTER_{key.upper()}"
         if environment.get(variable):
             found[key] = Sourced(
@@ -127,7 +147,7 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
         setting = key.replace("-", "_")
         if setting in ("name", "cluster"):
             raise InvalidInput(f"{path}: unknown key {key!r}; choose a cluster with -c or ZCLUSTER_NAME")
-        if setting not in _kinds():
+        if setting not in _KINDS:
             raise InvalidInput(f"{path}: unknown key {key!r}; {_advice_for_unknown(setting)}")
         if setting in keys:
             raise InvalidInput(f"{path}: {keys[setting]} and {key} are the same setting; remove one of them")
@@ -140,7 +160,7 @@ def _file_value(path: Path, key: str, setting: str, value: Any) -> Any:
     """Return the value of a setting that a file has under `key`. A size or a time may be text with a unit."""
     if isinstance(value, str) and (_is_size(setting) or _is_time(setting)):
         return _parse(setting, f"{path}: {key}", value)
-    kind = _kinds()[setting]
+    kind = _KINDS[setting]
     if type(value) is not kind:
         wanted = "a whole number" if kind is int else "text in quotes"
         raise InvalidInput(f"{path}: {key} must be {wanted}, not {reprlib.repr(value)}")
@@ -171,11 +191,6 @@ def _files(config_file: Path | None, environment: Mapping[str, str], directory: 
     return [(own, False), (config_file, True) if config_file is not None else (directory / FILE_NAME, False)]
 
 
-def _kinds() -> dict[str, type]:
-    """Setting -> int or str, as its default is."""
-    return {key: type(value) for key, value in msgspec.structs.asdict(Settings()).items()}
-
-
 def _is_size(setting: str) -> bool:
     return "_bytes" in setting
 
@@ -201,7 +216,7 @@ def _parse(setting: str, origin: str, text: str) -> Any:
             seconds = float(parse_duration(text))
             if seconds.is_integer():
                 return int(seconds)
-    if _kinds()[setting] is int:
+    if _KINDS[setting] is int:
         try:
             return int(text)
         except ValueError:
@@ -234,7 +249,7 @@ def parse_value(setting: str, text: str) -> Any:
 
 def check_known(setting: str) -> None:
     """Raise InvalidInput, with the closest name, if there is no such setting."""
-    if setting not in _kinds():
+    if setting not in _KINDS:
         raise InvalidInput(f"unknown setting {setting!r}; {_advice_for_unknown(setting)}")
 
 
@@ -242,9 +257,9 @@ def _advice_for_unknown(setting: str) -> str:
     """Name the closest setting, or all if none is close."""
     from difflib import get_close_matches
 
-    for close in get_close_matches(setting.lower(), _kinds(), n=1):
+    for close in get_close_matches(setting.lower(), _KINDS, n=1):
         return f"did you mean {close}?"
-    return f"known: {', '.join(_kinds())}"
+    return f"known: {', '.join(_KINDS)}"
 
 
 # -- values that an existing cluster does not have --------------------------------------------------------------------
@@ -279,12 +294,12 @@ def warn_of_unused(app: App, found: Mapping[str, Sourced] | None = None, overrid
 
 def warn_of_misspelt_variables(app: App) -> None:
     """Warn of each ZCLUSTER_ variable that is no setting, but is spelt almost like one."""
-    known = [f"ZCLUSTER_{name.upper()}" for name in _kinds()]
+    known = [f"ZCLUSTER_{name.upper()}" for name in _KINDS]
     for variable in sorted(os.environ):
         if variable.upper().startswith("ZCLUSTER_") and variable not in known:
             from difflib import get_close_matches
 
-            for close in get_close_matches(variable[len("ZCLUSTER_") :].lower(), _kinds(), n=1, cutoff=0.8):
+            for close in get_close_matches(variable[len("ZCLUSTER_") :].lower(), _KINDS, n=1, cutoff=0.8):
                 app.warn(f"the variable {variable} is not a setting; did you mean ZCLUSTER_{close.upper()}?")
 
 
