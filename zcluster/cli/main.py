@@ -1,8 +1,4 @@
-"""The command group: imports commands lazily, accepts global options anywhere, and maps errors to exit codes.
-
-0 ok   1 a bug   2 usage   3 not running   4 degraded   5 no quorum   6 conflict   7 timeout
-8 check or objective missed   9 not found   10 the task raised   130 interrupted
-"""
+"""The command group: imports commands lazily, accepts global options anywhere, and maps errors to exit codes."""
 
 from __future__ import annotations
 
@@ -29,12 +25,15 @@ class Place(NamedTuple):
     module: str
     attribute: str
     summary: str
+    runs_long: bool = False  # it may outlast an installation, so it keeps its release, which slows down its start
 
 
 SECTIONS: Final[dict[str, dict[str, Place]]] = {
     "Start here": {
         "up": Place("lifecycle.up", "up", "Start a cluster, unless it is already running"),
-        "bench": Place("bench.command", "bench", "Measure throughput and latency: bench kv, tasks, streams, sweep"),
+        "bench": Place(
+            "bench.command", "bench", "Measure throughput and latency: bench kv, tasks, streams, sweep", runs_long=True
+        ),
         "status": Place("observe.status", "status", "Show the state of a cluster and its nodes"),
         "demo": Place("demo.command", "demo", "Watch a temporary cluster survive a leader crash"),
     },
@@ -53,16 +52,20 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "undeploy": Place("work.undeploy", "undeploy", "Stop deployed modules"),
         "apps": Place("work.apps", "apps", "Show the deployed modules"),
         "call": Place("work.call", "call", "Call a method of a service"),
-        "gateway": Place("work.gateway", "gateway", "Serve the store, streams, jobs and services over HTTP"),
+        "gateway": Place(
+            "work.gateway", "gateway", "Serve the store, streams, jobs and services over HTTP", runs_long=True
+        ),
         "tokens": Place("work.gateway", "tokens", "List the gateway's tokens; tokens add, remove"),
         "jobs": Place("work.jobs", "jobs", "Show durable jobs; jobs enqueue, list, show, retry, …"),
         "streams": Place("work.streams", "streams", "Show streams and lag; streams append, read, trim, seek, …"),
         "actors": Place("work.actors", "actors", "List actors; actors end"),
         "tasks": Place("work.tasks", "tasks", "Show running and queued tasks"),
         "submit": Place("work.submit", "submit", "Run a function on a worker"),
-        "run": Place("work.run", "run", "Run a script against a cluster"),
-        "shell": Place("work.shell", "shell", "Open a Python prompt connected to the cluster"),
-        "mapreduce": Place("work.mapreduce", "mapreduce", "Run Hadoop Streaming scripts as a map-reduce job"),
+        "run": Place("work.run", "run", "Run a script against a cluster", runs_long=True),
+        "shell": Place("work.shell", "shell", "Open a Python prompt connected to the cluster", runs_long=True),
+        "mapreduce": Place(
+            "work.mapreduce", "mapreduce", "Run Hadoop Streaming scripts as a map-reduce job", runs_long=True
+        ),
     },
     "Data": {
         "put": Place("data.put", "put", "Store a value"),
@@ -73,8 +76,8 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "ttl": Place("data.ttl", "show_ttl", "Print the seconds until a key expires"),
         "renew": Place("data.renew", "renew", "Restart a key's ttl, or give it a new one"),
         "cas": Place("data.cas", "cas", "Compare and swap a value"),
-        "watch": Place("data.watch", "watch", "Print changes to keys as they happen"),
-        "lock": Place("data.lock", "lock", "Run a command while holding a lock"),
+        "watch": Place("data.watch", "watch", "Print changes to keys as they happen", runs_long=True),
+        "lock": Place("data.lock", "lock", "Run a command while holding a lock", runs_long=True),
         "checkpoint": Place("data.checkpoint", "checkpoint", "Write a checkpoint on every node"),
         "backup": Place("data.backup", "backup", "Save all keys to a file, without downtime"),
         "restore": Place("data.restore", "restore", "Restore a cluster, or some keys, from a backup or an archive"),
@@ -82,14 +85,22 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "recover": Place("data.recover", "recover", "Rebuild a cluster from one node after losing the majority"),
     },
     "Observe": {
-        "top": Place("observe.top", "top", "Show live activity: writes, tasks, functions, CPU, events"),
+        "top": Place("observe.top", "top", "Show live activity: writes, tasks, functions, CPU, events", runs_long=True),
         "inspect": Place("observe.inspect", "inspect", "Show the details of one node, running or not"),
-        "dashboard": Place("observe.dashboard", "dashboard", "Open a web dashboard: jobs, streams, actors, nodes"),
-        "metrics": Place("observe.metrics", "metrics", "Print Prometheus metrics or a scrape configuration"),
+        "dashboard": Place(
+            "observe.dashboard", "dashboard", "Open a web dashboard: jobs, streams, actors, nodes", runs_long=True
+        ),
+        "metrics": Place(
+            "observe.metrics", "metrics", "Print Prometheus metrics or a scrape configuration", runs_long=True
+        ),
         "verify": Place("observe.verify", "verify", "Compare the states of all replicas"),
-        "logs": Place("observe.logs", "logs", "Show or follow the logs"),
-        "events": Place("observe.events", "events", "Show or follow events: elections, faults, restarts"),
-        "messages": Place("observe.messages", "messages", "Draw the messages of Raft or Paxos while a command runs"),
+        "logs": Place("observe.logs", "logs", "Show or follow the logs", runs_long=True),
+        "events": Place(
+            "observe.events", "events", "Show or follow events: elections, faults, restarts", runs_long=True
+        ),
+        "messages": Place(
+            "observe.messages", "messages", "Draw the messages of Raft or Paxos while a command runs", runs_long=True
+        ),
         "doctor": Place("observe.doctor", "doctor", "Check that this machine can run zcluster"),
     },
     "Faults (selectors: n1, leader, followers, random, all, n1.w1, router, jobs)": {
@@ -100,7 +111,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "slow": Place("faults.slow", "slow", "Delay the messages that a node sends and receives"),
         "flaky": Place("faults.flaky", "flaky", "Drop or duplicate a node's messages"),
         "heal": Place("faults.heal", "heal", "End all network faults"),
-        "chaos": Place("faults.chaos", "chaos", "Inject random faults and check the client history"),
+        "chaos": Place("faults.chaos", "chaos", "Inject random faults and check the client history", runs_long=True),
     },
     "Simulate and check": {
         "sim": Place("simulate.sim", "sim", "Run the deterministic simulator with seeded faults"),
@@ -114,25 +125,6 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
     },
 }
 VERBS: Final = {verb: place for section in SECTIONS.values() for verb, place in section.items()}
-LONG_RUNNING: Final = frozenset(
-    {
-        "bench",
-        "chaos",
-        "dashboard",
-        "events",
-        "gateway",
-        "lock",
-        "logs",
-        "mapreduce",
-        "messages",
-        "metrics",
-        "run",
-        "shell",
-        "top",
-        "watch",
-    }
-)
-"""The commands that may outlast an installation, and so keep their release. That would slow down the short ones."""
 COMPLETE_VARIABLE: Final = "_ZCLUSTER_COMPLETE"
 
 
@@ -283,7 +275,7 @@ class Root(_Suggesting):
         place = VERBS.get(cmd_name)
         if place is None:
             return None
-        if cmd_name in LONG_RUNNING:
+        if place.runs_long:
             from zcluster.release.keeping import keep
 
             keep()
