@@ -1,4 +1,4 @@
-"""Parse the tables of docs/reference/settings.md and the fields of docs/reference/json.md."""
+"""Parse the sections of docs/reference/settings.md and the fields of docs/reference/json.md."""
 
 from __future__ import annotations
 
