@@ -35,7 +35,7 @@ class TaskOption(NamedTuple):
     """One row of `OPTIONS`.
 
     Attributes:
-        description: for `help`.
+        description: Markdown for docs/tasks.md. Its first line also goes into `help`.
         encode: validates a value and converts it for the wire.
         default: the value of tasks that do not set the option, as a user would write it.
         field: the field of `Options` that carries the value. Empty: `Options.extra`, under the option's name.
@@ -120,7 +120,8 @@ OPTIONS: Final[dict[str, TaskOption]] = {
         not_for_actors="stopping a method would end the actor; use result(timeout=...)",
     ),
     "retries": TaskOption(
-        "maximum number of reruns after an exception, a timeout or the loss of the worker",
+        "maximum number of reruns after an exception, a timeout or the loss of the worker\n"
+        "A lost worker causes [reruns](#guarantees) even with 0",
         count,
         default=0,
         field="retries",
@@ -135,7 +136,7 @@ OPTIONS: Final[dict[str, TaskOption]] = {
         not_for_actors="a call is sent again as soon as the actor has restarted",
     ),
     "priority": TaskOption(
-        "tasks with a higher priority start first",
+        "tasks with a higher priority start first\nIt may be negative",
         integer,
         default=0,
         field="priority",
@@ -144,7 +145,8 @@ OPTIONS: Final[dict[str, TaskOption]] = {
         not_for_actors="an actor runs its calls in order",
     ),
     "name": TaskOption(
-        "the name that `zcluster tasks` shows instead of the function's, or by which programs find an actor",
+        "the name that `zcluster tasks` shows instead of the function's, or by which programs find an actor\n"
+        "An [actor](actors.md) is an object that lives on a worker",
         label,
         default="",
         field="name",
@@ -152,7 +154,7 @@ OPTIONS: Final[dict[str, TaskOption]] = {
     ),
     "output": TaskOption(
         'where printed output goes: "lines" to this program, "prefix" to this program with the worker\'s name '
-        'before each line, "log" only to the worker\'s log',
+        'before each line, "log" only to the worker\'s log\n`zcluster logs` shows that log',
         output_mode,
         default="lines",
         field="output",
@@ -209,7 +211,7 @@ def lists_options(method: F) -> F:
         for name, annotation in TaskOptions.__annotations__.items()
     ]
     vars(method)["__signature__"] = signature.replace(parameters=[instance, *keywords])
-    lines = [f"    {keyword.name}: {OPTIONS[keyword.name].description}." for keyword in keywords]
+    lines = [f"    {keyword.name}: {OPTIONS[keyword.name].description.splitlines()[0]}." for keyword in keywords]
     method.__doc__ = "\n".join([inspect.getdoc(method) or "", "", "Args:", *lines])
     return method
 

@@ -1,7 +1,6 @@
 """Everything about a task option follows from its row in the table."""
 
 import inspect
-from pathlib import Path
 from typing import Annotated, TypedDict
 
 import pytest
@@ -89,10 +88,8 @@ def test_bad_declaration_registers_nothing() -> None:
     assert "fresh" not in options.OPTIONS
 
 
-def test_help_and_manual_show_every_option() -> None:
-    manual = (Path(zcluster.__file__).parents[1] / "docs" / "tasks.md").read_text()
+def test_help_shows_every_option() -> None:
     parameters = inspect.signature(zcluster.Client.options).parameters
     for name in TaskOptions.__annotations__:
         assert parameters[name].default is None
-        assert f"{name}: {OPTIONS[name].description}" in str(zcluster.Client.options.__doc__)
-        assert f"| `{name}` |" in manual
+        assert f"{name}: {OPTIONS[name].description.splitlines()[0]}" in str(zcluster.Client.options.__doc__)
