@@ -2,7 +2,7 @@
 
 A table stands between the lines `<!-- NAME -->` and `<!-- end -->` of its page. Each module here, except `markdown`,
 has `TABLES`, which maps a page and a NAME to the function that returns the table. `tests/static/test_site.py` fails
-if a page is stale.
+if a page is stale. In a Python file, the two lines are comments.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ def all_tables() -> dict[tuple[str, str], Callable[[], str]]:
 
 def with_table(text: str, name: str, table: str) -> str:
     """Return a page's text with `table` in the block of that name."""
-    block = re.compile(rf"^<!-- {re.escape(name)} -->\n.*?^<!-- end -->", re.DOTALL | re.MULTILINE)
-    changed, count = block.subn(lambda _: f"<!-- {name} -->\n\n{table}\n\n<!-- end -->", text)
+    block = re.compile(rf"^( *# |)<!-- {re.escape(name)} -->\n.*?^\1<!-- end -->", re.DOTALL | re.MULTILINE)
+    changed, count = block.subn(lambda found: f"{found[1]}<!-- {name} -->\n\n{table}\n\n{found[1]}<!-- end -->", text)
     if count != 1:
         raise ValueError(f"the page needs exactly one block from <!-- {name} --> to <!-- end -->")
     return changed

@@ -1,11 +1,13 @@
-"""The table of settings, from the fields of `config.Settings`."""
+"""The table of settings and the typed keywords of `LocalCluster`, from the fields of `config.Settings`."""
 
 from __future__ import annotations
 
+import inspect
 import re
 
 from tables.markdown import names, table
-from zcluster.config import RULES, Rules, Settings, setting_description
+from zcluster import LocalCluster
+from zcluster.config import PATH_SETTINGS, RULES, Rules, Settings, setting_description
 
 PROCESSES = {"replica": "replicas", "worker": "workers", "jobs": "job runners"}
 """The manual's words for the kinds of processes, where they differ."""
@@ -52,4 +54,15 @@ def setting_table() -> str:
     return table(("setting", "default (alternatives)", "change", "meaning"), rows)
 
 
-TABLES = {("docs/reference/settings.md", "settings"): setting_table}
+def typed_keywords() -> str:
+    """Return the fields of `OtherSettings`. Type checkers read only source, so they cannot be derived at run time."""
+    named = inspect.signature(LocalCluster).parameters
+    types = {name: type(getattr(Settings(), name)).__name__ for name in RULES if name not in named}
+    types |= dict.fromkeys(PATH_SETTINGS, "str | os.PathLike[str]")
+    return "\n".join(f"    {name}: {kind}" for name, kind in types.items())
+
+
+TABLES = {
+    ("docs/reference/settings.md", "settings"): setting_table,
+    ("zcluster/admin/local.py", "keywords"): typed_keywords,
+}

@@ -56,18 +56,21 @@ DEFAULTS: Final = Settings()
 
 
 class OtherSettings(TypedDict, total=False):
-    """The fields of `config.Settings` that are not named parameters of `LocalCluster`, for type checkers."""
+    """The settings that are not named parameters of `LocalCluster`. `bin/docs tables` writes them."""
+
+    # <!-- keywords -->
 
     accept_quorum: int
+    group: str
     preferred_leader: str
     gateway: int
     gateway_host: str
+    upload_bytes_max: int
+    receipts_bytes_max: int
+    receipt_seconds: int
     archive: str | os.PathLike[str]
     archive_env_file: str | os.PathLike[str]
     archive_keep_seconds: int
-    receipts_bytes_max: int
-    receipt_seconds: int
-    upload_bytes_max: int
     election_timeout_ms: int
     heartbeat_ms: int
     key_bytes_max: int
@@ -83,6 +86,7 @@ class OtherSettings(TypedDict, total=False):
     lease_keys_max: int
     history_changes: int
     watchers_max: int
+    quota_bytes: int
     streams_max: int
     streams_bytes_max: int
     record_bytes_max: int
@@ -94,8 +98,8 @@ class OtherSettings(TypedDict, total=False):
     job_lease_seconds: int
     worker_memory_bytes: int
     oom_score_adj: int
-    quota_bytes: int
-    group: str
+
+    # <!-- end -->
 
 
 class LocalCluster(Cluster):
