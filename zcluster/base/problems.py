@@ -152,7 +152,8 @@ DATA_PROBLEMS: Final = {
     "quota_reached": "the store is full, at {percent}% of its quota of {quota_bytes:,} bytes: adding data fails",
     #: the streams are 99% full (`streams_bytes`, `streams_bytes_max`, `percent`)
     "streams_full": "the streams are full, at {percent}% of their {streams_bytes_max:,} bytes: appends fail",
-    #: postgresql_unusable, etcd_unusable, nats_unusable: the [shared data](../several-hosts.md#moving-to-postgresql) cannot be read (`reason`)
+    #: postgresql_unusable, etcd_unusable, nats_unusable: the [shared data](../several-hosts.md#moving-to-postgresql)
+    #: cannot be read (`reason`)
     "postgresql_unusable": "the keys, jobs and streams cannot be read",
     "etcd_unusable": "the keys and jobs cannot be read",
     "nats_unusable": "the streams cannot be read",
@@ -379,7 +380,8 @@ FIRST: Final = {
     #: enable_fsync, check_lost_writes: PostgreSQL does not sync; the server has lost writes
     "enable_fsync": "set fsync = on in postgresql.conf, and reload the server",
     "check_lost_writes": "repeat the lost writes, and look for jobs that have run twice; this warning ends after a day",
-    #: compact_etcd, shrink_etcd: etcd [keeps all its history](../several-hosts.md#operating-etcd-and-nats), or is nearly full
+    #: compact_etcd, shrink_etcd: etcd [keeps all its history](../several-hosts.md#operating-etcd-and-nats), or is
+    #: nearly full
     "compact_etcd": "start each node of etcd with --auto-compaction-retention=5m",
     "shrink_etcd": "run etcdctl compact and etcdctl defrag, or raise --quota-backend-bytes; then etcdctl alarm disarm",
     #: `cluster.json` disagrees with the data

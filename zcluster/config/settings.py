@@ -73,7 +73,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     )] = 1
     engine: Annotated[str, Rules(choices=ENGINES, flag="--engine NAME",
             never="the nodes' logs are those of one protocol"), Meta(
-        description="Consensus protocol: raft (default) or paxos.\nSee [Paxos](../internals/paxos.md)."
+        description="Consensus protocol: raft (default) or paxos.\nSee [Paxos](../internals/consensus.md)."
     )] = "raft"
     accept_quorum: Annotated[int, Rules(bounds=(0, NODES_MAX), flag="--accept-quorum N",
             never="another quorum might miss writes that were committed with this one"), Meta(
@@ -97,7 +97,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             while_stopped="the sockets must be created again, and the members of the previous group disconnected",
     ), Meta(
         description="Unix group, by name or number, whose members may connect. They can run code as you (default: "
-        "none).\nGive a number as text. See [Sharing](../sharing.md)."
+        "none).\nGive a number as text. See [Sharing](../operations.md#sharing-a-cluster)."
     )] = ""
     preferred_leader: Annotated[str, Rules(flag="--preferred-leader NODE"), Meta(
         description="Node that takes the leadership whenever it can (default: none)."
@@ -110,10 +110,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     )] = "127.0.0.1"
     upload_bytes_max: Annotated[int, Rules(bounds=(1, 1 << 30)), Meta(
         description="Maximum size of a file or form that the gateway passes to a service. It also sizes the gateway's "
-        "[memory](gateway.md#memory)."
+        "[memory](../gateway.md#memory)."
     )] = 32 << 20
     receipts_bytes_max: Annotated[int, Rules(bounds=(0, 1 << 50), warns_if_small=True), Meta(
-        description="Budget of the gateway's [receipts](gateway.md#receipts); 0 means half of the room that other data "
+        description="Budget of the gateway's [receipts](../gateway.md#receipts); 0 means half of the room that other "
+        "data "
         "leaves in the store."
     )] = 0
     receipt_seconds: Annotated[int, Rules(bounds=(2, 28 * 86_400)), Meta(
@@ -121,11 +122,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     )] = 86_400
     archive: Annotated[str, Rules(restarts=["archiver"], flag="--archive PLACE"), Meta(
         description="Copy every write to this directory or s3://BUCKET/PREFIX; '' switches it off.\n"
-        "See [Archive](../archive.md)."
+        "See [Archive](../backup.md#archives)."
     )] = ""
     archive_env_file: Annotated[str, Rules(restarts=["archiver"], flag="--archive-env-file FILE"), Meta(
         description="Give the archive's AWS_* variables in FILE to the archiver alone, at each start; '': use the "
-        "shell's again.\nSee [S3](../archive.md#s3)."
+        "shell's again.\nSee [S3](../backup.md#s3)."
     )] = ""
     archive_keep_seconds: Annotated[int, Rules(bounds=(1, 36_500 * 86_400), restarts=["archiver"]), Meta(
         description="How far back the archive can be restored."
@@ -204,7 +205,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         description="Whether programs [take turns](../tasks.md#several-programs)."
     )] = "turns"
     abandoned_tasks: Annotated[str, Rules(choices=("stop", "spare"), restarts=["router"]), Meta(
-        description="Whether a closed client's task [may run on](tasks.md#how-runners-end) in a runner that another "
+        description="Whether a closed client's task [may run on](../tasks.md#how-runners-end) in a runner that another "
         "client uses."
     )] = "stop"
     attempts_max: Annotated[int, Rules(bounds=(1, 100), restarts=["router", "jobs"]), Meta(

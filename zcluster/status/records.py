@@ -245,7 +245,8 @@ class ServiceStatus(Struct, kw_only=True):
             reason `problem`; or `unknown` (the store does not answer, or its job runner is paused).
         replicas, load: the replicas that serve; the unanswered calls.
         latency: a histogram of the calls' time from the submit.
-        latency_p50_seconds, latency_p99_seconds: upper bounds of buckets, for the [recent calls](../actors-and-services.md#times-and-errors).
+        latency_p50_seconds, latency_p99_seconds: upper bounds of buckets, for the [recent
+            calls](../actors-and-services.md#times-and-errors).
         methods: those that have been called, each a **method status**.
     """
 
@@ -381,7 +382,8 @@ class Status(Struct, kw_only=True):
         gateway: None without a gateway.
         archive: None without an archive.
         supervisor: None if it does not run.
-        shared_data: None unless the cluster runs on [shared data](../several-hosts.md#moving-to-postgresql). Each of its fields is None if
+        shared_data: None unless the cluster runs on [shared data](../several-hosts.md#moving-to-postgresql). Each of
+            its fields is None if
             absent or unknown.
         capacities: a `limit` of 0 means none.
         receipt_seconds: the retention of the gateway's receipts. Their size is the capacity `receipts_bytes`.

@@ -37,8 +37,7 @@ from zcluster.storage.disk import is_full
 from zcluster.supervisor.children import Child, Fleet
 from zcluster.supervisor.handlers import RequestHandlers
 from zcluster.supervisor.logs import Logs
-from zcluster.system import log_streams, run_files
-from zcluster.system import outsiders
+from zcluster.system import log_streams, outsiders, run_files
 from zcluster.system import process as system
 from zcluster.system.control import DEFAULT_COMMANDS, Commands, report_ready, spawn_supervisor
 from zcluster.system.entry import show_name

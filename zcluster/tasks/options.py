@@ -146,7 +146,7 @@ OPTIONS: Final[dict[str, TaskOption]] = {
     ),
     "name": TaskOption(
         "the name that `zcluster tasks` shows instead of the function's, or by which programs find an actor\n"
-        "An [actor](actors.md) is an object that lives on a worker",
+        "An [actor](actors-and-services.md) is an object that lives on a worker",
         label,
         default="",
         field="name",
