@@ -114,8 +114,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     )] = 32 << 20
     receipts_bytes_max: Annotated[int, Rules(bounds=(0, 1 << 50), warns_if_small=True), Meta(
         description="Budget of the gateway's [receipts](../gateway.md#receipts); 0 means half of the room that other "
-        "data "
-        "leaves in the store."
+        "data leaves in the store."
     )] = 0
     receipt_seconds: Annotated[int, Rules(bounds=(2, 28 * 86_400)), Meta(
         description="How long a new `Idempotency-Key` is remembered."

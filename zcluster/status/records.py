@@ -383,8 +383,7 @@ class Status(Struct, kw_only=True):
         archive: None without an archive.
         supervisor: None if it does not run.
         shared_data: None unless the cluster runs on [shared data](../several-hosts.md#moving-to-postgresql). Each of
-            its fields is None if
-            absent or unknown.
+            its fields is None if absent or unknown.
         capacities: a `limit` of 0 means none.
         receipt_seconds: the retention of the gateway's receipts. Their size is the capacity `receipts_bytes`.
         due_restarts: the processes that need a restart to get the value of a setting.

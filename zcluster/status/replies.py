@@ -215,8 +215,7 @@ class NodeReply(Reply, kw_only=True):
         repair, damage: whether its log is being repaired from its peers, during which it does not vote; the damage
             found at its start.
         older_copy, rolled_back: its process started from [an older copy](../operations.md#older-copies); it went on
-            from
-            there without a repair.
+            from there without a repair.
         stuck_followers: on a leader: those that cannot catch up.
         received_bytes, loading_checkpoint: how much of an incoming checkpoint has arrived; whether it is loading that
             one.

@@ -153,7 +153,31 @@ def _last_value(ctx: click.Context, parameter: click.Parameter, given: tuple[Any
     return given[-1]
 
 
-@bench.command("kv")
+_KV_RULES: Final = """\
+With reads or --distribution zipf, all keys are stored first. Otherwise they are written in turn. If the default
+number of keys does not fit into 80% of the free quota, it is lowered, but only without --vary, and only if at least
+half of them fit or 256 MiB are free.
+
+--processes cannot be combined with --rate or --failover. The exit code is 1 if one of the processes dies or hangs.
+With --rate, at most 4,096 requests or 32 MiB are under way at once, unless --callers sets another limit.
+
+With --requests N, all callers together send exactly N requests in each round, including those that fail. The
+warm-up is extra, and --warmup 0 turns it off. Without --rate, there can be at most N callers. A run gives up when
+no request has succeeded for 30 s.
+
+Variants are shown as geometric means of their rounds, except that `max` is the longest wait and `errors` is the
+sum. A ratio has Student's 99% confidence interval, unless there is only one round. The p99 stays undecided if more
+than 1% of the requests failed, and the failover time if a cluster did not serve again. --timeline shows only the
+first round. `--engine both` is like `--vary engine=raft,paxos`, with three rounds of 10 s. After Ctrl-C, only the
+rounds that all variants have are compared.
+
+With --json, the top-level figures are the first variant's. All are under `variants`, and with `--engine both` also
+under `engines`.
+"""
+"""The part of the help that follows the options."""
+
+
+@bench.command("kv", epilog=_KV_RULES)
 @load_options
 @click.option(
     "--processes", type=int, metavar="N", help="Instead of --callers: N processes with one blocking caller each."
@@ -209,25 +233,9 @@ def kv(**parameters: Any) -> None:
 
     With --vary or --engine, temporary clusters are started and removed afterwards. Ctrl-C shows the results so far.
 
-    With reads or --distribution zipf, all keys are stored first. Otherwise they are written in turn. If the default
-    number of keys does not fit into 80% of the free quota, it is lowered, but only without --vary, and only if at least
-    half of them fit or 256 MiB are free.
-
-    --processes cannot be combined with --rate or --failover. The exit code is 1 if one of the processes dies or hangs.
-    With --rate, at most 4,096 requests or 32 MiB are under way at once, unless --callers sets another limit.
-
-    With --requests N, all callers together send exactly N requests in each round, including those that fail. The
-    warm-up is extra, and --warmup 0 turns it off. Without --rate, there can be at most N callers. A run gives up when
-    no request has succeeded for 30 s.
-
-    Variants are shown as geometric means of their rounds, except that `max` is the longest wait and `errors` is the
-    sum. A ratio has Student's 99% confidence interval, unless there is only one round. The p99 stays undecided if more
-    than 1% of the requests failed, and the failover time if a cluster did not serve again. --timeline shows only the
-    first round. `--engine both` is like `--vary engine=raft,paxos`, with three rounds of 10 s. After Ctrl-C, only the
-    rounds that all variants have are compared.
-
-    With --json, the top-level figures are the first variant's. All are under `variants`, and with `--engine both` also
-    under `engines`.
+    \b
+      zcluster bench kv --duration 3s
+      zcluster bench kv --vary engine=raft,paxos
     """
     _run("kv", parameters)
 

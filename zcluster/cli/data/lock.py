@@ -6,7 +6,7 @@ import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -51,7 +51,29 @@ def _needs_next_word(word: str, with_value: set[str]) -> bool:
     return takes_value[-1] and not any(takes_value[:-1])
 
 
-@click.command("lock", cls=_RunsCommand)
+_RULES: Final = """\
+COMMAND inherits the environment, file descriptors, terminal and ignored signals (SIGPIPE and SIGXFSZ only through a
+clone's launcher script). With -c, its environment names the cluster. A second zcluster process holds the lock. If
+COMMAND leaves background processes, `zcluster lock` exits, but the lock stays held.
+
+SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2 are forwarded to COMMAND, and Ctrl-Z keeps the lock. In these
+cases, COMMAND and its descendants get signals:
+
+\b
+* COMMAND dies of a signal or exits after SIGTERM or SIGHUP, or this command
+  is killed: those that remain get SIGTERM, and SIGKILL after 5 s.
+* The cluster is unreachable: they get SIGTERM when a tenth of the ttl is
+  left (5 s at most), and SIGKILL when it runs out.
+* The lock's key is deleted: they get SIGTERM, and SIGKILL after 0.1 s.
+* The second process is killed: they get SIGKILL.
+
+If both processes are killed at once, COMMAND's descendants survive. If the second one is stopped for longer than
+the ttl, COMMAND runs without the lock until that process continues.
+"""
+"""The part of the help that follows the options."""
+
+
+@click.command("lock", cls=_RunsCommand, epilog=_RULES)
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]...")
 @click.option(
@@ -76,24 +98,6 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
     The lock is held until COMMAND and all processes that it started have exited. If the lock is lost, they are
     terminated and the exit code is 6. COMMAND finds the lock's fencing token in ZCLUSTER_LOCK_TOKEN. With --json, its
     output goes to standard error.
-
-    COMMAND inherits the environment, file descriptors, terminal and ignored signals (SIGPIPE and SIGXFSZ only through a
-    clone's launcher script). With -c, its environment names the cluster. A second zcluster process holds the lock. If
-    COMMAND leaves background processes, `zcluster lock` exits, but the lock stays held.
-
-    SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2 are forwarded to COMMAND, and Ctrl-Z keeps the lock. In these
-    cases, COMMAND and its descendants get signals:
-
-    \b
-    * COMMAND dies of a signal or exits after SIGTERM or SIGHUP, or the first
-      process is killed: those that remain get SIGTERM, and SIGKILL after 5 s.
-    * The cluster is unreachable: they get SIGTERM when a tenth of the ttl is
-      left (5 s at most), and SIGKILL when it runs out.
-    * The lock's key is deleted: they get SIGTERM, and SIGKILL after 0.1 s.
-    * The second process is killed: they get SIGKILL.
-
-    If both processes are killed at once, COMMAND's descendants survive. If the second one is stopped for longer than
-    the ttl, COMMAND runs without the lock until that process continues.
 
     \b
     zcluster lock backups -- rsync -a data/ elsewhere/

@@ -10,7 +10,7 @@ import time
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
@@ -38,7 +38,36 @@ if TYPE_CHECKING:
     from zcluster.storage.backup_file import Manifest
 
 
-@verb("restore")
+_RULES: Final = """\
+An archive gives the settings and deployments that its archiver had last seen by that time. The archiver sees a
+change a moment later, and none while it is off. If the clock showed the time of --at twice, the later one counts. A
+restore fails if retention removes its moment meanwhile. An interrupted restore leaves no half-made cluster.
+
+Settings default to those of the original cluster. An existing cluster of that name is never changed (exit 6). A
+damaged file (exit 8) or a backup from a newer zcluster (exit 6) is refused, and nothing is created.
+
+Keys keep their revisions, ttls and leases. Client sessions and the watch history are dropped, and the store's
+revision jumps above any revision that the original cluster can have issued.
+
+Deployed modules are not started. The command prints the `deploy` commands that start them.
+
+With --keys, put the keys with that prefix back into the running cluster instead. The command lists them and asks;
+a script needs --yes. Newer keys stay, and so does a key that changes after the listing (exit 6). It can be
+repeated. `archive --changes PREFIX` finds the moment.
+
+--keys prefers the running cluster's own history in an archive. It skips zcluster's own keys, such as those of jobs
+and locks, and keys that had a lease then or have one now. A key with a ttl gets the time that it had left, which
+can be 30 seconds too long. The empty prefix, which selects all keys, is accepted only on a terminal. Keys are
+written in batches, and a repeated command skips those that are right already.
+
+With -c postgresql://…, or -c etcd://… and --streams nats://…, copy the backup there instead, verify it, and name
+what changes. The target must hold no other data (exit 6). After an interruption, run the same command again.
+--check changes nothing, and exits as the restore would.
+"""
+"""The part of the help that follows the options."""
+
+
+@verb("restore", epilog=_RULES)
 @file_argument
 @click.option("--at", metavar="TIME", help="From an archive: the state at this time, such as 2027-01-05T14:03+01:00.")
 @click.option("--index", type=click.IntRange(1), metavar="N", help="From an archive: the state after this log entry.")
@@ -92,30 +121,11 @@ def restore(
     FILE may also be an archive: a directory or s3://BUCKET/PREFIX. Without --at or --index, its latest state is
     restored. The archive is only read.
 
-    An archive gives the settings and deployments that its archiver had last seen by that time. The archiver sees a
-    change a moment later, and none while it is off. If the clock showed the time of --at twice, the later one counts. A
-    restore fails if retention removes its moment meanwhile. An interrupted restore leaves no half-made cluster.
-
-    Settings default to those of the original cluster. An existing cluster of that name is never changed (exit 6). A
-    damaged file (exit 8) or a backup from a newer zcluster (exit 6) is refused, and nothing is created.
-
-    Keys keep their revisions, ttls and leases. Client sessions and the watch history are dropped, and the store's
-    revision jumps above any revision that the original cluster can have issued.
-
-    Deployed modules are not started. The command prints the `deploy` commands that start them.
-
-    With --keys, put the keys with that prefix back into the running cluster instead. The command lists them and asks;
-    a script needs --yes. Newer keys stay, and so does a key that changes after the listing (exit 6). It can be
-    repeated. `archive --changes PREFIX` finds the moment.
-
-    --keys prefers the running cluster's own history in an archive. It skips zcluster's own keys, such as those of jobs
-    and locks, and keys that had a lease then or have one now. A key with a ttl gets the time that it had left, which
-    can be 30 seconds too long. The empty prefix, which selects all keys, is accepted only on a terminal. Keys are
-    written in batches, and a repeated command skips those that are right already.
-
-    With -c postgresql://…, or -c etcd://… and --streams nats://…, copy the backup there instead, verify it, and name
-    what changes. The target must hold no other data (exit 6). After an interruption, run the same command again.
-    --check changes nothing, and exits as the restore would.
+    \b
+      zcluster -c copy restore monday.zb
+      zcluster -c copy restore ARCHIVE --at 2027-01-05T14:03+01:00
+      zcluster restore ARCHIVE --keys users/      # into the running cluster
+      zcluster -c postgresql://db/shop restore monday.zb
     """
     from zcluster.adapters import is_address
 

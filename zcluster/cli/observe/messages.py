@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -15,8 +15,46 @@ from zcluster.cli.shared.child_program import Program, choose_cluster
 from zcluster.cli.shared.signals import on_termination
 from zcluster.errors import InvalidInput
 
+_RULES: Final = """\
+Times count from the first row. A message stands in the row of its sending, or else says that only its receipt was
+recorded. Its label also gives a delay of 20 ms or more. A message is lost if its receiver was down, or still lacked
+it 100 ms after it was due. A question mark means that its receiver was paused or did not record. Clients share one
+column, and their times are those at the node. A network fault stands where all nodes had been told of it, and a
+heal where it began. The heading names faults that began earlier.
 
-@verb("messages", context_settings={"allow_interspersed_args": False})
+Heartbeats also tell followers of commits. They get one row where they fill a pause or confirm a read. Equal
+messages between two nodes share the row of the first, which counts them. A batch of entries says how many writes it
+carries.
+
+A diagram of more than 100 rows (500 with --heartbeats) is folded. Faults, elections, changes of members,
+checkpoints and discarded entries stay, with the rows around them. Each run of routine rows becomes one row that
+counts its writes, syncs and messages. If the rare rows alone are more than 500, their messages are folded first,
+with a warning. --json keeps every entry.
+
+With --tasks, all times are the router's. Of more than four workers, three have their own columns: those that were
+used first, above all if they had faults. Folding keeps faults, failures, loans and all rows of a task that runs
+again. The rows are:
+
+\b
+Submit       A client sends tasks, which are numbered from 1 in each
+             recording. One task of a map may make many calls.
+Work         The router has chosen this worker. If that now holds several
+             tasks, the row compares it with the others.
+Done         A worker reports how its runs have ended.
+Result       The router passes results on.
+Recall, End  The router asks a worker for tasks that have not started, or to
+             stop one. Reply is the worker's answer.
+Cancel       A client takes tasks back. So does a task that runs its subtask
+             itself, and a client that has a late answer under a loan.
+Loan         The client may send further calls of this function straight to
+             the worker. Those have no rows, and are counted at the end.
+◆            The router queues tasks again, queues the calls that a slow task
+             of a map has not begun, or drops tasks.
+"""
+"""The part of the help that follows the options."""
+
+
+@verb("messages", epilog=_RULES, context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND...]")
 @click.option("--for", "seconds", type=DURATION, help="Record for this long, in place of a command.")
 @click.option("--svg", type=NEW_FILE, callback=take_output, metavar="FILE", help="Also draw the diagram to FILE.")
@@ -37,49 +75,14 @@ def messages(
 
     After COMMAND, the recording goes on until a leader serves and the nodes that it reaches have caught up and synced,
     for at most eight election timeouts. A warning names a node that is slower. With --tasks, it waits up to a second
-    for the tasks to end. It holds no keys, values, arguments or results. The exit code is that of COMMAND, whose output
-    goes to standard error with --json. After Ctrl-C, the part so far is drawn.
+    for the tasks to end. The recording holds no keys, values, arguments or results. The exit code is that of COMMAND,
+    whose output goes to standard error with --json. After Ctrl-C, the part so far is drawn.
 
     \b
       zcluster messages -- zcluster put greeting hello
       zcluster messages --svg failover.svg -- zcluster kill leader
       zcluster messages --for 2s --heartbeats
       zcluster messages --tasks -- python work.py
-
-    Times count from the first row. A message stands in the row of its sending, or else says that only its receipt was
-    recorded. A delay of 20 ms or more is also in the words. A message is lost if its receiver was down, or still lacked
-    it 100 ms after it was due. A question mark means that its receiver was paused or did not record. Clients share one
-    column, and their times are those at the node. A network fault stands where all nodes had been told of it, and a
-    heal where it began. The heading names faults that began earlier.
-
-    Heartbeats also tell followers of commits. They get one row where they fill a pause or confirm a read. Equal
-    messages between two nodes share the row of the first, which counts them. A batch of entries says how many writes it
-    carries.
-
-    A diagram of more than 100 rows (500 with --heartbeats) is folded. Faults, elections, changes of members,
-    checkpoints and discarded entries stay, with the rows around them. Each run of routine rows becomes one row that
-    counts its writes, syncs and messages. If the rare rows alone are more than 500, their messages are folded first,
-    with a warning. --json keeps every entry.
-
-    With --tasks, all times are the router's. Of more than four workers, three have their own columns: those that were
-    used first, above all if they had faults. Folding keeps faults, failures, loans and all rows of a task that runs
-    again. The rows are:
-
-    \b
-    Submit       A client sends tasks, which are numbered from 1 in each
-                 recording. One task of a map may make many calls.
-    Work         The router has chosen this worker. If that now holds several
-                 tasks, the row compares it with the others.
-    Done         A worker reports how its runs have ended.
-    Result       The router passes results on.
-    Recall, End  The router asks a worker for tasks that have not started, or to
-                 stop one. Reply is the worker's answer.
-    Cancel       A client takes tasks back. So does a task that runs its subtask
-                 itself, and a client that has a late answer under a loan.
-    Loan         The client may send further calls of this function straight to
-                 the worker. Those have no rows, and are counted at the end.
-    ◆            The router queues tasks again, queues the calls that a slow task
-                 of a map has not begun, or drops tasks.
     """
     from zcluster.admin.messages.tasks import router_status
 

@@ -2,7 +2,7 @@
 
 A library may compare such a *marker* with `is`, and a copy then fails the test in silence. So inside a global, the copy
 goes with a label: the places that hold the object, and a digest of its state. A runner takes the object that its own
-library holds there if that has the same state. Otherwise it keeps the copy.
+library holds there if that has the same class and state. Otherwise it keeps the copy.
 
 Tasks get a copy in these cases:
   * The object has another state in the runner, or cannot be told from another object there. Each runner gives a notice,
