@@ -1,36 +1,32 @@
-"""Measure zcluster beside its peers. A whole run rewrites the performance page, its chart and the README's table."""
+"""Measure zcluster beside its peers. A plain run rewrites the performance page, its picture and the README's table."""
 
 from __future__ import annotations
 
 import argparse
-import calendar
 import compileall
+import math
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass, field
+from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
-from benchmarks import isolation, peers, python_build, report, scorecard
-from benchmarks.common import facts, say, say_table, verdict
-from benchmarks.isolation import ROOT, Failed, TooSlow
-from benchmarks.scorecard import ONE_NODE, OWN, Experiment, Figures, Outcome, Results, Run, cell_with_spread, middle
+from benchmarks import isolation, peers, python_build, report, scorecard, sweep, tables
+from benchmarks.common import facts, say, say_table, sync_us, verdict
+from benchmarks.isolation import ROOT
+from benchmarks.ratios import speedup_text
+from benchmarks.runner import LOGS, OutOfTime, Progress, Runner
+from benchmarks.scorecard import Experiment, Measured, Results, Run, cell_with_spread, middle
 from zcluster.bench.other_work import OtherWork, busy_warning
 
-LOGS = ROOT / "build" / "benchmarks"
-UNFINISHED = LOGS / "unfinished.json"
-"""What the last whole run has measured so far."""
-RESUME_HOURS = 3
-"""After that, the machine may run at another speed."""
-TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
+SO_FAR = LOGS / "results.json"
+"""What the page's run has measured so far."""
+MINUTES = 38
 MAIN = "targets"
-LIMIT_S = 150
-"""For one round of one system. The longest take about a minute."""
+NO_PAGE = "--only, --baseline, --systems, --rounds and --quick print their figures, and leave the page as it is."
 LOAD_GENERATOR = ("loops.py", "processes.py", "recorder.py", "series.py")
 """The files of zcluster/bench that a baseline gets from this checkout, so that both are measured in the same way."""
 NOT_OPTIMIZED = (
@@ -45,41 +41,38 @@ class Refused(Exception):
 
 
 def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser("bin/benchmarks", description=__doc__, allow_abbrev=False)
+    parser = argparse.ArgumentParser("bin/benchmarks", description=__doc__, epilog=NO_PAGE, allow_abbrev=False)
     systems = sorted({system for experiment in experiments.values() for system in experiment.systems})
     add = parser.add_argument
     add("--list", action="store_true", help="list the experiments and their systems")
     add(
         "--only", nargs="+", metavar="NAME", help=f"these scenarios or experiments; `{MAIN}`: those of the main targets"
     )
-    add("--resume", action="store_true", help="measure what the last whole run lacks, and write the page")
     add("--baseline", metavar="COMMIT", help="alternate with the zcluster of this commit, and list what became slower")
-    add("--compare", nargs="+", metavar="NAME", help="run the baseline only in these experiments, on 1 and 3 nodes")
     add("--python", metavar="PATH", help="run zcluster and the Python peers on this interpreter")  # see bin/benchmarks
-    add(
-        "--minutes",
-        type=float,
-        default=float("inf"),
-        help="after this time, run only the first round of each experiment",
-    )
-    add("--systems", nargs="+", choices=systems, metavar="SYSTEM", help="only these systems; does not write the page")
-    add("--rounds", type=int, help="this many rounds of every experiment; does not write the page")
-    add("--quick", action="store_true", help="one short round, to see that it works; does not write the page")
+    add("--minutes", type=float, help=f"the time limit of the run that writes the page (default {MINUTES})")
+    add("--systems", nargs="+", choices=systems, metavar="SYSTEM", help="only these systems")
+    add("--rounds", type=int, help="this many rounds of every experiment")
+    add("--quick", action="store_true", help="one short round, to see that it works")
     add("--json", type=Path, metavar="FILE", help="also write the figures of all rounds to FILE")
     options = parser.parse_args()
     if options.rounds is not None and options.rounds < 1:
         parser.error("--rounds must be at least 1")
     if options.json and not options.json.parent.is_dir():
         parser.error(f"--json: there is no directory {options.json.parent}")
-    is_trial = options.quick or options.rounds or options.systems
-    if is_trial and options.resume:
-        parser.error("figures of --quick, --rounds and --systems do not go on the page; leave out --resume")
-    if options.compare and not options.baseline:
-        parser.error("--compare needs --baseline")
-    if unknown := set(options.compare or ()).difference(experiments):
-        parser.error(f"--compare: no experiment is named {min(unknown)!r}; --list shows them")
-    options.is_whole = not is_trial and (options.resume or not options.only)
+    options.writes_page = not (options.only or options.baseline or options.systems or options.rounds or options.quick)
+    if options.minutes is not None and not (options.writes_page and options.minutes > 0):
+        parser.error(f"--minutes must be above 0, and limits only the run that writes the page. {NO_PAGE}")
     return options
+
+
+def of_page(experiments: dict[str, Experiment]) -> dict[str, Experiment]:
+    """Return the experiments of the page with the systems that it shows, and last that of the README's plot."""
+    found = {}
+    for name, comparisons in tables.comparisons_by_experiment().items():
+        shown = {system for each in comparisons for system in (each.figure.system, each.reference)}
+        found[name] = experiments[name]._replace(systems=[each for each in experiments[name].systems if each in shown])
+    return found | {sweep.NAME: experiments[sweep.NAME]}
 
 
 def choose(experiments: dict[str, Experiment], options: argparse.Namespace) -> dict[str, Experiment]:
@@ -88,14 +81,11 @@ def choose(experiments: dict[str, Experiment], options: argparse.Namespace) -> d
     if unknown := set(options.only or ()).difference(*names.values()):
         raise Refused(f"no scenario or experiment is named {min(unknown)!r}; --list shows them")
     chosen = {}
-    for name, each in experiments.items():
+    for name, each in (experiments if options.only or options.list else of_page(experiments)).items():
         systems = [system for system in each.systems if system in (options.systems or each.systems)]
         if systems and (not options.only or names[name].intersection(options.only)):
-            chosen[name] = each._replace(
-                systems=systems,
-                minor=() if options.rounds else each.minor,
-                rounds=options.rounds or (1 if options.quick else each.rounds),
-            )
+            rounds = options.rounds or (1 if options.quick else each.rounds)
+            chosen[name] = each._replace(systems=systems, rounds=rounds)
     if not chosen:
         raise Refused("these experiments have none of these systems; --list shows them")
     return chosen
@@ -111,32 +101,16 @@ def git(*arguments: str) -> str:
 
 def describe_run(quick: bool) -> Run:
     known = facts()
-    is_modified = git("status", "--porcelain", "zcluster")
     return Run(
-        started=time.strftime(TIME_FORMAT, time.gmtime()),
+        started=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime()),
         commit=git("rev-parse", "--short=8", "HEAD") or "unknown",
-        source="" if is_modified else git("rev-parse", "HEAD:zcluster"),
+        is_modified=bool(git("status", "--porcelain", "zcluster")),
         machine=f"{known['cores']} cores of {known['cpu']}, Linux {known['kernel']}, {known['file_system']}",
+        sync_us=round(sync_us()),
         python=python_build.describe(),
         peers=peers.versions(),
         quick=quick,
     )
-
-
-def resume(run: Run) -> tuple[Run, Results]:
-    """Return the last whole run, and its results. Raises: Refused."""
-    earlier = report.load(UNFINISHED) if UNFINISHED.exists() else {}
-    if not earlier:
-        raise Refused("this checkout has no unfinished run; leave out --resume")
-    last = report.run_of(earlier)
-    if time.time() - calendar.timegm(time.strptime(last.started, TIME_FORMAT)) > RESUME_HOURS * 3600:
-        raise Refused(f"the last run began over {RESUME_HOURS} hours ago; start a whole run")
-    if not run.source or msgspec.structs.replace(last, started=run.started, commit=run.commit) != run:
-        raise Refused(
-            "the last run had another zcluster, machine, Python or peer, or zcluster/ has uncommitted changes; "
-            "start a whole run"
-        )
-    return last, earlier
 
 
 def extract(commit: str, directory: Path) -> Path:
@@ -153,79 +127,9 @@ def extract(commit: str, directory: Path) -> Path:
     return directory
 
 
-@dataclass
-class Runner:
-    """Runs experiments with this checkout and, if there is one, with the checkout `baseline`."""
-
-    run: Run
-    inputs: Path
-    baseline: Path | None
-    compared: list[str] | None = None
-    minutes: float = float("inf")
-    began: float = field(default_factory=time.monotonic)
-
-    @property
-    def clock(self) -> str:
-        return "{}:{:02}".format(*divmod(int(time.monotonic() - self.began), 60))
-
-    def alternate(self, name: str, experiment: Experiment) -> tuple[Outcome, Outcome]:
-        """Return the outcomes of this checkout and of the baseline. The order is reversed in every other round."""
-        outcomes = {ROOT: Outcome(self.run), self.baseline: Outcome(self.run)}
-        turns = [
-            (system, checkout)
-            for system in experiment.systems
-            for checkout in outcomes
-            if checkout == ROOT or (checkout and self._is_compared(name, system))
-        ]
-        for number in range(experiment.rounds):
-            if number and time.monotonic() - self.began > self.minutes * 60:
-                say(f"  The time is up after {number} of {experiment.rounds} rounds.")
-                break
-            for system, checkout in reversed(turns) if number % 2 else turns:
-                outcome = outcomes[checkout]
-                if system in outcome.failures or (number >= scorecard.ROUNDS and system in experiment.minor):
-                    continue
-                show_progress(f"{self.clock} round {number + 1}/{experiment.rounds}: {system}")
-                try:
-                    for title, value in self._measure(name, system, checkout).items():
-                        outcome.measured.setdefault(title, {}).setdefault(system, []).append(value)
-                except Failed as error:
-                    outcome.failures[system] = str(error)
-                    for by_system in outcome.measured.values():
-                        by_system.pop(system, None)
-                finally:
-                    show_progress("")
-        if (picture := self.inputs / f"{name}.svg").exists() and not outcomes[ROOT].failures:
-            outcomes[ROOT].picture = picture.read_text(encoding="utf-8")
-        return outcomes[ROOT], outcomes[self.baseline]
-
-    def _is_compared(self, name: str, system: str) -> bool:
-        if self.compared is None:
-            return system.startswith(OWN)
-        return name in self.compared and system in (OWN, ONE_NODE)
-
-    def _measure(self, name: str, system: str, checkout: Path) -> Figures:
-        """Try twice, because a port may have been taken. Raises: Failed."""
-        scenario, _, part = name.partition(".")
-        scale = scorecard.QUICK_SCALE if self.run.quick else 1
-        arguments = ["-P", "-m", f"benchmarks.{scenario}", part, system, str(scale)]
-        log = LOGS / f"{name}.{system}{'' if checkout == ROOT else '.baseline'}.log"
-        try:
-            return isolation.measure(arguments, LIMIT_S, checkout, self.inputs, log)
-        except Failed as error:
-            if isinstance(error, TooSlow) or checkout != ROOT:
-                raise
-            show_progress("")
-            say(f"  {system} failed, and gets one more try: {error} (see {log.rename(log.with_suffix('.first.log'))})")
-        return isolation.measure(arguments, LIMIT_S, checkout, self.inputs, log)
-
-
-def show_progress(text: str) -> None:
-    if sys.stderr.isatty():
-        print(f"\r\033[K{text}", end="", file=sys.stderr, flush=True)
-
-
-def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome, so_far: Results) -> None:
+def say_outcome(progress: Progress, earlier: Measured) -> None:
+    """Print an experiment's figures. A target may refer to one of the `earlier` figures."""
+    experiment, outcome, baseline = progress.experiment, progress.outcome, progress.baseline
     columns = [
         (f"{system}{suffix}", system, measured)
         for system in experiment.systems
@@ -237,8 +141,12 @@ def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome, so_
         for title in outcome.measured | baseline.measured
     ]
     say_table([["", *(heading for heading, _, _ in columns)], *rows])
+    for each in progress.comparisons:
+        if speedup := each.speedup({progress.name: outcome}):
+            text = speedup_text(speedup).replace("*", "")
+            say(f"  > {each.figure.title}: speedup of {each.figure.system} over {each.reference}: {text}")
     for target in experiment.targets:
-        reached = scorecard.score(target, report.merged(so_far, so_far) | outcome.measured)
+        reached = scorecard.score(target, earlier | outcome.measured)
         if reached is not None:
             reference = f" x {target.reference[1]}" if target.reference else ""
             judged = verdict(reached, target.bound, target.at_most)
@@ -253,31 +161,41 @@ def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome, so_
     say(*(f"  the baseline cannot run {system}: {reason}" for system, reason in baseline.failures.items()), "")
 
 
-def run_all(runner: Runner, chosen: dict[str, Experiment], results: Results, options: argparse.Namespace) -> None:
-    """Add the outcomes to `results`. The rounds that --minutes can best leave out come last."""
+def run_chosen(runner: Runner, chosen: dict[str, Progress], baseline: str | None) -> None:
+    """Give each experiment its rounds, and print its figures."""
     slower, uncompared = [], []
-    order = sorted(
-        chosen, key=lambda name: (chosen[name].rounds < scorecard.HEADLINE_ROUNDS, name not in (options.compare or ()))
-    )
-    for number, name in enumerate(order, 1):
-        experiment = chosen[name]
+    earlier: Measured = {}
+    for number, (name, progress) in enumerate(chosen.items(), 1):
         say(f"[{runner.clock}] {number}/{len(chosen)} {name}")
-        other_work = OtherWork()
-        results[name], baseline = runner.alternate(name, experiment)
-        if warning := busy_warning(other_work.cores()):
-            say(f"  WARNING: {warning}")
-        if options.is_whole:
-            report.write_files({UNFINISHED: report.encode(results)})
-        say_outcome(experiment, results[name], baseline, results)
-        slower += [f"  {name}: {line}" for line in scorecard.slower(results[name].measured, baseline.measured)]
-        uncompared += [f"{name} ({system})" for system in baseline.failures]
-    if runner.baseline:
-        say(f"Slower than {options.baseline}:", *(slower or ["  none of the figures that were compared"]))
+        for _ in range(progress.experiment.rounds):
+            runner.add_round(progress)
+        say_outcome(progress, earlier)
+        earlier |= progress.outcome.measured
+        slower += [
+            f"  {name}: {line}" for line in scorecard.slower(progress.outcome.measured, progress.baseline.measured)
+        ]
+        uncompared += [f"{name} ({system})" for system in progress.baseline.failures]
+    if baseline:
+        say(f"Slower than {baseline}:", *(slower or ["  none of the figures that were compared"]))
         say(*([f"Not compared, because the baseline failed: {', '.join(uncompared)}"] if uncompared else []))
 
 
-def lacking(experiments: dict[str, Experiment], results: Results) -> dict[str, Experiment]:
-    return {name: each for name, each in experiments.items() if name not in results or results[name].failures}
+def run_page(runner: Runner, page: dict[str, Progress], results: Results, other_work: OtherWork) -> None:
+    """Measure until every speedup is decided or the time is over. `results` are saved after each round."""
+    with suppress(OutOfTime):
+        for progress in runner.schedule(page):
+            runner.add_round(progress)
+            results.run.minutes = round(runner.elapsed_s / 60, 1)
+            results.run.other_cores = other_work.cores() or 0.0
+            report.write_files({SO_FAR: report.encode(results)})
+            undecided = f"{len(progress.undecided_widths())} of {len(progress.comparisons)} undecided"
+            say(f"[{runner.clock}] {progress.name}: round {progress.rounds}, {progress.round_s:.1f} s, {undecided}")
+    report.publish(results)
+    for name, progress in page.items():
+        if progress.rounds:
+            say(f"{name}, {progress.rounds} rounds")
+            say_outcome(progress, {})
+    say(f"Wrote {report.PAGE}, its picture and the README's headlines.")
 
 
 def warn_if_not_optimized() -> None:
@@ -286,19 +204,20 @@ def warn_if_not_optimized() -> None:
 
 
 def main() -> int:
+    began = time.monotonic()
     experiments = scorecard.all_experiments()
     options = parse(experiments)
     chosen = choose(experiments, options)
     if options.list:
         say(*(f"{name:<24}{' '.join(each.systems)}" for name, each in chosen.items()))
         return 0
-    run, results = describe_run(options.quick), {}
-    if options.resume:
-        run, results = resume(run)
-        chosen = chosen if options.only else lacking(chosen, results)
     systems = {system for each in chosen.values() for system in each.systems}
     if packages := peers.missing(systems):
         raise Refused(f"some peers are missing. As root on Debian or Ubuntu: apt-get install {' '.join(packages)}")
+    run = describe_run(options.quick)
+    comparisons = tables.comparisons_by_experiment()
+    progress = {name: Progress(name, each, comparisons.get(name, ())) for name, each in chosen.items()}
+    results = Results(run, {name: each.outcome for name, each in progress.items()})
     LOGS.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="zcb-") as scratch:
         baseline = None if options.baseline is None else extract(options.baseline, Path(scratch, "baseline"))
@@ -307,15 +226,19 @@ def main() -> int:
         peers.build(systems)
         for checkout in filter(None, (ROOT, baseline)):
             compileall.compile_dir(checkout / "zcluster", quiet=2)
-        runner = Runner(run, Path(scratch), baseline, options.compare, options.minutes)
-        run_all(runner, chosen, results, options)
+        budget_s = 60 * (options.minutes or MINUTES) if options.writes_page else math.inf
+        runner = Runner(Path(scratch), baseline, options.quick, budget_s, began)
+        other_work = OtherWork()
+        if options.writes_page:
+            run_page(runner, progress, results, other_work)
+        else:
+            run_chosen(runner, progress, options.baseline)
     if options.json:
         report.write_files({options.json: report.encode(results)})
-    if options.is_whole and results:
-        report.publish(results)
-        say(f"Wrote {report.PAGE}, its chart and the README's headlines.")
-    if missing := lacking(chosen, results):
-        say(f"INCOMPLETE: {', '.join(missing)}. {'--resume' if options.is_whole else '--only'} measures them again.")
+    if warning := busy_warning(other_work.cores()):
+        say(f"WARNING: {warning}")
+    if missing := [name for name, each in progress.items() if each.outcome.failures or not each.rounds]:
+        say(f"INCOMPLETE: {', '.join(missing)}")
     warn_if_not_optimized()
     say(f"[{runner.clock}] done")
     return 1 if missing else 0
@@ -331,5 +254,5 @@ if __name__ == "__main__":
         print(f"bin/benchmarks: {refusal}", file=sys.stderr)
         sys.exit(2)
     except KeyboardInterrupt:
-        print("\nbin/benchmarks: interrupted; --resume continues a whole run", file=sys.stderr)
+        print("\nbin/benchmarks: interrupted", file=sys.stderr)
         sys.exit(130)

@@ -1,6 +1,9 @@
 """The same calls through zcluster and through a system's own client, in turns on one instance of the system.
 
 The tasks add one, and are submitted one by one and then gathered. The puts have 16 bytes and follow one another.
+
+The Dask adapter submits concurrent calls in one batch. The Ray adapter fetches the results of many short tasks
+together, every 50 ms.
 """
 
 from __future__ import annotations

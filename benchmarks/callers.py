@@ -1,4 +1,4 @@
-"""The blocking Python clients of the experiment `store.processes`. Each function runs in every calling process."""
+"""The blocking Python clients of the processes in `store.py`. Each function runs in every calling process."""
 
 from __future__ import annotations
 

@@ -1,48 +1,54 @@
-"""The chart of docs/reference/performance.md: the store's throughput by the number of callers."""
+"""The picture of docs/reference/performance.md: each speedup over a peer, with its interval."""
 
 from __future__ import annotations
 
-from html import escape
+from benchmarks.ratios import is_decided
+from benchmarks.scorecard import Outcomes
+from benchmarks.tables import PICTURED
+from zcluster.bench.intervals import CONFIDENCE, Ratio, factor_text, verdict
+from zcluster.text.svg import LINE_HEIGHT, MARGIN, Picture, Scale
 
-from benchmarks.scorecard import ETCD, ONE_NODE, OWN, REDIS, Measured, middle
-from benchmarks.store import CALLERS, GETS, PUTS
-from zcluster.text.svg import Scale, ticks
-
-WIDTH, HEIGHT, LEFT, TOP, BOTTOM, EACH = 760, 330, 60, 40, 280, 280
-CURVES = {
-    OWN: ("zcluster, 3 nodes", "#0969da"),
-    ONE_NODE: ("zcluster, 1 node", "#1a7f37"),
-    ETCD: ("etcd", "#bc4c00"),
-    REDIS: ("Redis", "#8250df"),
-}
-STYLE = """text { font: 12px sans-serif; fill: #57606a } polyline { fill: none; stroke-width: 2 }
-line { stroke: #d0d7de } @media (prefers-color-scheme: dark) { text { fill: #9198a1 } line { stroke: #30363d } }"""
+PEER_RIGHT, LEFT, RIGHT, VALUE_RIGHT = 366, 384, 672, 744
+TICKS = (0.01, 0.1, 1, 10, 100)
+ACROSS = Scale(TICKS[0], TICKS[-1], LEFT, RIGHT)
+AHEAD, BEHIND, NEUTRAL = 0, 1, 5
+"""The numbers of colours and markers."""
 
 
-def picture(measured: Measured) -> str:
-    """Draw puts on the left and gets on the right."""
-    rates = [middle(measured, title, system) for title in (*PUTS.values(), *GETS.values()) for system in CURVES]
-    known = [rate for rate in rates if rate] or [1.0]
-    marks = ticks(min(known), max(known))
-    up = Scale(marks[0], marks[-1], BOTTOM, TOP)
-    parts = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}"><style>{STYLE}</style>']
-    for number, (operation, titles) in enumerate((("put", PUTS), ("get", GETS))):
-        left = LEFT + number * (EACH + 90)
-        across = Scale(CALLERS[0], CALLERS[-1], left, left + EACH)
-        parts.append(text(left, TOP - 16, f"{operation}s per second, by callers in one process"))
-        for mark in marks:
-            parts.append(f'<line x1="{left}" x2="{left + EACH}" y1="{up(mark):.1f}" y2="{up(mark):.1f}"/>')
-            parts.append(text(left - 6, up(mark) + 4, f"{mark:,.0f}", anchor="end"))
-        parts += [text(across(count), BOTTOM + 18, f"{count:,}", anchor="middle") for count in CALLERS]
-        for system, (_, colour) in CURVES.items():
-            points = [(count, middle(measured, titles[count], system)) for count in CALLERS]
-            if line := " ".join(f"{across(count):.1f},{up(rate):.1f}" for count, rate in points if rate):
-                parts.append(f'<polyline points="{line}" stroke="{colour}"/>')
-    for number, (name, colour) in enumerate(CURVES.values()):
-        parts.append(text(LEFT + number * 150, HEIGHT - 8, name, colour=colour))
-    return "\n".join([*parts, "</svg>"]) + "\n"
+def picture(outcomes: Outcomes) -> str:
+    drawing = Picture("zcluster's speedup over its peers", f"A line is the {CONFIDENCE:.0%} interval of a speedup.")
+    top = drawing.baseline - 12
+    for table in PICTURED:
+        drawing.baseline += 4
+        drawing.write(table.subject, "name", NEUTRAL)
+        for row in table.rows:
+            label = row.label.replace("`", "").removesuffix(", µs").removesuffix(", ms")
+            drawing.text(MARGIN + 10, drawing.baseline, label)
+            for name, comparison in row.comparisons().items():
+                drawing.text(PEER_RIGHT, drawing.baseline, name, anchor="end")
+                draw_speedup(drawing, comparison.speedup(outcomes))
+                drawing.baseline += LINE_HEIGHT
+    drawing.baseline -= 8
+    for tick in TICKS:
+        ends = [(ACROSS(tick), top), (ACROSS(tick), drawing.baseline)]
+        drawing.polyline(NEUTRAL, ends, "thin" if tick == 1 else "lifeline dashed")
+    drawing.axis(ACROSS, TICKS)
+    return drawing.finish("To the right of 1, zcluster is faster. The scale is logarithmic.")
 
 
-def text(x: float, y: float, words: str, *, colour: str = "", anchor: str = "start") -> str:
-    style = f' style="fill: {colour}"' if colour else ""
-    return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}"{style}>{escape(words)}</text>'
+def draw_speedup(drawing: Picture, ratio: Ratio | None) -> None:
+    if ratio is None:
+        drawing.text(VALUE_RIGHT, drawing.baseline, "no result", anchor="end")
+        return
+    colour = {"faster": AHEAD, "slower": BEHIND}.get(verdict(ratio), NEUTRAL)
+    level = drawing.baseline - 4
+    if ratio.interval:
+        drawing.polyline(colour, [(place_of(end), level) for end in ratio.interval])
+    if is_decided(ratio):
+        drawing.marker(colour, (place_of(ratio.value), level))
+    text = factor_text(ratio.value) if is_decided(ratio) else "undecided"
+    drawing.text(VALUE_RIGHT, drawing.baseline, text, "tinted", colour, anchor="end")
+
+
+def place_of(speedup: float) -> float:
+    return ACROSS(min(max(speedup, ACROSS.low), ACROSS.high))

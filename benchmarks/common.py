@@ -47,6 +47,19 @@ def file_system(path: str) -> str:
     return max(mounts, key=lambda mount: len(mount.mountpoint)).fstype if mounts else "unknown"
 
 
+def sync_us() -> float:
+    """Return the median time in which the disk of the temporary directory syncs a small write."""
+    times = []
+    with tempfile.TemporaryFile(buffering=0) as file:
+        for _ in range(200):
+            began = time.perf_counter()
+            file.seek(0)
+            file.write(bytes(256))
+            os.fdatasync(file.fileno())
+            times.append(time.perf_counter() - began)
+    return statistics.median(times) * 1e6
+
+
 def say(*lines: str) -> None:
     for line in lines:
         print(line, flush=True)

@@ -2,6 +2,9 @@
 
 A sleep is a wait of the process's main thread. `perf` counts the system calls in a run of its own. That takes root,
 and the column is left out where it does not work.
+
+The second follower receives puts in batches. Under the default policy, short tasks go directly to their runner, past
+the router and the worker.
 """
 
 from __future__ import annotations

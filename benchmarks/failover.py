@@ -15,25 +15,14 @@ from functools import partial
 
 from benchmarks import loads
 from benchmarks.peers import etcd
-from benchmarks.scorecard import (
-    ETCD,
-    HEADLINE_ROUNDS,
-    ONE_NODE,
-    OWN,
-    PAXOS,
-    Experiment,
-    Figures,
-    beside,
-    limits,
-    measure_one,
-)
+from benchmarks.scorecard import ETCD, ONE_NODE, OWN, PAXOS, Experiment, Figures, beside, limits, measure_one
 from zcluster.bench.failover import outage_ms, strike_under_load
 from zcluster.bench.loops import Load
 from zcluster.bench.workload import KvWork
 
 CALLERS = 64
 GAP_MS = 2.0
-BEFORE_S = 1.0
+BEFORE_S = 0.6
 AFTER_S, ETCD_AFTER_S = 0.5, 4.0
 """zcluster's load waits for its last calls, however long they take. etcd's gives up on them."""
 ETCD_REQUEST_TIMEOUT = "250ms"
@@ -44,7 +33,7 @@ OUTAGE = "time without service when the leader is killed, ms"
 
 def own_outage_ms(system: str) -> float:
     load = Load(callers=CALLERS, duration_s=BEFORE_S + AFTER_S, warmup_s=0.0, gap_ms=GAP_MS)
-    with loads.own_cluster(system, workers=1) as (cluster, client):
+    with loads.own_cluster(system) as (cluster, client):
         (pid,) = (node["pid"] for node in cluster.status()["nodes"] if node["role"] == "leader")
         strike = partial(os.kill, pid, signal.SIGKILL) if system == ONE_NODE else cluster.wait_leader().kill
         outage = asyncio.run(strike_under_load(client, load, KvWork(), BEFORE_S, strike))
@@ -72,9 +61,7 @@ def kill(system: str, scale: float) -> Figures:
 EXPERIMENTS = {
     "kill": Experiment(
         kill,
-        (OWN, ETCD, PAXOS, ONE_NODE),
-        rounds=HEADLINE_ROUNDS,
-        minor=(PAXOS, ONE_NODE),
+        (PAXOS, OWN, ETCD, ONE_NODE),
         targets=[*limits({OUTAGE: 150}), beside(OUTAGE, OWN, 1.5, PAXOS)],
     )
 }

@@ -3,6 +3,8 @@
 The stores have three nodes and sync every write. Values have 100 bytes, and reads are linearizable. etcd is asked at
 its leader, without authentication; zcluster checks a token. The services are those of `services.py`. The idle event
 streams are half watches and half stream readers, and are measured for one period of their heartbeats.
+
+The gets read one unchanged key, which zcluster's gateway serves as a cached read.
 """
 
 from __future__ import annotations

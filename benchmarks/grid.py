@@ -9,10 +9,8 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from benchmarks.scorecard import OWN, Experiment, Figures, Measured, measure_one
+from benchmarks.scorecard import OWN, Experiment, Figures, measure_one
 
-NAME = "grid.cells"
-TARGET = 1.2
 COLUMNS = {"own_ms": "zcluster, ms", "peer_ms": "`ProcessPoolExecutor`, ms", "ratios": "ratio"}
 
 
@@ -24,16 +22,6 @@ def cells(system: str, scale: float) -> Figures:
         subprocess.run([sys.executable, Path(__file__).with_name("pool_grid.py"), *flags, "--json", path], check=True)
         measured = json.loads(path.read_text())["measured"]
     return {f"{name}: {COLUMNS[key]}": median(cell[key]) for name, cell in measured.items() for key in COLUMNS}
-
-
-def ratios(measured: Measured) -> dict[str, float]:
-    """Return the median ratio of each cell."""
-    suffix = f": {COLUMNS['ratios']}"
-    return {
-        title.removesuffix(suffix): median(by_system[OWN])
-        for title, by_system in measured.items()
-        if title.endswith(suffix) and by_system
-    }
 
 
 EXPERIMENTS = {"cells": Experiment(cells, (OWN,))}

@@ -3,8 +3,14 @@
 All are on this machine. Each host is a cluster of one node with two workers. procrastinate has two workers and the
 same kind of PostgreSQL server. PostgreSQL and etcd sync every write.
 
-The experiments `slow_commits` and `slow_jobs` imitate a distant standby with PostgreSQL's `commit_delay`. In them and
-in `fast_commits`, each calling process has one blocking client of the server's address.
+A second host adds no processor, so it does not help with empty jobs.
+
+The experiments whose names begin with `slow` imitate a distant standby with PostgreSQL's `commit_delay`. In them, in
+`plain` and in `fast_commits`, each calling process has one blocking client of the server's address.
+
+A plain statement does less than a call of zcluster. Each call passes through a thread of the client, and checks that
+the server has lost no writes. A put changes four tables, for the key, the history of watches, the revision and the
+detection of repeats, and writers take turns. An increment needs two round trips, and more after a conflict.
 """
 
 from __future__ import annotations
@@ -28,7 +34,7 @@ from zcluster.bench.processes import Caller
 
 ONE_ON_POSTGRES, TWO_ON_POSTGRES = "zcluster-postgres-host", "zcluster-postgres-hosts"
 ONE_ON_ETCD, TWO_ON_ETCD = "zcluster-host", "zcluster-hosts"
-EMPTY_JOBS, NAPS_PER_HOST, RECORDS = 10_000, 60, 20
+EMPTY_JOBS, NAPS_PER_HOST, RECORDS = 5_000, 60, 20
 NAP_S = 0.1
 SLOW_COMMIT_MS, WRITERS = 80, 16
 SLOW_BACKLOG = 50_000
@@ -152,6 +158,23 @@ def slow_commits(system: str, scale: float) -> Figures:
         return rates(callers, (1, 4, WRITERS, 32), max(2 * scale, 1))
 
 
+def slow_enqueues(system: str, scale: float) -> Figures:
+    with postgresql.server() as server:
+        caller = postgres_callers.prepare_writers(system, server.url)[ENQUEUES]
+        postgresql.delay_commits(server, SLOW_COMMIT_MS)
+        return rates({ENQUEUES: caller}, (WRITERS,), 1.5)
+
+
+def plain(system: str, scale: float) -> Figures:
+    prepare = postgres_callers.prepare_plain if system == postgres_callers.PLAIN_SQL else postgres_callers.prepare_own
+    with postgresql.server() as server:
+        callers = prepare(server.url, GETS, PUTS)
+        return {
+            rate_title(operation, 1): loads.many_processes(caller, 1, 0.5).throughput_per_s
+            for operation, caller in callers.items()
+        }
+
+
 def fast_commits(system: str, scale: float) -> Figures:
     """The reads come first, so that they find the same table however fast the writes are."""
     with postgresql.server() as server:
@@ -199,6 +222,8 @@ EXPERIMENTS = {
             *(beside(rate_title(ENQUEUES, WRITERS), peer, 1, ONE_ON_POSTGRES) for peer in (DBOS_CLIENT, DBOS_SQL)),
         ],
     ),
+    "slow_enqueues": Experiment(slow_enqueues, (ONE_ON_POSTGRES, DBOS_CLIENT)),
+    "plain": Experiment(plain, (ONE_ON_POSTGRES, postgres_callers.PLAIN_SQL)),
     "slow_jobs": Experiment(slow_jobs, (ONE_ON_POSTGRES,), targets=[own_ratio(JOBS_BESIDE, JOBS_ALONE, 0.5)]),
     "fast_commits": Experiment(fast_commits, (ONE_ON_POSTGRES, postgres_callers.PLAIN_SQL)),
     "backlog": Experiment(

@@ -3,6 +3,9 @@
 Every system has two workers and syncs every write, and the job only notes its start in a file. zcluster and arq store
 results, and Celery does not. No worker runs while enqueues are measured. Redis alone stands for the cheapest queue:
 its enqueue is one LPUSH of 256 prepared bytes through redis-py.
+
+Celery runs with its default pool, and as two `solo` workers that prefetch 64 jobs each. A job of zcluster starts after
+two commits, its own and its claim's. Batches use `enqueue_many`.
 """
 
 from __future__ import annotations
@@ -21,12 +24,12 @@ from benchmarks import job_queue, loads
 from benchmarks.job_probe import OVERLAP, WAIT_S, Starts
 from benchmarks.job_queue import OwnQueue
 from benchmarks.peers import queues, redis
-from benchmarks.scorecard import HEADLINE_ROUNDS, ONE_NODE, OWN, REDIS, Experiment, Figures, beside, limits, measure_one
+from benchmarks.scorecard import ONE_NODE, OWN, REDIS, Experiment, Figures, beside, limits, measure_one
 
 HUEY, CELERY, ARQ, PROCRASTINATE = "huey", "Celery", "arq", "procrastinate"
 CELERY_SOLO = "Celery-solo"
-BACKLOGS = {OWN: 15_000, ONE_NODE: 20_000, HUEY: 4_000, CELERY: 1_200, CELERY_SOLO: 2_400, PROCRASTINATE: 1_500}
-"""Enough jobs for about two seconds."""
+BACKLOGS = {OWN: 6_000, ONE_NODE: 8_000, HUEY: 2_000, CELERY: 600, CELERY_SOLO: 1_000, PROCRASTINATE: 800}
+"""Enough jobs for about a second."""
 CROWD, OVERLAPPING, PURGED = 200_000, 3_000, 20_000
 ITERATIONS = 100
 CALLERS, THREADS = 64, 4
@@ -65,10 +68,10 @@ def one_caller(system: str, scale: float) -> Figures:
     if system == REDIS:
         with redis.RedisServer() as server:
             push, job = server.client().lpush, os.urandom(256)
-            return {ONE_CALLER: loads.one_caller(lambda: push("jobs", job), 1.2 * scale).latency.p50}
+            return {ONE_CALLER: loads.one_caller(lambda: push("jobs", job), 0.5 * scale).latency.p50}
     with fresh(system) as (queue, starts):
         queue.enqueue(starts.path)
-        return {ONE_CALLER: loads.one_caller(lambda: queue.enqueue(starts.path), 1.2 * scale).latency.p50}
+        return {ONE_CALLER: loads.one_caller(lambda: queue.enqueue(starts.path), 0.5 * scale).latency.p50}
 
 
 def many_callers(system: str, scale: float) -> Figures:
@@ -102,7 +105,7 @@ def starts_per_s(starts: Starts, count: int, seconds: float) -> float:
 
 
 def backlog(system: str, scale: float) -> Figures:
-    return {BACKLOG: backlog_per_s(system, int(BACKLOGS[system] * scale), 2 * scale)}
+    return {BACKLOG: backlog_per_s(system, int(BACKLOGS[system] * scale), scale)}
 
 
 def crowded(system: str, scale: float) -> Figures:
@@ -209,8 +212,6 @@ EXPERIMENTS = {
     "backlog": Experiment(
         backlog,
         (*QUEUES, CELERY_SOLO),
-        rounds=HEADLINE_ROUNDS,
-        minor=(ONE_NODE, CELERY),
         targets=[beside(BACKLOG, HUEY, 2), beside(BACKLOG, CELERY, 8)],
     ),
     "crowded": Experiment(crowded, (OWN,)),

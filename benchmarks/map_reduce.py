@@ -3,6 +3,8 @@
 Both have two worker processes that read the same file, and the time ends when the program has seen every result. The
 words are eight a line, drawn from 50,000 by Zipf's law. Dask is tuned: its pool is already running, and each worker
 gets one partition.
+
+Each pair that a mapper yields costs time, so a mapper should sum within an item. Dask's `frequencies` makes no pairs.
 """
 
 from __future__ import annotations

@@ -21,7 +21,8 @@ SCENARIOS = (
 OWN, ONE_NODE, PAXOS = "zcluster", "zcluster-1", "zcluster-paxos"
 """The name of every variant of zcluster begins with `OWN`. The others are peers."""
 ETCD, REDIS = "etcd", "Redis"
-ROUNDS, HEADLINE_ROUNDS = 3, 5
+ROUNDS = 3
+"""Of an experiment that `--only` names."""
 QUICK_SCALE = 0.1
 SLOWER = 1.1
 """A figure has become slower if it is worse by this factor, and every round is worse than all of the baseline's."""
@@ -32,7 +33,7 @@ Figures = dict[str, float | None]
 More is better if the title contains "per second", and worse otherwise.
 """
 Measured = dict[str, dict[str, list[float | None]]]
-"""The values of all rounds, by title and then by system."""
+"""The values of all rounds, by title and then by system. Values at the same index are from the same round."""
 
 
 class Target(NamedTuple):
@@ -63,15 +64,11 @@ def limits(bounds: Mapping[str, float], main: bool = False) -> list[Target]:
 
 
 class Experiment(NamedTuple):
-    """`measure` takes one of `systems`, and the factor for its sizes and durations. It runs in a process of its own.
-
-    The systems in `minor` are in no headline, and stop after ROUNDS.
-    """
+    """`measure` takes one of `systems`, and the factor for its sizes and durations. It runs in a process of its own."""
 
     measure: Callable[[str, float], Figures]
     systems: Sequence[str]
     rounds: int = ROUNDS
-    minor: Sequence[str] = ()
     targets: Sequence[Target] = ()
 
     @property
@@ -79,32 +76,49 @@ class Experiment(NamedTuple):
         return any(target.main for target in self.targets)
 
 
-class Run(msgspec.Struct, frozen=True):
-    """The conditions of one run. `source` is git's hash of the directory zcluster/, or empty if that was modified."""
+class Run(msgspec.Struct):
+    """The conditions of one run.
+
+    Attributes:
+        is_modified: whether zcluster/ had uncommitted changes.
+        sync_us: the median time of a small write and its sync, on the disk that all systems use.
+        other_cores: the mean number of cores that other programs have used during the run.
+    """
 
     started: str
     commit: str
-    source: str
+    is_modified: bool
     machine: str
+    sync_us: float
     python: str
     peers: str
     quick: bool = False
+    minutes: float = 0.0
+    other_cores: float = 0.0
 
 
 class Outcome(msgspec.Struct, omit_defaults=True):
-    """What one experiment found. `failures` has the reason for each system that has no figures.
+    """What one experiment found.
 
-    `picture` is what it has written to NAME.svg in the directory of inputs.
+    Attributes:
+        failures: the reason for each system that has left the experiment. The figures of its earlier rounds remain.
+        picture: what the experiment has written to NAME.svg in the directory of inputs.
     """
 
-    run: Run
     measured: Measured = {}
     failures: dict[str, str] = {}
     picture: str = ""
 
 
-Results = dict[str, Outcome]
+Outcomes = dict[str, Outcome]
 """By the experiment's name."""
+
+
+class Results(msgspec.Struct):
+    """Everything that the page is written from. `run` is None before the first run."""
+
+    run: Run | None = None
+    outcomes: Outcomes = {}
 
 
 def all_experiments() -> dict[str, Experiment]:

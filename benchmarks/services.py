@@ -2,6 +2,7 @@
 
 Batches hold up to 32 calls, wait up to 5 ms, and go to one replica. For the faults, each of two replicas runs one call
 of 5 ms at a time. Ray Serve has no HTTP proxy and no access log, and may have enough calls in flight to fill batches.
+zcluster's service has no `retries`, so a call that is running in a killed replica fails.
 """
 
 from __future__ import annotations
@@ -161,13 +162,13 @@ def batched_calls_per_s(double: Call, seconds: float) -> Figures:
 
 
 def calls(system: str, scale: float) -> Figures:
-    count = int((3_000 if system == OWN else 900) * scale)
+    count = int((3_000 if system == OWN else 300) * scale)
     with SERVERS[system](1) as served:
         echo = served.method("echo")
         return {
             ACTOR_CALL: loads.round_trip_us(served.echoing_actor(), count),
             CALL: loads.round_trip_us(lambda number: echo(number).result(), count),
-            **batched_calls_per_s(served.method("double"), 3 * scale),
+            **batched_calls_per_s(served.method("double"), scale),
         }
 
 

@@ -26,7 +26,6 @@ STARTS = 3
 """New clusters in one round. A single start varies by a fifth."""
 
 UP = "from the start command until the cluster serves, s"
-EXECUTOR = "from the call Executor(2) until its first result, s"
 IDLE = "CPU use of an idle cluster, % of a core"
 MEMORY = "memory of an empty replica, MB"
 WAITING = f"CPU use with {MEMBERS} waiting group members and {ACTORS} idle actors, % of a core"
@@ -58,16 +57,6 @@ def empty(system: str, scale: float) -> Figures:
             return idle_figures(up_s, [pid for pid, _ in processes], replicas, scale)
         finally:
             command("down", "--purge", "--yes")
-
-
-def executor(system: str, scale: float) -> Figures:
-    """Time the start of a private cluster and one task. The program's own import of `Executor` is not included."""
-    from zcluster import Executor
-
-    began = time.perf_counter()
-    with Executor(2) as pool:
-        pool.submit(abs, -1).result()
-        return {EXECUTOR: time.perf_counter() - began}
 
 
 class Idle:
@@ -111,7 +100,6 @@ EXPERIMENTS = {
         (OWN, ETCD, ONE_NODE),
         targets=limits({UP: 1, IDLE: 2, MEMORY: 50}),
     ),
-    "executor": Experiment(executor, (ONE_NODE,), rounds=7),
     "waiting": Experiment(waiting, (OWN,), targets=limits({WAITING: 4}, main=True)),
 }
 

@@ -3,6 +3,8 @@
 Redis is one server. JetStream has three replicas, and its client talks to their leader. Every write is synced, except
 by a NATS older than 2.10, which cannot. One caller uses the blocking clients of zcluster and Redis. Everything else
 uses the asyncio clients, and waits for each batch: of appends, and of a group's only member for its acknowledgement.
+
+Large records are bound by the disk. The nodes share it, and each writes a record twice: to its log and to a segment.
 """
 
 from __future__ import annotations
@@ -191,7 +193,7 @@ SYSTEMS = (OWN, REDIS, ONE_NODE, JETSTREAM)
 EXPERIMENTS = {
     "one": Experiment(one_caller, SYSTEMS, targets=[beside(SINGLY, REDIS, 1.1, ONE_NODE, main=True)]),
     "small": Experiment(
-        partial(on_fresh_system, small_records, 2),
+        partial(on_fresh_system, small_records, 0.6),
         SYSTEMS,
         targets=[beside(BATCHED, REDIS, 1.5, main=True), beside(CONSUMED, REDIS, 1)],
     ),

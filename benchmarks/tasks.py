@@ -15,12 +15,13 @@ from concurrent.futures import Executor, ProcessPoolExecutor, wait
 
 import zcluster
 from benchmarks.loads import MB, WORKERS, seconds_of
-from benchmarks.scorecard import HEADLINE_ROUNDS, OWN, Experiment, Figures, Target, beside, measure_one
+from benchmarks.scorecard import OWN, Experiment, Figures, Target, beside, measure_one
 from zcluster.bench.workload import noop
 
 POOL = "ProcessPoolExecutor"
 POOL_CHUNKS = (512, 2048, 8192)
 
+START = "from the start of a pool until its first result, ms"
 SUBMITS = "tasks per second, submitted and gathered"
 ROUND_TRIP = "round trip of one task, µs"
 MAP = "items per second with `map`; the pool uses its best `chunksize`"
@@ -31,7 +32,7 @@ ARRAY_THERE = "an array of 40 MB as argument, ms"
 ARRAY_BACK = "an array of 40 MB as argument and result, ms"
 WITHOUT_TABLE = "a task of a module, submitted and gathered, µs"
 WITH_TABLE = "the same, reading the module's constant table of 30,000 words, µs"
-GROWING = "round trip of a task that reads a module's list, which grows to 1,000 numbers, µs"
+GROWING = "round trip of a task that reads a module's list, which grows from 900 to 1,000 numbers, µs"
 
 table: dict[int, str] = {}
 """A global that tasks read: it travels once, and is checked for changes at every submit."""
@@ -53,8 +54,19 @@ def warm_pool(system: str) -> Executor:
     return pool
 
 
+def start(system: str, scale: float) -> Figures:
+    """Time the start of a pool and one task. The program's own import of the pool's class is not included."""
+    from zcluster import Executor as OwnExecutor
+
+    began = time.perf_counter()
+    pool = OwnExecutor(WORKERS) if system == OWN else ProcessPoolExecutor(WORKERS, multiprocessing.get_context("fork"))
+    with pool:
+        pool.submit(abs, -1).result()
+        return {START: (time.perf_counter() - began) * 1000}
+
+
 def submits(system: str, scale: float) -> Figures:
-    count = int(20_000 * scale)
+    count = int(6_000 * scale)
     with warm_pool(system) as pool:
         trips = [seconds_of(lambda: pool.submit(noop).result()) for _ in range(count // 10)]
         began = time.perf_counter()
@@ -153,8 +165,9 @@ def growing_data(system: str, scale: float) -> Figures:
     from benchmarks import growing_list
 
     trips = []
+    growing_list.prices.extend(range(900))
     with warm_pool(system) as pool:
-        for price in range(int(1_000 * scale)):
+        for price in range(900, 900 + int(100 * scale)):
             growing_list.prices.append(price)
             began = time.perf_counter()
             if system == OWN:
@@ -168,13 +181,13 @@ def growing_data(system: str, scale: float) -> Figures:
 
 SYSTEMS = (OWN, POOL)
 EXPERIMENTS = {
+    "start": Experiment(start, SYSTEMS),
     "submits": Experiment(
         submits,
         SYSTEMS,
-        rounds=HEADLINE_ROUNDS,
         targets=[beside(SUBMITS, POOL, 9, main=True), beside(ROUND_TRIP, POOL, 0.6)],
     ),
-    "map": Experiment(maps, SYSTEMS, rounds=HEADLINE_ROUNDS, targets=[beside(MAP, POOL, 1.2)]),
+    "map": Experiment(maps, SYSTEMS, targets=[beside(MAP, POOL, 1.2)]),
     "constant_data": Experiment(
         constant_data, SYSTEMS, targets=[Target(WITH_TABLE, (WITH_TABLE, OWN), (WITHOUT_TABLE, OWN), 3)]
     ),

@@ -1,4 +1,9 @@
-"""The figures of `pool_costs.py` for each number of workers. It runs as a script, like a user's program."""
+"""The figures of `pool_costs.py` for each number of workers. It runs as a script, like a user's program.
+
+A worker of zcluster is one process, plus one for each program that uses it. Each worker also imports the program's own
+modules; this program has none. Workers that `up` starts share memory. Those that `scale` adds are new interpreters, and
+take more until the next `down` and `up`.
+"""
 
 from __future__ import annotations
 

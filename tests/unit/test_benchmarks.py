@@ -1,21 +1,30 @@
-"""The page of measurements says where each figure is from, and a baseline shows what became slower."""
+"""The page of measurements is one run within its time, and a baseline shows what became slower."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import cycle
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 from msgspec.structs import replace
 
-from benchmarks import cached_reads, grid, headlines, hosts, jobs, python_build, report, store, sweep, tasks
-from benchmarks.__main__ import Runner, say_outcome
+from benchmarks import cached_reads, chart, hosts, jobs, python_build, report, runner, store, sweep, tables
+from benchmarks.__main__ import of_page, say_outcome
+from benchmarks.isolation import Failed, TooSlow
+from benchmarks.ratios import Comparison, Figure, speedup_text
+from benchmarks.runner import ROUNDS_MAX, ROUNDS_MIN, OutOfTime, Progress, Runner
 from benchmarks.scorecard import (
     ETCD,
     ONE_NODE,
     OWN,
     REDIS,
+    Experiment,
+    Figures,
     Outcome,
     Results,
     Run,
@@ -26,21 +35,19 @@ from benchmarks.scorecard import (
 
 pytestmark = pytest.mark.medium
 
-RUN = Run("2031-01-02 03:04:05 UTC", "1234abcd", "tree", "2 cores of Abacus, Linux", "3.11.0", "etcd 3")
-PUTS, PUT_TIME = store.PUTS[256], store.PUT_TIME[1]
+RUN = Run("2031-01-02 03:04 UTC", "1234abcd", False, "2 cores of Abacus, Linux", 150, "3.11.0", "etcd 3")
+PUTS, PUT_TIME = store.PUTS[1_000], store.PUT_TIME[1]
+DRIFT = [1.0, 2.0, 0.5, 4.0, 1.0, 0.25]
+"""The machine's speed in each round. Its geometric mean is 1."""
 
 
 @pytest.fixture
 def results() -> Results:
-    return {
-        "store.one": Outcome(RUN, {PUT_TIME: {OWN: [700.0], ETCD: [1_000.0], ONE_NODE: [600.0], REDIS: [400.0]}}),
-        "store.many": Outcome(RUN, {PUTS: {OWN: [1.0, 41_234.0, 90_000.0], ETCD: [5_000.0] * 3}}, {REDIS: "crashed"}),
-        "tasks.submits": Outcome(
-            RUN, {tasks.ROUND_TRIP: {OWN: [150.0]}, tasks.SUBMITS: {OWN: [41_234.0]}, "a count": {OWN: [1]}}
-        ),
-        "streams.one": Outcome(RUN, {}),
-        "streams.small": Outcome(RUN, {}),
+    measured = {
+        PUT_TIME: {OWN: [700.0], ETCD: [1_000.0], ONE_NODE: [600.0], REDIS: [400.0]},
+        PUTS: {OWN: [41_234 * speed for speed in DRIFT], ETCD: [5_000 * speed for speed in DRIFT]},
     }
+    return Results(RUN, {"store.callers": Outcome(measured, {REDIS: "crashed"})})
 
 
 @pytest.fixture
@@ -58,26 +65,134 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-def test_every_experiment_has_a_table_on_the_page() -> None:
-    blocks = {match[2] for match in report.BLOCK.finditer(report.PAGE.read_text())}
-    assert blocks == {"run", "grid", *report.TABLES}
-    shown = {name for table in report.TABLES.values() for name in report.named_by(table.sources)}
-    assert shown | {grid.NAME, sweep.NAME} == set(all_experiments())
+class Machine:
+    """Stands for the measurements and the clock. A measurement takes 10 s, and `rate` gives its figure."""
+
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now_s = 0.0
+        self.turns: list[tuple[str, str]] = []
+        self.rate: Callable[[str, str], float] = lambda name, system: 1.0
+        self._directory = directory
+        monkeypatch.setattr(runner, "LOGS", directory)
+        monkeypatch.setattr(Runner, "elapsed_s", property(lambda _: self.now_s))
+        monkeypatch.setattr("benchmarks.isolation.measure", self._measure)
+
+    def _measure(self, arguments: list[str], limit_s: float, checkout: Path, inputs: Path, log: Path) -> Figures:
+        name, system = arguments[3:5]
+        log.touch()
+        self.turns.append((name, system))
+        self.now_s += min(10, limit_s)
+        if limit_s < 10:
+            raise TooSlow
+        return {PUTS: self.rate(name, system)}
+
+    def run(self, *names: str, budget_s: float = math.inf) -> list[Progress]:
+        """Do the page's run of experiments that compare zcluster with etcd."""
+        experiment = Experiment(lambda *_: {}, (OWN, ETCD))
+        page = {
+            name: Progress(f"store.{name}", experiment, [Comparison(Figure(f"store.{name}", PUTS, OWN), ETCD)])
+            for name in names
+        }
+        running = Runner(self._directory, budget_s=budget_s)
+        with suppress(OutOfTime):
+            for progress in running.schedule(page):
+                running.add_round(progress)
+        return list(page.values())
 
 
-def test_headlines_get_five_alternating_rounds_and_other_figures_three(tmp_path: Path, monkeypatch) -> None:
-    turns: dict[str, list[str]] = {name: [] for name in all_experiments()}
-    monkeypatch.setattr(Runner, "_measure", lambda _, name, system, checkout: turns[name].append(system) or {})
-    for name, experiment in all_experiments().items():
-        Runner(RUN, tmp_path, baseline=None).alternate(name, experiment)
-        assert name == sweep.NAME or min(map(turns[name].count, experiment.systems)) >= 3
-    for headline in headlines.HEADLINES:
-        for name in headline.experiments:
-            sides = {headline.own, *headline.peers}
-            order = [system for system in turns[name] if system in sides]
-            first = order[: len(sides)]
-            assert set(first) == sides
-            assert order == (first + first[::-1]) * 2 + first
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
+    return Machine(tmp_path, monkeypatch)
+
+
+def test_page_has_at_most_twelve_tables_in_their_order() -> None:
+    assert [match[2] for match in report.BLOCK.finditer(report.PAGE.read_text())] == ["run", *tables.TABLES]
+    assert len(tables.TABLES) <= 12
+
+
+def test_the_run_measures_every_system_that_a_table_shows() -> None:
+    measured = of_page(all_experiments())
+    for name, comparisons in tables.comparisons_by_experiment().items():
+        shown = {system for each in comparisons for system in (each.figure.system, each.reference)}
+        assert set(measured[name].systems) == shown
+
+
+def test_no_figure_stands_in_two_tables() -> None:
+    counts = Counter(
+        key
+        for table in tables.TABLES.values()
+        for key in {
+            (figure.title, figure.system) for each in table.comparisons() for figure in (each.figure, each.other)
+        }
+    )
+    assert [key for key, count in counts.items() if count > 1] == []
+
+
+def test_readme_shows_comparisons_of_the_page() -> None:
+    shown = {each for table in tables.TABLES.values() for each in table.comparisons()}
+    assert {each for row in tables.HEADLINES for each in row.comparisons().values()} <= shown
+
+
+@pytest.mark.parametrize(
+    ("title", "own", "peer", "text"),
+    [
+        (PUTS, [2 * speed for speed in DRIFT], DRIFT, "**2.00** (1.98 to 2.02)"),  # the drift cancels out
+        (PUT_TIME, [2 * speed for speed in DRIFT], DRIFT, "**0.50** (0.50 to 0.51)"),
+        (PUT_TIME, [9, *DRIFT], [None, *DRIFT], "**1.00** (0.99 to 1.01)"),
+        (PUTS, [2.2, 1.8] * 3, [1] * 6, "undecided (1.66 to 2.38)"),
+        (PUTS, [2.2, 1.8] * 4, [1] * 8, "**1.99** (1.74 to 2.27)"),
+        (PUTS, [2], [1], "undecided"),
+        (PUTS, [2], [], "not measured"),
+    ],
+)
+def test_a_speedup_is_paired_and_undecided_while_wide(title: str, own: list, peer: list, text: str) -> None:
+    outcomes = {"name": Outcome({title: {OWN: own, ETCD: peer}})}
+    assert speedup_text(Comparison(Figure("name", title, OWN), ETCD).speedup(outcomes)) == text
+
+
+def test_experiments_and_their_systems_take_turns(machine: Machine) -> None:
+    machine.run("a", "b")
+    forward = [("a", OWN), ("a", ETCD), ("b", OWN), ("b", ETCD)]
+    backward = [("a", ETCD), ("a", OWN), ("b", ETCD), ("b", OWN)]
+    assert machine.turns == (forward + backward) * (ROUNDS_MIN // 2)
+
+
+def test_only_undecided_speedups_get_more_rounds_and_the_nearest_first(machine: Machine) -> None:
+    rates = {"wild": cycle([1, 9]), "noisy": cycle([1.8, 2.2]), "steady": cycle([2])}
+    machine.rate = lambda name, system: next(rates[name]) if system == OWN else 1
+    wild, noisy, steady = machine.run(*rates)
+    assert (wild.rounds, noisy.rounds, steady.rounds) == (ROUNDS_MAX, ROUNDS_MIN + 1, ROUNDS_MIN)
+    assert machine.turns[3 * 2 * ROUNDS_MIN][0] == "noisy"
+
+
+@pytest.mark.parametrize(("budget_s", "rounds"), [(35, [1, 0]), (70, [2, 1]), (410, [14, 6])])
+def test_the_run_ends_in_time_with_whole_rounds(budget_s: float, rounds: list[int], machine: Machine) -> None:
+    wild = cycle([1, 9])
+    machine.rate = lambda name, system: next(wild) if (name, system) == ("wild", OWN) else 1
+    page = machine.run("wild", "steady", budget_s=budget_s)
+    assert machine.now_s <= budget_s
+    for system in (OWN, ETCD):
+        assert [len(each.outcome.measured.get(PUTS, {}).get(system, [])) for each in page] == rounds
+
+
+def test_a_failing_system_loses_only_its_later_rounds(machine: Machine) -> None:
+    def rate(name: str, system: str) -> float:
+        tries = machine.turns.count((name, system))
+        if system == ETCD and (tries > 2 if name == "broken" else tries == 2):
+            raise Failed("crashed")
+        return 1
+
+    machine.rate = rate
+    broken, flaky = machine.run("broken", "flaky")
+    assert broken.outcome == Outcome({PUTS: {OWN: [1] * ROUNDS_MIN, ETCD: [1, 1]}}, {ETCD: "crashed"})
+    assert flaky.outcome == Outcome({PUTS: {OWN: [1] * ROUNDS_MIN, ETCD: [1] * ROUNDS_MIN}})
+
+
+def test_a_baseline_takes_turns_with_each_variant_of_zcluster(machine: Machine, tmp_path: Path) -> None:
+    progress = Progress("store.few", store.EXPERIMENTS["few"])
+    Runner(tmp_path, baseline=tmp_path).add_round(progress)
+    assert progress.outcome.measured[PUTS] == {system: [1] for system in progress.experiment.systems}
+    assert progress.baseline.measured[PUTS] == {OWN: [1], ONE_NODE: [1]}
 
 
 def test_main_targets_name_systems_of_their_experiment() -> None:
@@ -102,79 +217,60 @@ def test_spread_covers_every_round(rounds: list[float | None], text: str) -> Non
     assert cell_with_spread({PUTS: {OWN: rounds}}, PUTS, OWN) == text
 
 
-def test_a_headline_takes_each_side_at_its_best_load(results: Results) -> None:
-    results["store.callers"] = Outcome(RUN, {store.PUTS[64]: {OWN: [20_000.0], ETCD: [9_000.0]}})
-    assert "| 41,000 | etcd (Go client) 9,000 |" in report.summary(results)
-
-
 def test_a_target_may_use_a_peer_of_an_earlier_experiment(capsys: pytest.CaptureFixture[str]) -> None:
-    earlier = {"jobs.backlog": Outcome(RUN, {jobs.BACKLOG: {jobs.CELERY: [500.0]}})}
-    outcome = Outcome(RUN, {hosts.BACKLOG: {hosts.ONE_ON_POSTGRES: [1_000.0]}})
-    say_outcome(hosts.EXPERIMENTS["backlog"], outcome, Outcome(RUN), earlier)
+    outcome = Outcome({hosts.BACKLOG: {hosts.ONE_ON_POSTGRES: [1_000.0]}})
+    progress = Progress("hosts.backlog", hosts.EXPERIMENTS["backlog"], outcome=outcome)
+    say_outcome(progress, {jobs.BACKLOG: {jobs.CELERY: [500.0]}})
     assert "2.00 x Celery, MISSED" in capsys.readouterr().out
 
 
-def test_a_run_publishes_its_worst_cell_and_its_plot(results: Results, pages: Path) -> None:
-    ratios = {"slow": [2.0, 2.0, 3.0], "noisy": [1.0, 1.0, 9.0], "fast": [0.5] * 3}
-    results[grid.NAME] = Outcome(RUN, {f"{name}: ratio": {OWN: rounds} for name, rounds in ratios.items()})
+def test_a_run_publishes_its_plot(results: Results, pages: Path) -> None:
     report.publish(results)
-    assert "| the worst cell: slow |  |  | 2±50% |" in report.PAGE.read_text()
-    assert "In 2 of 3 cells" in report.PAGE.read_text()
     assert report.PLOT.name not in report.README.read_text()
 
-    report.publish(results | {sweep.NAME: Outcome(RUN, picture="<svg/>")})
+    results.outcomes[sweep.NAME] = Outcome(picture="<svg/>")
+    report.publish(results)
     assert report.PLOT.name in report.README.read_text()
     assert report.PLOT.read_text() == "<svg/>"
 
 
 def test_chart_is_that_of_the_stored_results() -> None:
-    assert report.PICTURE.read_text() == report.picture(report.load()), "run: python -m benchmarks.report"
+    assert report.PICTURE.read_text() == chart.picture(report.load().outcomes), "run: python -m benchmarks.report"
+
+
+def test_chart_marks_only_decided_speedups(results: Results) -> None:
+    picture = ElementTree.fromstring(chart.picture(results.outcomes))
+    assert len(picture.findall("{*}path")) == 1
+    assert {"8.25", "undecided", "no result"} <= {text.text for text in picture.findall("{*}text")}
 
 
 def test_targets_compare_medians_in_the_right_direction(results: Results, capsys: pytest.CaptureFixture[str]) -> None:
-    for name in ("store.one", "store.many"):
-        say_outcome(all_experiments()[name], results[name], Outcome(RUN, {}), results)
+    rate = store.PUTS[256]
+    results.outcomes["store.many"] = Outcome({rate: {OWN: [1.0, 41_234.0, 90_000.0], ETCD: [5_000.0] * 3}})
+    for name, outcome in results.outcomes.items():
+        say_outcome(Progress(name, all_experiments()[name], outcome=outcome), {})
 
     verdicts = [line for line in capsys.readouterr().out.splitlines() if line.startswith("  * ")]
     assert verdicts == [  # Redis has no figure in store.many, so its targets there get no verdict
         f"  * {PUT_TIME}: {OWN} 0.70 x {ETCD}, met (at most 0.75)",
         f"  * {PUT_TIME}: {ONE_NODE} 1.50 x {REDIS}, MISSED (at most 1.1)",
-        f"  * {PUTS}: {OWN} 8.25 x {ETCD}, met (at least 8)",
+        f"  * {rate}: {OWN} 8.25 x {ETCD}, met (at least 8)",
     ]
 
 
 def test_page_names_its_run_once_and_says_what_is_missing(results: Results, pages: Path) -> None:
+    results.outcomes[tables.OUTAGE.experiment] = Outcome({tables.OUTAGE.title: {OWN: [50, 50], ETCD: [None, 1_000]}})
     report.publish(results)
 
     page = report.PAGE.read_text()
     assert [page.count(fact) for fact in (RUN.started, RUN.commit, RUN.machine)] == [1, 1, 1]
-    assert "Experiment store.many failed for Redis." in page and "Experiment jobs.one was not measured." in page
-    assert "| tasks per second | 41,000 |" in report.README.read_text()
-    assert len(ElementTree.parse(report.PICTURE).findall("{*}polyline")) == 2
+    assert f"| {PUTS} | 41,200 | etcd 5,000 | **8.25** (8.16 to 8.33) |" in page
+    assert "| Redis not measured | not measured |" in page
+    assert "Experiment store.callers failed for Redis." in page
+    assert "etcd had no result in time in 1 of them" in page
+    assert "| 41,000 | etcd (Go client) 5,000;" in report.README.read_text()
     assert report.load(report.RESULTS) == results
     assert report.page(page, report.load(report.RESULTS)) == page
-
-
-@pytest.mark.parametrize("name", ["store.many", "streams.one"])
-def test_figures_of_two_runs_are_not_published(results: Results, pages: Path, name: str) -> None:
-    before = contents(pages)
-    results[name].run = replace(RUN, started="2032-01-01 00:00:00 UTC")
-    with pytest.raises(ValueError, match="one run"):
-        report.publish(results)
-    assert contents(pages) == before
-
-
-def test_a_standalone_table_names_its_own_run(results: Results, pages: Path) -> None:
-    later = replace(RUN, started="2032-01-01 00:00:00 UTC")
-    report.publish(results | {"durability.disk": Outcome(later, {PUTS: {"zcluster-buffered": [1.0]}})})
-    page = report.PAGE.read_text()
-    assert f"**The run:** {RUN.started}" in page and f"Measured separately: {later.started}" in page
-
-
-def test_a_table_of_two_runs_says_which_experiment_is_from_the_other(results: Results, pages: Path) -> None:
-    later = replace(RUN, started="2032-01-01 00:00:00 UTC")
-    report.publish(results | {"store.one": Outcome(later, {})})
-    assert f"Experiment store.one was measured separately: {later.started}" in report.PAGE.read_text()
 
 
 def test_pages_show_the_stored_results() -> None:
@@ -182,34 +278,9 @@ def test_pages_show_the_stored_results() -> None:
         assert path.read_text() == report.page(path.read_text(), report.load()), "run: python -m benchmarks.report"
 
 
-def test_headlines_begin_with_processes_and_name_a_faster_peer(results: Results) -> None:
-    rates = {OWN: [3_333.0], ONE_NODE: [7_000.0], REDIS: [10_900.0]}
-    results["store.processes"] = Outcome(RUN, {store.PROCESS_PUTS[16]: rates})
-    results["hosts.slow_commits"] = Outcome(RUN, {store.PROCESS_PUTS[16]: {hosts.ONE_ON_POSTGRES: [150.0]}})
-    assert report.summary(results).splitlines()[2:4] == [
-        "| writes per second, 16 processes, three nodes | 3,300 |  |",
-        "| the same on one node | 7,000 | Redis (redis-py) 11,000 |",
-    ]
-
-
-@pytest.mark.parametrize(("minutes", "rounds"), [(60, 3), (0, 1)])
-def test_every_system_gets_the_same_rounds_in_the_time_given(
-    minutes: float, rounds: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("benchmarks.isolation.measure", lambda *_: {PUT_TIME: 1.0})
-    runner = Runner(RUN, tmp_path, baseline=tmp_path, compared=["store.one"], minutes=minutes)
-    experiment = store.EXPERIMENTS["one"]
-
-    outcome, baseline = runner.alternate("store.one", experiment)
-    assert outcome.measured[PUT_TIME] == {system: [1.0] * rounds for system in experiment.systems}
-    assert baseline.measured[PUT_TIME] == {OWN: [1.0] * rounds, ONE_NODE: [1.0] * rounds}
-    _, baseline = runner.alternate("store.many", store.EXPERIMENTS["many"])
-    assert baseline.measured == {}
-
-
 def test_quick_results_are_not_published(results: Results, pages: Path) -> None:
     before = contents(pages)
-    results["store.one"].run = replace(RUN, quick=True)
+    results.run = replace(RUN, quick=True)
     with pytest.raises(ValueError, match="quick"):
         report.publish(results)
     assert contents(pages) == before

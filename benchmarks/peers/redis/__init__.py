@@ -69,10 +69,10 @@ class RedisServer:
     def client(self) -> Any:
         return connect(self.socket)
 
-    def run_puts(self, callers: int, operations: int, value_size: int, key_space: int) -> tuple[float, float]:
-        """Return the puts per second and their median time in microseconds. Each caller has one outstanding."""
+    def run_puts(self, callers: int, operations: int, value_size: int, key_space: int) -> tuple[float, float, float]:
+        """Return the puts per second, and their median and p99 in microseconds. Each caller has one outstanding."""
         command = ["redis-benchmark", "-s", str(self.socket), "-t", "set", "--csv", "-c", str(callers)]
         command += ["-n", str(operations), "-d", str(value_size), "-r", str(key_space)]
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         found = next(csv.DictReader(io.StringIO(output)))
-        return float(found["rps"]), float(found["p50_latency_ms"]) * 1000
+        return float(found["rps"]), float(found["p50_latency_ms"]) * 1000, float(found["p99_latency_ms"]) * 1000
