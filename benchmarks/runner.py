@@ -24,8 +24,8 @@ from benchmarks.scorecard import OWN, QUICK_SCALE, Experiment, Figures, Outcome
 LOGS = ROOT / "build" / "benchmarks"
 LIMIT_S = 150
 """For one measurement. The longest take about a minute."""
-PAGE_LIMIT_S = 60
-"""For one measurement of the page's tables."""
+PAGE_LIMIT_S = 120
+"""For one measurement of the page's tables. The longest is that of Ray, most of which is its start."""
 TRIES = 3
 ROUNDS_MIN = 6
 """An even number, so that each system goes first equally often. It is enough for a paired ratio."""
