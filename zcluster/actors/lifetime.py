@@ -35,7 +35,7 @@ from zcluster.shipping.pickling.modules import is_importable
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.hosting import ProcessId
-from zcluster.tasks.protocol import GRACE, KEYWORDS, NAME_MAX, Assignment, Options, TaskId
+from zcluster.tasks.protocol import KEYWORDS, NAME_MAX, Assignment, Options, TaskId
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness, marks
 
@@ -179,7 +179,7 @@ def check_class(cls: type, name: str) -> None:
 def _make_recipe(actor_id: str, cls: type, entry: Entry, options: Options, client: int) -> Recipe:
     """Pickle the task of the actor's process. Waits for the futures among the arguments."""
     program, args, kwargs = entry.program, entry.args, entry.kwargs
-    for_worker = tuple((name, value) for name, value in options.extra if name == GRACE)
+    for_worker = tuple((name, value) for name, value in options.extra if name != "restarts")
     program.read_again()  # the arguments of later calls may reach any module
     prepared = program.prepare(entry.function, Options(output=options.output, extra=for_worker))
     futures: Futures = {}

@@ -41,7 +41,7 @@ class TaskOption(NamedTuple):
         field: the field of `Options` that carries the value. Empty: `Options.extra`, under the option's name.
         backends: the backends that support the option. The others raise NotSupported.
         alternatives: backend -> why it lacks the option, and what to do instead.
-        not_for_actors: why actors refuse the option. If this is empty, `actors.lifetime` must pass the option on.
+        not_for_actors: why actors refuse the option. If this is empty, an option in `extra` reaches their calls.
     """
 
     description: str
