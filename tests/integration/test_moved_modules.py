@@ -19,6 +19,8 @@ assert first is second and first.__spec__.name == first.__name__
     "arguments",
     [
         "files zcluster.tasks.shipping.pickling.plain zcluster.shipping.pickling.plain",
+        "files zcluster.admin.restore zcluster.admin.restoring.restore",
+        "files zcluster.cli.status zcluster.cli.observe.status",
         "snapshot zcluster.tasks.shipping.script zcluster.shipping.script",
         "snapshot zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",
     ],

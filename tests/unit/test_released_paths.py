@@ -3,16 +3,20 @@
 import importlib
 import pickle
 import pkgutil
+from pathlib import Path
 
 import pytest
 
+import zcluster
 from tests.protocols import recording
 from tests.protocols.inventory import PROTOCOLS
 from zcluster import config
+from zcluster.release import moved
 from zcluster.shipping import inputs, program
 
 PATHS = {
     "zcluster.admin.executor:Executor": "zcluster:Executor",
+    "zcluster.admin.backup:backup_address": "zcluster.moving:backup",
     "zcluster.bench.labels:Font": "zcluster.text.labels:Font",
     "zcluster.bench.svg:Scale": "zcluster.text.svg:Scale",
     "zcluster.engines:is_address": "zcluster.adapters:is_address",
@@ -31,6 +35,12 @@ def test_released_path_names_the_current_object(released):
 def test_adapter_modules_import_under_their_released_package():
     released, current = (importlib.import_module(f"zcluster.{name}.calls") for name in ("engines", "adapters"))
     assert released is current
+
+
+def test_every_former_name_leads_to_a_file():
+    root = Path(zcluster.__file__).parents[1]
+    paths = [root / name.replace(".", "/") for name in moved.MOVES.values()]
+    assert [path for path in paths if not (path.is_dir() or path.with_suffix(".py").is_file())] == []
 
 
 def test_a_former_name_of_no_module_is_not_found():

@@ -29,3 +29,7 @@ Each file imports only those above it:
 
 This package does not import `zcluster.supervisor`, which keeps the processes running. They share messages and files.
 """
+
+from zcluster.release import moved
+
+moved.install()

@@ -21,7 +21,36 @@ TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` take
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+_GROUPED = {
+    "cli.lifecycle": "up up_data up_foreground down stop start restart transfer scale ls wait",
+    "cli.work": "deploy undeploy apps call gateway jobs jobs_controls trend streams actors tasks submit "
+    "run shell mapreduce",
+    "cli.data": "put get keys delete incr ttl renew cas watch lock checkpoint backup restore restore_keys "
+    "restore_notes restore_shared archive archive_changes recover",
+    "cli.observe": "status top inspect dashboard metrics verify logs events messages doctor",
+    "cli.faults": "kill pause resume partition slow flaky heal chaos",
+    "cli.simulate": "sim check",
+    "cli.shared": "lock_processes",
+    "admin.deploying": "deploy apps reload job_environment job_program known_import shared_descriptors",
+    "admin.backups": "backup postgres_checkpoint redeploy archiving archive_base",
+    "admin.restoring": "restore restore_keys recover revived_tokens archive_writers archive_check",
+}
+"""The modules that have moved into a folder of their package."""
 MOVES = {
+    **{
+        f"zcluster.{folder.partition('.')[0]}.{module}": f"zcluster.{folder}.{module}"
+        for folder, names in _GROUPED.items()
+        for module in names.split()
+    },
+    "zcluster.cli.bench_compare": "zcluster.cli.bench.compare",
+    "zcluster.cli.bench_plan": "zcluster.cli.bench.plan",
+    "zcluster.cli.bench_report": "zcluster.cli.bench.report",
+    "zcluster.cli.bench_run": "zcluster.cli.bench.run",
+    "zcluster.cli.bench_shared": "zcluster.cli.bench.shared",
+    "zcluster.cli.bench_sweep": "zcluster.cli.bench.sweep",
+    "zcluster.cli.demo_job": "zcluster.cli.demo.job",
+    "zcluster.cli.demo_task": "zcluster.cli.demo.task",
+    "zcluster.system.guests": "zcluster.system.outsiders",
     "zcluster.tasks.shipping": "zcluster.shipping",
     "zcluster.adapters.ray_actors": "zcluster.adapters.ray.actors",
     "zcluster.adapters.ray_replica": "zcluster.adapters.ray.replica",
@@ -29,7 +58,7 @@ MOVES = {
     "zcluster.adapters.ray_services": "zcluster.adapters.ray.services",
     "zcluster.engines": "zcluster.adapters",
 }
-"""The current name for each former name. The entry of a package also covers its modules; the first match counts."""
+"""The current name for each former name. The entry of a package also covers its modules; the longest match counts."""
 _FORMER_NAMES = {current: former for former, current in MOVES.items()}
 
 
@@ -71,10 +100,10 @@ def _set_module(value: object, current_name: str, former_name: str) -> None:
 
 def _translate(name: str, table: dict[str, str]) -> str | None:
     """Return a module's other name, or None if the table has neither the module nor a package above it."""
-    for known, other in table.items():
-        if name == known or name.startswith(f"{known}."):
-            return other + name.removeprefix(known)
-    return None
+    known = name
+    while known and known not in table:
+        known = known.rpartition(".")[0]
+    return table[known] + name.removeprefix(known) if known else None
 
 
 class _Finder:
