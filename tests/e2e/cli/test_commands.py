@@ -295,6 +295,21 @@ def test_foreground_stays_only_while_a_majority_can_start() -> None:
     z("down", "--purge")
 
 
+@pytest.mark.medium
+def test_foreground_starts_a_node_whose_volume_comes_late() -> None:
+    volume = Path(z_json("up", "-w", "0")["directory"]) / "data" / "n3"
+    z("down")
+    aside = volume.rename(volume.parent.parent / "aside")
+    terminal = Terminal("up", "-f")
+    terminal.read_until("in the foreground")
+    assert "keeps trying to start n3" in terminal.output
+    shutil.rmtree(volume, ignore_errors=True)
+    aside.rename(volume)
+    z("status", "--strict", "--wait", "1m")
+    z("down", "--purge")
+    assert terminal.exit_code() == 0
+
+
 @one_node
 def test_status_watch_and_logs_follow_on_terminal(cluster: dict[str, Any]) -> None:
     terminal = Terminal("status", "--watch")

@@ -17,7 +17,7 @@ from zcluster.base.problems import ChangeStep
 from zcluster.cli.lifecycle.up_foreground import Terminated
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.startup import SERVICE_VARIABLES
-from zcluster.errors import Conflict, Timeout
+from zcluster.errors import Conflict, Degraded, Timeout
 from zcluster.status.plain import plain
 from zcluster.status.records import Usage
 
@@ -556,6 +556,15 @@ def test_start_wipe(run: Run, cluster: FakeCluster) -> None:
     done = run("start", "n2", "--wipe")
     assert cluster.calls == [("wipe", "n2"), ("start", "n2")]
     assert "n2 is catching up and will then vote; wait for it: zcluster wait --for healthy" in done.stderr
+
+
+@pytest.mark.parametrize(("outcome", "code"), [(Degraded("n2 cannot start"), 0), (Timeout("loading"), 6), (None, 6)])
+def test_wipe_waits_for_a_start_that_fails(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, outcome: Exception | None, code: int
+) -> None:
+    monkeypatch.setattr(cluster, "wipe", Mock(side_effect=[Conflict("n2 is running"), None]))
+    monkeypatch.setattr("zcluster.admin.readiness.wait_ready", Mock(side_effect=outcome))
+    assert run("start", "n2", "--wipe").exit_code == code
 
 
 @pytest.mark.parametrize("names", [(), ("n1", "n2"), ("leader",), ("n9",)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -11,6 +12,7 @@ from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import nodes_argument
 from zcluster.cli.shared.settings import warn_of_unused
+from zcluster.errors import Conflict, Degraded, Error
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
@@ -47,5 +49,22 @@ def _wipe(app: App, cluster: Cluster, nodes: tuple[str, ...]) -> None:
         raise click.UsageError(f"--wipe takes the name of one node: {', '.join(cluster.nodes)}")
     app.confirm(f"Erase the data of {nodes[0]}?")
     began = time.monotonic()
-    cluster.wipe(nodes[0], progress=lambda text: app.transient(f"   wiping {nodes[0]}: {text} …"))
+    erase = partial(cluster.wipe, nodes[0], progress=lambda text: app.transient(f"   wiping {nodes[0]}: {text} …"))
+    try:
+        erase()
+    except Conflict:  # `up --foreground` may be trying to start the node at this moment
+        if not _fails_to_start(cluster, nodes[0]):
+            raise
+        erase()
     app.step(f"{nodes[0]} was wiped", "", time.monotonic() - began)
+
+
+def _fails_to_start(cluster: Cluster, node: str) -> bool:
+    """Wait for the outcome of a node's start, and return whether it has failed."""
+    from zcluster.admin.readiness import wait_ready
+
+    try:
+        wait_ready(cluster, node)
+    except Error as error:
+        return isinstance(error, Degraded)
+    return False

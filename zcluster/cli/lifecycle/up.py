@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.cli.lifecycle.up_foreground import run_in_foreground
+from zcluster.cli.lifecycle.up_foreground import Started, run_in_foreground
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.archiving import tell_of_backups, watching_previous_archive
@@ -87,7 +87,8 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
     The cluster remembers --kv and --streams. New addresses restart it, and copy no data.
 
     With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed. The command also
-    stays if some nodes cannot start, as long as the others serve.
+    stays if some nodes cannot start, as long as the others serve. It tries those nodes again, with growing pauses,
+    until each has run once, or you stop, kill or remove it.
     """
     flags = parse_flags(flags)
     data = None
@@ -96,7 +97,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
 
         data = plan_change(app, flags["kv"], flags["streams"], flags["own_data"])
 
-    def start() -> Cluster:
+    def start() -> Started:
         given, unused = _settings(app, flags, config_file)
         return _start(app, given, unused, wait_s, foreground, data)
 
@@ -116,7 +117,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
 
 def _start(
     app: App, given: dict[str, Any], unused: list[str], wait_s: float, foreground: bool, data: Addresses | None
-) -> Cluster:
+) -> Started:
     """Start the cluster unless it is running, and print the steps and the summary."""
     began = time.monotonic()
     app.transient(f'   starting cluster "{app.name}" …')
@@ -146,7 +147,7 @@ def _start(
         tell_of_backups(app, cluster.spec)
     app.emit({**report, "unused_settings": unused})
     show_ending(app, cluster, report, time.monotonic() - began, foreground)
-    return cluster
+    return Started(cluster, {node["name"]: node["replica_id"] for node in report["nodes"] if not node["responsive"]})
 
 
 def _tell_of_group(app: App, cluster: Cluster) -> None:

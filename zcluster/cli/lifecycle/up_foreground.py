@@ -9,7 +9,7 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zcluster.cli.shared.app import App, pause
 from zcluster.cli.shared.archiving import plan_stop, warn_of_incomplete_archive
@@ -24,6 +24,13 @@ CHECK_S: Final = 1.0
 """Seconds between two checks of the cluster's processes."""
 
 
+class Started(NamedTuple):
+    """`failed` has the name and the replica id of each node that did not answer when the others were ready."""
+
+    cluster: Cluster
+    failed: dict[str, int]
+
+
 class Terminated(KeyboardInterrupt):
     """SIGTERM or SIGHUP: a clean stop, and no error."""
 
@@ -32,7 +39,7 @@ def _terminate(number: int, frame: object) -> None:
     raise Terminated
 
 
-def run_in_foreground(app: App, start: Callable[[], Cluster]) -> None:
+def run_in_foreground(app: App, start: Callable[[], Started]) -> None:
     """Start a cluster and follow its logs until it ends. Ctrl-C, SIGTERM or SIGHUP stops it, even during the start.
 
     Raises:
@@ -41,7 +48,7 @@ def run_in_foreground(app: App, start: Callable[[], Cluster]) -> None:
     keep()
     with on_termination(_terminate):
         try:
-            _stay(app, start())
+            _stay(app, *start())
         except KeyboardInterrupt as interrupt:
             app.clear_transient()
             _stop(app)
@@ -52,12 +59,16 @@ def run_in_foreground(app: App, start: Callable[[], Cluster]) -> None:
             raise
 
 
-def _stay(app: App, cluster: Cluster) -> None:
+def _stay(app: App, cluster: Cluster, failed: dict[str, int]) -> None:
     """Print the logs and check the processes every second, until the cluster ends. A crash raises `NotRunning`."""
+    from zcluster.cli.lifecycle.up_retries import StartRetries
     from zcluster.cli.observe.logs import Follower, log_files, print_lines
     from zcluster.errors import NotRunning
 
     follower = Follower(log_files(cluster, ()))
+    retries = StartRetries(cluster, failed)
+    if failed:
+        app.say(f"this command keeps trying to start {', '.join(failed)}, with growing pauses")
     app.say("\nRunning in the foreground. Ctrl-C stops the cluster; a second Ctrl-C kills it.")
     check_at = time.monotonic() + CHECK_S
     wait = time.sleep if app.json else pause  # --json prints nothing more, so its reader may leave
@@ -79,6 +90,7 @@ def _stay(app: App, cluster: Cluster) -> None:
             if app.json:  # the one object is written already
                 app.error(crash)
             raise NotRunning(crash)
+        retries.check()
         check_at = time.monotonic() + CHECK_S
 
 
