@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from statistics import median
 from typing import Any
 
-from zcluster.bench.comparison import RECOVERY, THROUGHPUT, Pair, ratios, run_of
+from zcluster.bench.comparison import Pair, ratios, run_of
 from zcluster.bench.report import PROMISED, to_json
 from zcluster.bench.rounds import Measured, Plan, to_json_of
-from zcluster.bench.verdicts import common_rounds, mean_result, throughput_ratio, time_ratios
 from zcluster.config import ENGINES
 
 
@@ -28,17 +28,17 @@ def both_to_json(measured: Mapping[str, Measured]) -> dict[str, Any]:
 
 
 def engine_ratios(engines: tuple[str, ...], measured: Mapping[str, Measured]) -> dict[str, Any]:
-    """Divide the last engine's throughput, percentiles and recovery time by the first one's, as the tables do."""
+    """Divide the last engine's medians by the first one's. The tables divide geometric means instead (`verdicts`)."""
     of = f"{engines[-1]}/{engines[0]}"
     first, last = (measured.get(engine) for engine in (engines[0], engines[-1]))
     if first is None or last is None or not first.results or not last.results:
         return {"of": of, "throughput_per_s": None, "latency_us": None, "recovery_ms": None}
-    first, last = common_rounds([first, last])
-    judged = {THROUGHPUT: throughput_ratio(first, last), RECOVERY: None} | time_ratios(first, last)
-    values = {name: ratio and ratio.value for name, ratio in judged.items()}
-    latencies = ratios([Pair(run_of(mean_result(first)), run_of(mean_result(last)))])["latency_us"]
-    latencies["p99"] = values.pop("p99")
-    return {"of": of, "latency_us": latencies, **values}
+    pair = Pair(run_of(first.result()), run_of(last.result()))
+    before, after = (median(each.recovery_ms or [0.0]) for each in (first, last))
+    recovery = round(after / before, 4) if before and after else None
+    if first.unrecovered or last.unrecovered:
+        recovery = None
+    return {"of": of, **ratios([pair] if all(run.operations for run in pair) else []), "recovery_ms": recovery}
 
 
 def rounds_line(plan: Plan, measured: Mapping[str, Measured]) -> str:

@@ -208,6 +208,7 @@ def variants_to_json(measured: Sequence[Measured]) -> list[dict[str, Any]]:
             "ratio": ratio and ratio.value,
             "interval": ratio and ratio.interval,
             "verdict": None if each is compared[0] else verdict(ratio),
+            "ratios": {name: found and found.value for name, found in times.items()},
             "intervals": {name: found and found.interval for name, found in times.items()},
             "verdicts": {name: verdict(found, is_time=True) for name, found in times.items()},
             "policy_error": each.policy_error,

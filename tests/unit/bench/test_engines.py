@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.unit.bench.results import measured_as, result
 from zcluster.bench.engines import both_to_json, rounds_line
 from zcluster.bench.loops import Load
@@ -80,9 +78,9 @@ def test_json_per_engine_and_round() -> None:
     }
     assert found["ratio"] == {
         "of": "paxos/raft",
-        "throughput_per_s": pytest.approx(0.9, abs=1e-12),
-        "latency_us": pytest.approx(dict.fromkeys(("p50", "p90", "p99", "p999", "max"), 1.5), abs=1e-12),
-        "recovery_ms": pytest.approx((4 * 6 * 7 / (4 * 5 * 9)) ** (1 / 3), abs=1e-12),
+        "throughput_per_s": 0.9,
+        "latency_us": dict.fromkeys(("p50", "p90", "p99", "p999", "max"), 1.5),
+        "recovery_ms": 1.2,
     }
 
 

@@ -79,11 +79,20 @@ def test_verdicts_on_policies_divide_the_figures_of_their_table(run: Run) -> Non
     assert_quotient(second[4], first[4], re.findall(r"(\S+) times as long", done.stderr)[0])
 
 
-def test_ratios_of_the_engines_are_those_of_the_tables(run: Run) -> None:
+def test_variants_have_the_ratios_of_the_tables(run: Run) -> None:
     done = run("bench", "kv", "--engine", "both", "--failover", "2", "-o", "out.json")
     printed = [rows_of(table)[1][2] for table in done.stdout.split("\n\n")[:3]]
-    found = json.loads(Path("out.json").read_text())
-    ratio = found["ratio"]
-    saved = (ratio["throughput_per_s"], ratio["latency_us"]["p99"], ratio["recovery_ms"])
+    paxos = json.loads(Path("out.json").read_text())["variants"][1]
+    saved = (paxos["ratio"], paxos["ratios"]["p99"], paxos["ratios"]["recovery_ms"])
     assert [f"{value:.2f}" for value in saved] == printed
-    assert ratio["throughput_per_s"] == found["variants"][1]["ratio"]
+
+
+def test_top_level_ratio_divides_the_figures_of_the_engines(run: Run) -> None:
+    found = json.loads(run("bench", "kv", "--engine", "both", "--failover", "2", "--json").stdout)
+
+    def figures(of: dict[str, Any]) -> list[float]:
+        return [of["throughput_per_s"], of["latency_us"]["p99"], of.get("failover", of)["recovery_ms"]]
+
+    raft, paxos = (figures(found["engines"][engine]) for engine in ("raft", "paxos"))
+    quotients = [after / before for before, after in zip(raft, paxos, strict=True)]
+    assert figures(found["ratio"]) == pytest.approx(quotients, rel=1e-3)
