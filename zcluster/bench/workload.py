@@ -41,9 +41,14 @@ from zcluster.client.requests import Consistency
 from zcluster.config import BALANCERS, Settings
 from zcluster.errors import Error, InvalidInput
 from zcluster.platform import allowed_processors
+from zcluster.status.replies import RouterReply
+from zcluster.system.ask import ROUTER, ask_status
+from zcluster.system.process import living
+from zcluster.system.run_files import read_run_file
 
 FIRST_ANSWER_S: Final = 10.0
 """How long a run of tasks waits for the runners to start, which may take longer than a short warm-up."""
+ROUTER_ANSWER_S: Final = 1.0
 OCCUPY_S: Final = 0.01
 FILL_BYTES: Final = 1 << 20
 FILL_OVERHEAD_BYTES: Final = 1024
@@ -318,8 +323,25 @@ def run_async_tasks(
     return run_load("tasks", load, lambda: submit(next_task()), settings, on_progress, Placements(client))
 
 
+def _free_workers(client: Any, names: list[str]) -> list[str]:
+    """Return those of the workers that the router can give a task now, or all of them if the router does not answer."""
+    if not names:
+        return []
+    status = ask_status(client.spec, [ROUTER], timeout_s=ROUTER_ANSWER_S).get(ROUTER)
+    if status is None:
+        return names
+    idle = {worker.name for worker in RouterReply.read(status).workers if not worker.running}
+    return [name for name in names if name in idle and not _is_paused(client.spec.path, name)]
+
+
+def _is_paused(directory: Path, name: str) -> bool:
+    identity = read_run_file(directory, name)
+    stat = living(identity) if identity is not None else None
+    return stat is not None and stat.paused
+
+
 def start_runners(client: Any) -> Task:
-    """Run tasks until every worker has a runner, or warn after FIRST_ANSWER_S. Return the no-op to measure.
+    """Run tasks until every free worker has a runner, or warn after FIRST_ANSWER_S. Return the no-op to measure.
 
     Each task occupies its worker, because `auto` prefers a free worker that has a runner already.
     """
@@ -330,6 +352,7 @@ def start_runners(client: Any) -> Task:
     task = slow_placement(OCCUPY_S)
     deadline = time.monotonic() + FIRST_ANSWER_S
     while True:
+        missing = dict.fromkeys(_free_workers(client, list(missing)))
         try:
             for future in [client.submit(task) for _ in range(max(1, len(workers)))]:
                 with suppress(Error, TimeoutError):

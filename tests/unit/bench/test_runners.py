@@ -1,4 +1,4 @@
-"""Every benchmark of tasks waits for a runner on each worker, for a bounded time."""
+"""Every benchmark of tasks waits for a runner on each worker that the router can use, for a bounded time."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from tests.unit.bench.clock import Clock
 from tests.unit.bench.fakes import FakeClient
+from zcluster.bench import workload
 from zcluster.bench.function import FunctionWork
 from zcluster.bench.loops import Load
 from zcluster.bench.placement import slow_placement
@@ -31,7 +32,7 @@ class TwoWorkers(FakeClient):
         settings = Settings(nodes=1, workers=2, balance=balance)
         nodes = [SimpleNamespace(name="n1")]
         self.spec = SimpleNamespace(
-            settings=settings, shares_data=False, nodes=nodes, worker_names=lambda node: ["n1.w1", "n1.w2"]
+            settings=settings, path=None, shares_data=False, nodes=nodes, worker_names=lambda node: ["n1.w1", "n1.w2"]
         )
         self.clock = clock
         self.second_from_s = second_from_s
@@ -49,6 +50,39 @@ class TwoWorkers(FakeClient):
         if self.measured_at_s is None:
             self.measured_at_s = self.clock.seconds
         self.clock.sleep(0.01)
+
+
+@pytest.fixture(autouse=True)
+def seen(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The router's answer, and the names of the paused workers."""
+    workers = [{"name": "n1.w1", "pid": 1}, {"name": "n1.w2", "pid": 2}]
+    seen = SimpleNamespace(workers=workers, answers={"router": {"workers": workers}}, paused=[])
+    monkeypatch.setattr(workload, "ask_status", lambda spec, names, timeout_s: seen.answers)
+    monkeypatch.setattr(workload, "read_run_file", lambda directory, name: name)
+    monkeypatch.setattr(workload, "living", lambda name: SimpleNamespace(paused=name in seen.paused))
+    return seen
+
+
+@pytest.mark.parametrize("state", ["down", "paused", "busy"])
+def test_worker_that_the_router_cannot_use_is_not_awaited(
+    clock: Clock, caplog: pytest.LogCaptureFixture, seen: SimpleNamespace, state: str
+) -> None:
+    if state == "down":
+        seen.workers.pop()
+    elif state == "paused":
+        seen.paused.append("n1.w2")
+    else:
+        seen.workers[1]["running"] = 1
+    client = TwoWorkers(clock, second_from_s=60)
+    run_tasks(client, BRIEF)
+    assert client.measured_at_s < 0.1 and not caplog.messages
+
+
+def test_all_workers_are_awaited_if_the_router_is_slow(clock: Clock, seen: SimpleNamespace) -> None:
+    seen.answers.clear()
+    client = TwoWorkers(clock, second_from_s=3)
+    run_tasks(client, BRIEF)
+    assert 3 <= client.measured_at_s < 3.2
 
 
 @pytest.mark.parametrize("kind", ["no-op", "mixed", "function", "sweep"])

@@ -281,9 +281,10 @@ def tasks(**parameters: Any) -> None:
     The module of --function is imported only once. If it keeps a client, or stores the function's data at import, the
     plain loop can run only with the first temporary cluster. All variants then show that one figure for it.
 
-    Before the warm-up, the command waits until every worker has started a runner; with a policy of your own, only the
-    workers that it chooses. After 10 s, it names the missing ones, and measures anyway. `help bench kv` has the rules
-    of --rate, --requests and --vary.
+    Before the warm-up, the command waits until every worker that the router can use has started a runner; with a
+    policy of your own, only the workers that it chooses. It does not wait for a worker that is down, paused or busy
+    with another task. After 10 s, it names the missing ones, and measures anyway. `help bench kv` has the rules of
+    --rate, --requests and --vary.
     """
     _run("tasks", parameters)
 
