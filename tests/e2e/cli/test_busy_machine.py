@@ -37,7 +37,7 @@ def late_wakeups(monkeypatch: pytest.MonkeyPatch) -> None:
         return system_poll(poller, timeout)
 
     monkeypatch.setattr(zmq.Poller, "poll", poll)
-    for module in ("system.ask", "admin.operations", "admin.backup"):
+    for module in ("system.ask", "admin.operations", "admin.backups.backup"):
         monkeypatch.setattr(f"zcluster.{module}.monotonic", lambda: system_clock() + LATE_S * len(waits))
 
 
