@@ -193,3 +193,32 @@ async def query(name, is_on_a_thread=True):
     else:
         await await_file(name)
     return os.getpid()
+
+
+paying = threading.Lock()
+
+
+def pay_once(name):
+    note(f"{name}.calls")
+    with paying:
+        if not Path(f"{name}.effects").exists():
+            transfer(name)
+
+
+async def pay_or_give_up(name):
+    call = asyncio.get_running_loop().run_in_executor(None, pay_once, name)
+    if zcluster.current_job().attempt == 1:
+        await await_file(f"{name}.runs")
+        call.cancel()
+        raise TimeoutError
+    await call
+
+
+@zcluster.job(retries=1, backoff=0.01)
+async def pay_on_a_worker(name):
+    await zcluster.current_job().step("pay", pay_or_give_up, name)
+
+
+@zcluster.job(retries=1, backoff=0.01, overlap=3)
+async def pay_overlapping(name):
+    await pay_or_give_up(name)

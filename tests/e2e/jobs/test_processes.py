@@ -63,6 +63,7 @@ print(*sorted(results))
 """
 CLOSING = """
 import asyncio, os, sys, threading, zcluster
+from contextlib import suppress
 from pathlib import Path
 from zcluster.jobs import on_start
 
@@ -85,7 +86,9 @@ async def give_up():
 
 @zcluster.job(queue="closing", overlap=int(sys.argv[1]))
 async def abandon():
-    await zcluster.current_job().step("transfer", give_up)
+    zcluster.current_job().undo("transfer", print)
+    with suppress(TimeoutError):
+        await zcluster.current_job().step("transfer", give_up)
 
 with zcluster.connect() as client:
     with client.jobs.run():
@@ -115,6 +118,7 @@ def quote(begun, gate):
 
 @zcluster.job(queue="settling", overlap=2)
 async def give_up(gate):
+    zcluster.current_job().undo("quote", print)
     loop, begun = asyncio.get_running_loop(), asyncio.Event()
     call = loop.run_in_executor(None, quote, lambda: loop.call_soon_threadsafe(begun.set), gate)
     await begun.wait()
@@ -127,6 +131,50 @@ with zcluster.connect() as client, client.jobs.run():
     second = client.jobs.enqueue(give_up, "second")
     Path("first").touch()
     assert second.result() == first
+"""
+FALLING_BACK = """
+import asyncio, fcntl, sys, threading, zcluster
+from pathlib import Path
+from zcluster.jobs import on_start
+
+failures = 0
+
+def note(name):
+    with open(name, "a") as file:
+        print("once", file=file)
+
+@on_start
+def open_index():
+    note("starts")
+    with open("index", "w") as index:
+        if sys.argv[1] == "exclusive hook":
+            fcntl.flock(index, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+
+def ask(begun):
+    note("calls")
+    begun()
+    while not Path("answer").exists():
+        threading.Event().wait(0.01)
+
+@zcluster.job(queue=sys.argv[1].replace(" ", "-"), overlap=2, retries=0)
+async def quote(asks):
+    global failures
+    if asks and failures < 2:
+        loop, begun = asyncio.get_running_loop(), asyncio.Event()
+        call = loop.run_in_executor(None, ask, lambda: loop.call_soon_threadsafe(begun.set))
+        await begun.wait()
+        call.cancel()
+        failures += 1
+
+with zcluster.connect() as client, client.jobs.run():
+    try:
+        client.jobs.enqueue(quote, False).result(30)
+        Path("starts").write_text("")
+        for _ in range(3):
+            client.jobs.enqueue(quote, True).result(30)
+    finally:
+        Path("answer").touch()
 """
 NATIVE_THREAD = """
 import ctypes, os, zcluster
@@ -415,6 +463,24 @@ def test_a_call_that_hangs_on_a_thread_holds_up_no_later_overlapping_job(client:
     assert (beside.result(WAIT_S), len(notes("beside.runs"))) == (holder, 1)
     Path("hung").touch()
     until(lambda: notes("hung.effects") == ["paid"] and liveness.start_ticks(holder) is None)
+
+
+@pytest.mark.parametrize("function", ["pay_on_a_worker", "pay_overlapping"])
+def test_a_lock_keeps_the_retry_of_a_job_without_compensations_from_paying_twice(client: Client, function: str) -> None:
+    job = client.jobs.enqueue(f"app:{function}", function)
+    until(lambda: len(notes(f"{function}.calls")) == 2)
+    Path(function).touch()
+    job.result(WAIT_S)
+    assert (len(notes(f"{function}.runs")), notes(f"{function}.effects")) == (1, ["paid"])
+
+
+@pytest.mark.parametrize("program", ["circuit breaker", "exclusive hook"])
+def test_a_job_without_compensations_keeps_its_process_after_giving_up_on_a_call(
+    client: Client, tmp_path: Path, program: str
+) -> None:
+    (tmp_path / "script.py").write_text(FALLING_BACK)
+    subprocess.run([sys.executable, "script.py", program], cwd=tmp_path, timeout=WAIT_S, check=True)
+    assert (len(notes(f"{tmp_path}/calls")), notes(f"{tmp_path}/starts")) == (2, [])
 
 
 @pytest.mark.parametrize("overlap", ["1", "2"])

@@ -19,7 +19,7 @@ from zcluster.jobs.calls import overview
 from zcluster.jobs.model import records
 from zcluster.jobs.model.backlog import Backlog
 from zcluster.jobs.retries import Retry
-from zcluster.jobs.workflow import threads
+from zcluster.jobs.workflow import retiring, threads
 
 pytestmark = pytest.mark.medium
 
@@ -357,12 +357,14 @@ def test_a_job_without_compensations_is_not_held():
 @pytest.mark.parametrize(
     ("size", "answer_at", "retried_at"), [(1, 8, range(8, 10)), (1, DAY, range(30, 32)), (2, 8, range(2))]
 )
-def test_any_retry_is_held_for_a_call_on_the_only_thread_of_an_executor(in_a_step, size, answer_at, retried_at):
+def test_any_retry_is_held_for_a_call_on_the_only_thread_of_a_shared_executor(in_a_step, size, answer_at, retried_at):
+    shared = ThreadPoolExecutor(size)
+
     async def call():
         if life.seconds >= 0.1:
             return int(life.seconds)
         loop, begun = asyncio.get_running_loop(), threading.Event()
-        paying = loop.run_in_executor(ThreadPoolExecutor(size), lambda: begun.set() or slowly("paid"))
+        paying = loop.run_in_executor(shared, lambda: begun.set() or slowly("paid"))
         begun.wait()
         paying.cancel()
         raise Retry(after=0.1)
@@ -373,6 +375,57 @@ def test_any_retry_is_held_for_a_call_on_the_only_thread_of_an_executor(in_a_ste
     life = Flow(flow)
     assert live(life, answer_at) in retried_at
     assert not [key for key in life.data if "/thread/" in key]
+
+
+@pytest.mark.parametrize("in_a_step", [False, True])
+@pytest.mark.parametrize("is_shut_down", [False, True])
+def test_no_retry_is_held_for_an_executor_that_no_later_job_can_use(in_a_step, is_shut_down):
+    kept = []
+
+    async def call():
+        if life.seconds >= 0.1:
+            return note("sent")
+        executor, begun = ThreadPoolExecutor(1), threading.Event()
+        sending = asyncio.get_running_loop().run_in_executor(executor, lambda: begun.set() or slowly("late"))
+        begun.wait()
+        if is_shut_down:
+            executor.shutdown(wait=False)
+            kept.append(executor)
+        sending.cancel()
+        raise Retry(after=0.1)
+
+    async def flow():
+        await (current_job().step("send", call) if in_a_step else call())
+
+    life = Flow(flow)
+    life.run()
+    assert (life.run().state, effects) == ("done", ["sent"])
+    answer.set()
+    until(lambda: effects == ["sent", "late"] and not life.leases)
+
+
+@pytest.mark.parametrize(
+    ("registers", "is_saga"), [("a run earlier", True), ("before", True), ("after", True), ("a run later", False)]
+)
+def test_a_process_retires_if_the_job_has_a_compensation_when_the_run_ends(registers, is_saga, monkeypatch):
+    def register(when):
+        if when == registers:
+            current_job().undo("refund", note, "refunded")
+
+    def flow():
+        run = current_job()
+        register("a run earlier")
+        run.sleep("first", 1)
+        register("before")
+        with suppress(zcluster.TaskTimeout):
+            run.options(timeout=0.01).step("slow", slowly, "late")
+        register("after")
+        run.sleep("second", 1)
+        register("a run later")
+
+    seen = []
+    monkeypatch.setattr(retiring, "after_run", lambda journal, *_, **__: seen.append(retiring._is_saga(journal)))
+    assert (live(Flow(flow), 5), effects, seen[1]) == (None, ["late"], is_saga)
 
 
 # -- from outside -----------------------------------------------------------------------------------------------------

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
-from concurrent.futures import Future
+import weakref
+from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -29,9 +30,10 @@ def presence(tmp_path):
 
 
 def left(**fields):
-    """Return the journal of a run that has ended."""
+    """Return the journal of a saga's run that has ended."""
     empty = {"in_flight": set(), "threads": {}, "returned": set(), "body_calls": {}, "has_late_try": False}
-    return SimpleNamespace(id="job", **empty | fields)
+    saga = {"before_wait": object(), "has_compensations": lambda: True}
+    return SimpleNamespace(id="job", **empty | saga | fields)
 
 
 def retires(journal, presence, shares_loop=False):
@@ -52,6 +54,16 @@ def test_a_call_outside_steps_counts_only_if_an_overlapping_job_has_given_it_up(
     assert not retires(journal, presence, shares_loop=True)
     awaited.cancel()
     assert (retires(journal, presence, shares_loop=True), retires(journal, presence)) == (True, False)
+
+
+@pytest.mark.medium
+def test_a_job_without_compensations_retires_its_process_only_for_a_shared_executor_with_one_thread(presence):
+    journal = left(threads={1: "pay"}, has_compensations=lambda: False, single_file={})
+    assert not retires(journal, presence)
+    with ThreadPoolExecutor(1) as executor:
+        journal.single_file[1] = weakref.ref(executor)
+        assert retires(journal, presence)
+    assert not retires(journal, presence)
 
 
 def test_the_setting_0_retires_no_process(presence, monkeypatch):

@@ -10,7 +10,7 @@ Begin with `run`, which has `Run`, a job's handle on itself. `direct` has that o
     receiving       taking the values of `send`
     children        storing a workflow's children; also `child_results` and `child_retries`
     compensations   `Run.undo`; `threads` keeps them from overtaking a step
-    retiring        a process in which an abandoned thread goes on takes no new job
+    retiring        a process in which a saga's abandoned thread goes on takes no new job
     restarting      beginning again with an empty history
     deadlines       keeping waits right across deploys; `parameters` does the same for arguments
     branches        the order of events in an async workflow; `fallbacks` keeps its timeouts across retries

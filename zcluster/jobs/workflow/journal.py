@@ -30,6 +30,7 @@ from zcluster.jobs.model.transitions import Declined, Restarted, Version, Write,
 
 if TYPE_CHECKING:
     import concurrent.futures
+    import weakref
     from asyncio import Future
 
     from zcluster.api import Client
@@ -140,8 +141,9 @@ class Journal:
         in_flight: the steps that have begun and are not stored yet, on any thread.
         threads: each call that a step has in progress on another thread -> that step.
         body_calls: each call that the body has in progress on a thread, outside steps -> the future that it awaits.
-        single_file: those of these two kinds of calls whose executor has only one thread.
+        single_file: those of these two kinds of calls whose executor has only one thread -> that executor.
         has_late_try: a try has timed out on its thread.
+        has_noted_steps: this run has stored a note that holds the next one; see `threads`.
         has_failed: this run is over, and has ended with an exception of the job's function.
         after_landing: is set if this run has left steps behind, and is called when one of them ends; see `threads`.
         registering: is held while a compensation is being registered.
@@ -166,6 +168,7 @@ class Journal:
     early_kinds: frozenset[str] = frozenset()
     has_received = False
     has_late_try = False
+    has_noted_steps = False
     has_failed = False
     waits_after_failure = False
     timeout = 0
@@ -187,7 +190,7 @@ class Journal:
         self.in_flight: set[object] = set()
         self.threads: dict[object, str] = {}
         self.body_calls: dict[object, Future[Any]] = {}
-        self.single_file: set[concurrent.futures.Future[Any]] = set()
+        self.single_file: dict[concurrent.futures.Future[Any], weakref.ref[concurrent.futures.Executor]] = {}
         self.outermost: dict[str, tuple[str, str]] = {}
         self.abandoned: dict[str, str] = {}
         self.registering = threading.Lock()

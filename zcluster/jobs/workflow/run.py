@@ -593,6 +593,8 @@ class Run:
         if self._journal.before_wait is not None:
             self._unawaited.release()
         self._journal.release()
+        if self._journal.single_file:  # only now is an executor in the function's variables freed
+            threads.hold_for_executors(self._journal)
 
     def _before_wait(self) -> None:
         deadlines.keep_displaced(self._journal)

@@ -5,8 +5,9 @@ note, which the last of them deletes. Until then a saga is *held*: its next run 
 Its compensations and a repeat of such a step wait without that limit. ZCLUSTER_SAGAS_WAIT=0 turns the hold off. With 1,
 the run that leaves the threads waits for them too, and so does every later step.
 
-Any job is held likewise for an abandoned call that occupies an executor's only thread. In the same process its next run
-would queue behind that call, and programs rely on that. Such a note names no functions, and causes no other wait.
+Any job is held likewise for an abandoned call that occupies the only thread of a *shared* executor: one that still
+exists after the run, and is not shut down. In the same process the job's next run would queue behind that call, and
+programs rely on that. Such a note names no functions, and causes no other wait.
 
     thread/ID          a NoteRecord. On the same host, the death of its owner makes the note void
     thread/ID/lease    exists while that process lives. It decides for other hosts, which cannot see the process
@@ -17,7 +18,10 @@ The hold:
   the job does, such as that of a parent's `result(timeout=...)`. So does a date that the job compares with the clock.
 * There is none if the run has not ended. A sleep may pass while another branch works, or be over from an earlier
   attempt.
-* The executor of `sync_to_async` has only one thread. For such an executor, calls outside steps count too.
+* The executor of `sync_to_async` is shared and has only one thread. For such an executor, calls outside steps
+  count too.
+* An executor in a local variable also counts as shared while something keeps it alive, such as the traceback of an
+  exception's cause. Shut it down with `wait=False` to avoid the hold.
 
 A *repeat* is a step with the same name or the same function. Functions among the arguments, as with
 `asyncio.to_thread`, must be the same too, while other arguments may differ. For a step inside another, the outermost
@@ -44,6 +48,7 @@ import os
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -93,8 +98,26 @@ def follow(journal: Journal, call: Future[Any]) -> None:
 def note_executor(journal: Journal, call: Future[Any], executor: Executor) -> None:
     """Remember a call until it has ended, if later calls of its executor must queue behind it."""
     if getattr(executor, "_max_workers", None) == 1:
-        journal.single_file.add(call)
-        call.add_done_callback(journal.single_file.discard)
+        journal.single_file[call] = weakref.ref(executor)
+        call.add_done_callback(journal.single_file.pop)
+
+
+def _takes_calls(executor: Executor | None) -> bool:
+    if executor is None:
+        return False
+    try:
+        executor.submit(int).cancel()  # an executor has no public attribute that says whether it is shut down
+    except RuntimeError:
+        return False
+    return True
+
+
+def blocking_calls(journal: Journal) -> dict[Future[Any], str]:
+    """Return the abandoned calls of an ended run that occupy the only thread of a shared executor, and their steps."""
+    names = {call: step for call, step in list(journal.threads.items()) if step not in journal.returned}
+    names |= {call: BODY for call, awaited in list(journal.body_calls.items()) if awaited.cancelled()}
+    executors = list(journal.single_file.items())
+    return {call: names[call] for call, executor in executors if call in names and _takes_calls(executor())}
 
 
 def _function_name(function: Any) -> str:
@@ -164,7 +187,7 @@ def pauses(journal: Journal, is_stopped: bool = False) -> Iterator[float]:
 def leave_behind(journal: Journal) -> None:
     """At the end of a run, store a note if its calls go on, and a compensation or another run may follow."""
     journal.has_failed = journal.raised is not None and journal.ending is None
-    if not (journal.threads or journal.in_flight or journal.single_file) or interrupt.requested:
+    if not (journal.threads or journal.in_flight) or interrupt.requested:
         return
     is_saga = journal.has_compensations()
     has_succeeded = journal.raised is None and journal.ending is None
@@ -173,10 +196,17 @@ def leave_behind(journal: Journal) -> None:
         note.store(is_saga)
         if journal.has_late_try and is_saga and not has_succeeded:
             runner.before_exit = note.wait
-        if not has_succeeded and not note.steps and not is_turned_off():
-            _QueueNote(journal).hold()
-    if journal.has_late_try and (journal.threads or journal.in_flight):
+    if journal.has_late_try:
         runner.exit_after_task()  # nothing else stops a thread, which may hold a lock that the next run needs
+
+
+def hold_for_executors(journal: Journal) -> None:
+    """After `leave_behind`, hold the next run for the `blocking_calls`, unless a saga's note holds it already."""
+    has_succeeded = not journal.has_failed and journal.ending is None
+    if has_succeeded or journal.has_noted_steps or interrupt.requested or is_turned_off():
+        return
+    if calls := blocking_calls(journal):
+        _QueueNote(journal).hold(calls)
 
 
 class _Note:
@@ -187,7 +217,6 @@ class _Note:
         self._kv = journal.connect().kv
         self._key = journal.data.threads + os.urandom(8).hex()
         self._ended = threading.Event()
-        self.steps: dict[str, str] = {}
         has_failed = journal.raised is not None and not isinstance(journal.ending, Suspend)
         self._in_background = set() if has_failed else set(journal.returned)
 
@@ -209,7 +238,7 @@ class _Note:
                 threading.Thread(target=self._watch, args=(liveness.pool_task,), daemon=True).start()
 
     def _put(self, steps: dict[str, str]) -> None:
-        self.steps = steps
+        self._journal.has_noted_steps = bool(steps)
         record = NoteRecord(_this_process(), steps)
         self._lease = patiently(self._kv.lease)
         _own_notes.add(self._key)
@@ -252,20 +281,16 @@ class _Note:
 
 
 class _QueueNote(_Note):
-    """The note of the abandoned calls that occupy an executor's only thread."""
+    """The note of the abandoned calls that occupy the only thread of a shared executor."""
 
     def _is_needed(self) -> bool:
         return not all(call.done() for call in self._calls)
 
-    def hold(self) -> None:
-        journal = self._journal
-        names = {call: step for call, step in list(journal.threads.items()) if step not in journal.returned}
-        names |= {call: BODY for call, awaited in list(journal.body_calls.items()) if awaited.cancelled()}
-        self._calls = [call for call in list(journal.single_file) if call in names]
-        if self._is_needed():
-            self._put({names[call]: "" for call in self._calls})
-            for call in self._calls:
-                call.add_done_callback(lambda _: self._maybe_delete())
+    def hold(self, calls: dict[Future[Any], str]) -> None:
+        self._calls = calls
+        self._put(dict.fromkeys(calls.values(), ""))
+        for call in calls:
+            call.add_done_callback(lambda _: self._maybe_delete())
 
 
 def wait_before_run(journal: Journal) -> Suspended | None:
