@@ -67,6 +67,39 @@ def test_input_that_cannot_block_is_read_on_behind_a_slow_call(pool, tmp_path, m
     assert consume(results) == list(range(2 * AHEAD))
 
 
+@pytest.mark.parametrize("kind", [list, bytearray, partial(array, "i")], ids=["list", "bytearray", "array"])
+@pytest.mark.parametrize("grows_at", [0, 2 * AHEAD - AHEAD // UNREAD - 1])
+def test_reading_on_leaves_the_end_open_for_items_that_the_consumer_adds(pool, tmp_path, monkeypatch, kind, grows_at):
+    monkeypatch.setattr(Chunker, "next_size", lambda *_: 1)
+    pages = kind(range(2 * AHEAD))
+
+    def extend(number):
+        if number == grows_at:
+            pages.extend(range(2 * AHEAD, 3 * AHEAD))
+        return number
+
+    results = pool.map(partial(first_waits_for_last, str(tmp_path)), pages, repeat(None))
+    assert consume(results, extend) == list(range(3 * AHEAD))
+
+
+def test_count_of_unread_items_follows_a_list_that_changes():
+    pages = list(range(10))
+    chunker = Chunker(iter(pages), None, len(pages))
+    chunker.follow((pages, repeat(None)))
+    chunker.read(4, [])
+    for length in (20, 5):
+        pages[:] = range(length)
+        assert chunker.update_left()
+        assert chunker.left == length - 4
+
+
+def test_deque_that_changes_after_reading_on_raises_as_in_a_loop(pool, tmp_path, monkeypatch):
+    monkeypatch.setattr(Chunker, "next_size", lambda *_: 1)
+    pages = deque(range(2 * AHEAD))
+    with pytest.raises(RuntimeError, match="mutated"):
+        consume(pool.map(partial(first_waits_for_last, str(tmp_path)), pages), pages.append)
+
+
 def test_map_of_an_array_goes_no_further_while_its_results_are_not_read(shared, tmp_path):
     with TaskPool(shared.spec) as pool:
         results = pool.map(partial(note, str(tmp_path)), array("i", range(1000)))
