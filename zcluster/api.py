@@ -260,10 +260,11 @@ class Client(metaclass=HidesInternals):
         * A list, tuple, range, str, bytes, dict, set or frozenset is read in the background. With `buffersize`, or in
           an async map, it is read like the next kind.
         * A view of a dict, a bytearray, memoryview, deque, defaultdict, Counter, OrderedDict, `array.array` or
-          `numpy.ndarray` is read when you take a result, and for as long as you wait for one. So are `itertools.repeat`
-          and `count`, if some input has an end. You may extend a list, bytearray or `array.array` while you take
-          results: its end counts only once the map is at most 12 chunks for each worker ahead of you. But any item may
-          be read while you wait, so pass `iter(items)` or `buffersize` if you overwrite or remove later items.
+          `numpy.ndarray` is read when you take a result. It is also read while you wait for one, until 16 MiB of later
+          results are ready. So are `itertools.repeat` and `count`, if some input has an end. You may extend a list,
+          bytearray or `array.array` while you take results: its end counts only once the map is at most 12 chunks for
+          each worker ahead of you. But any item may be read while you wait, so pass `iter(items)` or `buffersize` if
+          you overwrite or remove later items.
         * Any other input, such as a generator, is read on your thread when you take a result, and at most 12 chunks for
           each worker ahead. The blocking `map` reads that much before it returns, so a small `buffersize` brings the
           first result sooner.

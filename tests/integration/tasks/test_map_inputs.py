@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from array import array
 from collections import OrderedDict, deque
 from functools import partial
@@ -98,6 +99,33 @@ def test_deque_that_changes_after_reading_on_raises_as_in_a_loop(pool, tmp_path,
     pages = deque(range(2 * AHEAD))
     with pytest.raises(RuntimeError, match="mutated"):
         consume(pool.map(partial(first_waits_for_last, str(tmp_path)), pages), pages.append)
+
+
+def large_result(directory, number):
+    if number == 0:
+        time.sleep(0.5)
+    note(directory, number)
+    return bytes(100_000)
+
+
+def test_reading_on_stops_while_large_results_wait(pool, tmp_path, monkeypatch):
+    monkeypatch.setattr(Chunker, "next_size", lambda *_: 1)
+    monkeypatch.setattr("zcluster.tasks.client.map.UNREAD_BYTES", 1_000_000)
+    results = pool.map(partial(large_result, str(tmp_path)), array("i", range(3 * AHEAD)))
+    calls_made = consume(results, lambda _: len(list(tmp_path.iterdir())))
+    assert calls_made[0] <= AHEAD
+    assert len(calls_made) == 3 * AHEAD
+
+
+def test_results_that_have_been_taken_do_not_stop_reading_on(pool, tmp_path, monkeypatch):
+    monkeypatch.setattr(Chunker, "next_size", lambda *_: 1)
+    monkeypatch.setattr("zcluster.tasks.client.map.UNREAD_BYTES", 50_000)
+    numbers = array("i", range(-1, 2 * AHEAD))
+    assert consume(pool.map(partial(large_before_zero, str(tmp_path)), numbers))[1:] == list(range(2 * AHEAD))
+
+
+def large_before_zero(directory, number):
+    return bytes(100_000) if number < 0 else first_waits_for_last(directory, number)
 
 
 def test_map_of_an_array_goes_no_further_while_its_results_are_not_read(shared, tmp_path):
