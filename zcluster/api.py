@@ -246,9 +246,9 @@ class Client(metaclass=HidesInternals):
           Neighbours get different workers, so they may wait for each other, unless another program's tasks are queued
           too.
         * With a larger `chunksize`, they go in chunks of that size, each of which stays on one worker.
-        * Otherwise they go in chunks of about 8 ms, or up to 50 ms with many workers, as far as earlier calls predict
-          that. If such a chunk turns out slow, or a call raises, its remaining calls return to the queue. See
-          `zcluster.tasks.cuts`.
+        * Otherwise they go in chunks of about 8 ms, as far as earlier calls predict that. With many workers, those of a
+          collection take up to 50 ms. If such a chunk turns out slow, or a call raises, its remaining calls return to
+          the queue. See `zcluster.tasks.cuts`.
 
         In any map, a call may wait for earlier ones. A result or an error arrives when its chunk ends. A call should
         not add pickling hooks to the class of its result, since all results of the chunk may be pickled at its end. An
