@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from tests.unit.tasks.dispatcher_bench import A, B, Bench, context
-from zcluster.base.types import MS
+from zcluster.base.types import MS, NEVER
 from zcluster.tasks.client import cancellation
 from zcluster.tasks.protocol import RESUBMITTED, Paused, TaskId
 from zcluster.tasks.router.actions import Actions
@@ -95,10 +95,60 @@ def test_a_pause_covers_the_program_and_ends_with_its_client() -> None:
     assert assigned(bench.take()) == [TaskId(B, 1)]
 
 
-def test_the_line_of_all_programs_is_never_paused() -> None:
+def shared_line() -> Bench:
+    """Return a bench without turns, on which A has paused. Its worker is idle, and A2, A3, B1, B2, A4, B3 wait."""
     bench = busy_bench(takes_turns=False)
-    assert pause(bench) == []
-    assert assigned(bench.done(1, 1)) == [TaskId(A, 2)]
+    bench.submit(1, 2, client=B)
+    bench.submit(4)
+    bench.submit(3, client=B)
+    assert pause(bench) == [Paused(7, at_workers=[1])]
+    assert not assigned(bench.done(1, 1))
+    return bench
+
+
+def run_all(bench: Bench, actions: Actions) -> list[tuple[int, int]]:
+    """Finish each task that the worker gets, and return them in order."""
+    tasks = assigned(actions)
+    for task in tasks:
+        tasks += assigned(bench.done(1, task.number, client=task.client))
+    return [(task.client, task.number) for task in tasks]
+
+
+def test_a_pause_keeps_the_order_of_arrival() -> None:
+    bench = shared_line()
+    bench.d.canceller.cancel(A, [2])
+    assert run_all(bench, resume(bench)) == [(A, 3), (B, 1), (B, 2), (A, 4), (B, 3)]
+
+
+def test_a_stopped_program_does_not_hold_the_shared_line() -> None:
+    bench = shared_line()
+    bench.now += Queue.PAUSE_NS_MAX
+    assert run_all(bench, bench.take()) == [(B, 1), (B, 2), (B, 3)]
+    assert not assigned(bench.submit(5))
+    assert run_all(bench, resume(bench)) == [(A, 2), (A, 3), (A, 4), (A, 5)]
+
+
+def test_a_program_that_continues_gets_its_places_in_the_shared_line_back() -> None:
+    bench = shared_line()
+    bench.now += Queue.PAUSE_NS_MAX
+    assert assigned(bench.take()) == [TaskId(B, 1)]
+    bench.d.canceller.cancel(A, [2])
+    resume(bench)
+    assert run_all(bench, bench.done(1, 1, client=B)) == [(A, 3), (B, 2), (A, 4), (B, 3)]
+
+
+@pytest.mark.parametrize(("gap_ms", "is_series"), [(2, True), (20, False)])
+def test_a_loop_may_do_a_little_work_between_cancellations(
+    monkeypatch: pytest.MonkeyPatch, gap_ms: int, is_series: bool
+) -> None:
+    now = 0
+    monkeypatch.setattr(cancellation, "monotonic_ns", lambda: now)
+    calls = {number: MagicMock(number=number, done=lambda: False) for number in range(cancellation.SERIES_MIN + 1)}
+    own = cancellation.Cancellations(MagicMock(), MagicMock(unfinished=calls), MagicMock())
+    for call in calls.values():
+        own.wait(own.cancel([call], False, 0), 0)
+        now += gap_ms * MS
+    assert (own.pause.end_at != NEVER) == is_series
 
 
 def test_a_loop_overtakes_the_workers_although_their_tasks_cost_round_trips(monkeypatch: pytest.MonkeyPatch) -> None:

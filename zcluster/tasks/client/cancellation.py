@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from zcluster.tasks.client.sender import Sender
 
 SERIES_MIN: Final = 32
-SERIES_GAP_NS: Final = MS // 2
+SERIES_GAP_NS: Final = 5 * MS
 """Pauses begin after SERIES_MIN cancellations, if the program has spent less than this between each and the next."""
 PAUSE_NS: Final = 5 * MS
 CONFIRM_NS: Final = 50 * MS

@@ -149,7 +149,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         round trips, the router pauses this program's queued tasks for 5 ms at a time, or up to 100 ms while the loop
         asks for tasks that workers already have. Other programs wait when the paused tasks have the turn. If this
         program is stopped or holds the GIL at that moment, its tasks wait until it continues, and other programs pass
-        them after about a second. Nothing is paused under `queue_order=arrival`, so such a loop is slower there.
+        them after about a second.
 
         Args:
             running: also stop the task if it is running. Other tasks are not affected.

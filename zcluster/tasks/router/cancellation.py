@@ -51,10 +51,10 @@ class Canceller:
                 self.forward(task, task.worker)
 
     def pause_or_resume(self, client_id: int, pause: int, resume: bool) -> None:
-        """Take these fields of a CANCEL. A line that all programs share is never paused."""
+        """Take these fields of a CANCEL."""
         if resume:
             self.resume(self._clients[client_id])
-        elif pause and self._queue.takes_turns:
+        elif pause:
             self.wanted_pauses[self._clients[client_id]] = pause
 
     def resume(self, client: Client) -> None:

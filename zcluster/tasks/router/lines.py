@@ -35,7 +35,7 @@ class Lines:
         takes_turns: False puts all programs of a priority into one line, and ignores the priorities of jobs.
 
     Attributes:
-        passed_over: the programs whose lines get no turn.
+        passed_over: the programs whose lines get no turn. Such a program has lines of its own even without turns.
     """
 
     def __init__(self, takes_turns: bool) -> None:
@@ -54,7 +54,19 @@ class Lines:
             return 0, None
         if self._takes_turns:
             return task.priority, task.client.process
-        return _priority_without_turns(task), None
+        program = task.client.process
+        return _priority_without_turns(task), program if program in self.passed_over else None
+
+    def pass_over(self, programs: set[Hashable]) -> None:
+        """Set `passed_over`. Without turns, their tasks leave the shared lines, and later return to their places."""
+        has_changed = programs != self.passed_over
+        self.passed_over = programs
+        if has_changed and not self._takes_turns:
+            tasks = sorted(self, key=attrgetter("arrival"))
+            self._lines.clear()
+            self._priorities.clear()
+            for task in tasks:
+                self.line_of(task).append(task)
 
     def line_of(self, task: Task) -> Line:
         priority, program = self.key_of(task)

@@ -38,12 +38,12 @@ class Queue:
         in_backoff: number of BACKOFF tasks.
         recall_at: when `hand_out` must look for stuck tasks again.
         check_worker: called with each chosen worker before it gets tasks. It may report the worker as silent.
-        paused: since when each client has paused the lines of its program. While such a line has the turn, the others
+        paused: since when each client has paused the tasks of its program. While such a task has the turn, the others
             wait too, so that no order changes.
     """
 
     PAUSE_NS_MAX: Final = 500 * MS
-    """Other programs pass a line that has been paused for this long, because its client may have been stopped."""
+    """Other programs pass tasks that have been paused for this long, because their client may have been stopped."""
     DROPPED_MAX: Final = 1000
     BURST: Final = 16
     FLOOD: Final = 1024
@@ -63,7 +63,6 @@ class Queue:
         self.recall_at: Nanoseconds = NEVER
         self.check_worker: Callable[[Worker, Nanoseconds], None] = lambda worker, now: None
         self.paused: dict[Client, Nanoseconds] = {}
-        self.takes_turns = takes_turns
         self._lines = Lines(takes_turns)
         self._backoffs: list[_Backoff] = []  # a heap
         self._serial = 0
@@ -162,7 +161,7 @@ class Queue:
                 self.requeue([heapq.heappop(self._backoffs).task])
         if self.paused or self._lines.passed_over:
             overdue = (client for client, since in self.paused.items() if now >= since + self.PAUSE_NS_MAX)
-            self._lines.passed_over = {client.process for client in overdue}
+            self._lines.pass_over({client.process for client in overdue})
         self._dispatch(now)
         self.recall_at = NEVER
         if self._placement.prefetching and self._placement.chooser is None:
