@@ -718,7 +718,7 @@ class AsyncClient(metaclass=HidesInternals):
     ) -> AsyncGenerator[T, None]:
         """Like `Client.map`, for `async for`.
 
-        Inputs are read only slightly ahead of the consumer, so they may be endless. A slow consumer therefore delays
+        Inputs may be endless, and `Client.map` says how far each kind is read ahead. A slow consumer can delay
         the remaining tasks, whereas `Client.map` keeps submitting the items of a list.
         """
         return self.tasks.map(function, *iterables, timeout=timeout, chunksize=chunksize)
