@@ -54,6 +54,7 @@ nav: # in the order of docs/README.md
           - reference/errors.md
   - Internals:
       - docs/internals/architecture.md
+      - zcluster/README.md
       - docs/internals/consensus.md
       - docs/internals/decisions.md
       - docs/internals/extending.md
