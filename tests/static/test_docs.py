@@ -37,8 +37,8 @@ CLIENT_ATTRIBUTES = (
 )
 """These belong to a `Client` object, not to the package `client`."""
 FOREIGN_DOTTED_NAMES = ("django.tasks",)
-OTHER_DOTTED_NAMES = ("json.md",)
-"""The dotted names on this page are JSON fields."""
+OTHER_DOTTED_NAMES = ("json.md", "performance.md")
+"""The dotted names on these pages are JSON fields, and experiments."""
 
 
 def anchors(page: Path) -> set[str]:
