@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import time
 from contextlib import closing, suppress
@@ -16,21 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import zcluster
+from tests.ports import free_ports
 
 ETCD = shutil.which("etcd")
 READY_TRIES = 1200
-
-
-def free_ports(count: int) -> list[int]:
-    """Below the ephemeral range, so that no other test's connection takes one while its node is down."""
-    ports: list[int] = []
-    for port in random.SystemRandom().sample(range(10_000, 32_768), 1000):
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            ports.append(port)
-        if len(ports) == count:
-            return ports
-    raise RuntimeError("no free ports")
 
 
 def administer(nodes: EtcdNodes, verb: str, token: str = "", **arguments: Any) -> Any:

@@ -15,7 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from tests.adapters.etcd_nodes import READY_TRIES, free_ports
+from tests.adapters.etcd_nodes import READY_TRIES
+from tests.ports import free_ports
 
 # Debian installs it in /usr/sbin, which is only on root's PATH.
 NATS = shutil.which("nats-server", path=":".join(f"{place}:{place}/../sbin" for place in os.get_exec_path()))

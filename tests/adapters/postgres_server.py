@@ -19,8 +19,8 @@ from typing import Any, Self
 
 import psutil
 
-from tests.adapters.etcd_nodes import free_ports
 from tests.polling import Polling, until
+from tests.ports import free_ports
 
 HOST = "127.0.0.1"
 USER = DATABASE = "shop"

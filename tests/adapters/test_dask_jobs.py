@@ -11,9 +11,9 @@ import pytest
 
 import zcluster
 from tests.adapters.conftest import missing
-from tests.adapters.etcd_nodes import free_ports
 from tests.adapters.job_promises import PATIENCE_S
 from tests.polling import until
+from tests.ports import free_ports
 from zcluster.adapters import job_store
 from zcluster.jobs import hooks
 

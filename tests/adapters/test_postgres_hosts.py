@@ -14,10 +14,10 @@ import pytest
 
 import zcluster
 from tests.adapters import shared_servers
-from tests.adapters.etcd_nodes import free_ports
 from tests.adapters.postgres_server import PostgreSQL, new_schema
 from tests.adapters.shared_scenarios import FOR_DATA, SHOP, named
 from tests.polling import until
+from tests.ports import free_ports
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.cli.observe.events import sentence

@@ -16,10 +16,10 @@ import pytest
 
 import zcluster
 from tests.adapters.conftest import require
-from tests.adapters.etcd_nodes import free_ports
 from tests.adapters.promises import hold_while_exists
 from tests.adapters.relay import Relay
 from tests.polling import until
+from tests.ports import free_ports
 
 ROOT = Path(__file__).parents[2]
 

@@ -18,8 +18,8 @@ import pytest
 import zcluster
 from tests.adapters import actor_promises, pipeline_promises  # noqa: F401  (they add to PROMISES)
 from tests.adapters.conftest import forked_dask_workers, missing
-from tests.adapters.etcd_nodes import free_ports
 from tests.adapters.promises import PROMISES, Promise
+from tests.ports import free_ports
 
 ROOT = Path(__file__).parents[2]
 DASK_SAMPLE = ("submit", "scatter", "nested")

@@ -17,10 +17,11 @@ import pytest
 
 import zcluster
 from tests.adapters.certificates import certify
-from tests.adapters.etcd_nodes import EtcdNodes, free_ports
+from tests.adapters.etcd_nodes import EtcdNodes
 from tests.adapters.shared_scenarios import SHOP, named
 from tests.adapters.shared_servers import SECRET, Servers, command, program, protected_servers
 from tests.polling import until
+from tests.ports import free_ports
 from zcluster import config
 from zcluster.admin.cluster import Cluster
 from zcluster.cli.observe.events import sentence

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import zcluster
+from tests.ports import free_ports
 from zcluster.gateway import SERVER_PACKAGES, tokens
 
 EVERYTHING = ("kv/", "streams/*", "jobs/*", "services/*")
@@ -99,8 +100,7 @@ def new_caller(client: zcluster.Client, port: int, *, read=(), write=(), name: s
 
 
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+    return free_ports(1)[0]
 
 
 def exchange_bytes(port: int, request: bytes) -> bytes:

@@ -135,7 +135,7 @@ def test_up_keeps_moves_and_removes_the_gateway():
             code, printed = command("up", "-n", "1", "-w", "0", "--gateway", str(taken.getsockname()[1]))
             assert code == 4 and "cannot listen" in printed["error"]["message"]
             assert [problem["code"] for problem in command("status")[1]["problem_details"]] == ["gateway_failed"]
-            port = free_port()  # only now, so that it is not the taken one, and another test has little time to get it
+            port = free_port()
             code, printed = command("up", "--gateway", str(port))
             assert code == 0, printed
             assert printed["gateway"]["state"] == "running"
