@@ -488,6 +488,7 @@ def test_a_job_waits_for_its_call_on_a_shared_thread_if_a_saga_has_retired_that_
     Path("bystander").touch()
     Path("intruder").touch()
     assert job.result(WAIT_S) is True
+    assert (len(notes("bystander.runs")), notes("bystander.effects")) == (1, ["paid"])
 
 
 @pytest.mark.parametrize("function", ["pay_on_a_worker", "pay_overlapping"])
