@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.polling import until
 
 APPLICATION = """
 import os, sys, time, zcluster
@@ -41,6 +42,7 @@ if "uwsgi" in sys.modules and "py-call-uwsgi-fork-hooks" not in sys.modules["uws
 if "REPLACE_HOOK" in os.environ:
     import uwsgi
     uwsgi.post_fork_hook = lambda: None
+open(f"{os.getpid()}.loaded", "w").close()
 
 def application(environ, start_response):
     start_response("200 OK", [])
@@ -88,6 +90,8 @@ def test_forks_serve_and_stop(
         try:
             answers = [get(*listener.getsockname()) for _ in range(6)]
             assert len(set(answers)) == 6 and all(answer.endswith(b" 7") for answer in answers)
+            loaders = 2 if "--lazy-apps" in options or options == GUNICORN else 1
+            until(lambda: len(list(tmp_path.glob("*.loaded"))) == loaders)  # a stop during a load is an error
             process.terminate()
             assert process.wait(STOP_S) == 0
         finally:
