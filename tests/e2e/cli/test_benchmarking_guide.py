@@ -19,7 +19,7 @@ QUESTIONS = re.findall(r"\? \| `((?:kv|tasks) .*?)`", PAGE)
 ENGINES = ["bench", "sweep", "--engine", "raft,paxos"]
 NODES = ["bench", "sweep", "--nodes", "3,5"]
 POLICIES = ["bench", "sweep", "tasks", "--balance", "round_robin,random"]
-BRIEFLY = ("--duration", "200ms", "--warmup", "0s")
+BRIEFLY = ("--requests", "64", "--warmup", "0s")  # on a busy machine, a short duration may pass without a request
 SVG = "{http://www.w3.org/2000/svg}"
 
 

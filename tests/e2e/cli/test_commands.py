@@ -159,7 +159,8 @@ def test_bench_kv_tasks_sweep_and_compare(cluster: dict[str, Any], tmp_path: Pat
     assert (tasks["mode"], tasks["errors"]) == ("open", 0)
     z("bench", "kv", "--duration", "200ms", "--warmup", "0", "--slo", "p50=1us", code=8)
 
-    curve = z_json("bench", "sweep", *BRIEFLY, "--callers-max", "2", "-o", "curve.json", "--svg", "curve.svg")
+    steps = ("--requests", "64", "--warmup", "0", "--callers-max", "2")
+    curve = z_json("bench", "sweep", *steps, "-o", "curve.json", "--svg", "curve.svg")
     assert [(step["callers"], step["errors"]) for step in curve["steps"]] == [(1, 0), (2, 0)]
     assert (tmp_path / "curve.svg").read_text().endswith("</svg>\n")
     assert z_json("bench", "compare", "curve.json", "curve.json", "--tolerance", "1%")["ratio"]["throughput_per_s"] == 1
