@@ -773,7 +773,8 @@ class Node:
 
         The replica is first removed from the membership, so no data that a majority depends on is erased. The new
         replica has the same name and a new replica id. Once started, it copies the state from the other nodes and then
-        votes.
+        votes. The files of a node that has stopped because its history differs are set aside, and a symbolic link is
+        replaced by a plain directory; the event `node_removed` says where the old files remain.
 
         Raises:
             Conflict: The node or another change is running.

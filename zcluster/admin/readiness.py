@@ -27,6 +27,8 @@ from zcluster.text.formatting import duration_text
 START_S: Final = 600.0
 """Generous, because a service may load a large model. A failure ends the wait at once."""
 NEW_TERM_S: Final = 10.0
+COMPARISON_S: Final = 3.0
+"""How long a start waits for a node to compare a history that differs. Without a leader, that never ends."""
 POLL_S_MIN: Final = 0.02
 POLL_S_MAX: Final = 1.0
 
@@ -65,8 +67,9 @@ def wait_ready(access: Access, name: str) -> None:
     elif deployments.is_job_runner(name):
         _wait_job_runner(access, name)
     elif name != deployments.ARCHIVER:  # it serves no requests
+        compare_until = monotonic() + COMPARISON_S
         for _ in _polls(access, name):
-            if _has_started(access, name):
+            if _has_started(access, name, compare_until):
                 return
 
 
@@ -109,7 +112,7 @@ def _polls(access: Access, name: str) -> Iterator[None]:
     raise Timeout(f"{name} is still starting after {duration_text(START_S)}; see: {command} status")
 
 
-def _has_started(access: Access, name: str) -> bool:
+def _has_started(access: Access, name: str, compare_until: float) -> bool:
     """Whether the wait for a replica, a worker or the router is over. The errors are those of `wait_ready`."""
     command = config.command(access.directory)
     processes = {process.name: process for process in access.control.status().processes}
@@ -121,7 +124,10 @@ def _has_started(access: Access, name: str) -> bool:
     if process.pid is None:
         check_crashing(access.spec, [process])
     if process.kind == "replica":
-        return process.state == "down" or name in access.ask_status([name]).nodes
+        if process.state == "down":
+            return True
+        reply = access.ask_status([name]).nodes.get(name)
+        return reply is not None and (reply.diverged_at is None or monotonic() >= compare_until)
     if process.state == "down":
         raise Conflict(f"{name} does not run, because its node is down; start it: {command} start {process.node}")
     if processes["router"].paused or processes[process.node or name].paused:

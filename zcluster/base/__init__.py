@@ -4,6 +4,7 @@ types        identifiers and value types
 wire         the bytes of entries, frames and messages
 operations   the table of operation codes
 checksum     the CRC-32 of logs and checkpoints
+history      the checksums by which replicas compare their logs
 pickles      the standard pickler and cloudpickle, for pickles that stand alone
 signatures   the signatures of users' functions
 raising      exceptions that leave no reference cycles

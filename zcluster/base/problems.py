@@ -54,6 +54,9 @@ DISK_FULL: Final = "DiskFull"
 """The failure code for a full disk, whatever the class of the exception."""
 OUT_OF_MEMORY: Final = "OutOfMemory"
 """The failure code for exhausted memory."""
+DIVERGED: Final = "Diverged"
+"""The failure code of a node whose history differs from that of a quorum."""
+HISTORY_CAUSES: Final = "files were put back, or a node was joining during a power failure with weak durability"
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -132,6 +135,12 @@ PROCESS_PROBLEMS: Final = {
     "network_flaky": "{nodes} flaky",
     #: the node's state differs from the others'; see `verified`
     "states_differ": "the state of {nodes} differs from that of the others at entry {index:,}",
+    #: the two nodes have [applied different entries](../operations.md#histories-that-differ) at `index`
+    "histories_differ": "the histories of {nodes} differ at entry {index:,}, so these nodes do not work together",
+    #: the node had stopped because its history differed at `index`, and is comparing it again
+    "history_unconfirmed": "the history of {nodes} differed at entry {index:,}; it waits for peers that share it",
+    #: histories differ, and there is no leader
+    "no_common_history": f"no history has a quorum, and each may hold writes that the other lacks ({HISTORY_CAUSES})",
     #: there is no leader
     "no_leader": "no {role}",
     #: after a power failure with weak durability, or a rollback, the election needs these nodes too; `reason` if they
@@ -392,6 +401,9 @@ FIRST: Final = {
     #: restore_data, copy_from_peers: put the node's latest files back; or else wipe it
     "restore_data": "put the data of {nodes} back in {directory}/data/{nodes} (an older copy lacks writes), then: ",
     "copy_from_peers": "or, to discard the files of {nodes} and copy the data from its peers: ",
+    #: keep_other_history, keep_own_history: choose one of two histories, and give up the writes that only the other has
+    "keep_other_history": "to give up the writes that only {nodes} has, and set its files aside: ",
+    "keep_own_history": "to go on from {nodes} alone, and give up the writes that it lacks: {command} down, then: ",
     #: find out why the disk does not answer
     "unblock_disk": "check the disk of {directory} (see dmesg and iostat); writes go on as soon as it answers",
     #: run `down`, move the cluster's directory away, and put the copy in its place
@@ -416,6 +428,18 @@ def older_copy_text(*, rolled_back: bool) -> str:
     if rolled_back:
         return "its files are an older copy, and it goes on from them; later writes that no other node has are LOST"
     return "its files are an older copy; it does not vote until it has caught up"
+
+
+def diverged_text(index: int) -> str:
+    """Return what is said of a node whose history contradicts that of other nodes."""
+    return f"its history differs at entry {index:,}, so it may hold writes that other nodes lack ({HISTORY_CAUSES})"
+
+
+def history_fixes(node: str, *, can_wipe: bool = True) -> list[Fix]:
+    """Return the ways out for a node whose history differs. A wipe needs a quorum of the other nodes."""
+    recover = Fix("recover", ("--force-new", node), "keep_own_history", {"nodes": [node]})
+    wipe = Fix("start", (node, "--wipe"), "keep_other_history", {"nodes": [node]})
+    return [wipe, recover] if can_wipe else [recover]
 
 
 def details(items: Iterable[Problem | Fix | ChangeStep]) -> list[Facts]:

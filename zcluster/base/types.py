@@ -6,6 +6,7 @@ garbage collector (`gc=False`: they hold no cycles), so that a log of a million 
 
 from __future__ import annotations
 
+from struct import Struct
 from typing import Final
 
 import msgspec
@@ -57,6 +58,7 @@ class StoredEntry(Entry, frozen=True, gc=False, array_like=True):
     """Stands in for a recovered entry whose `data_bytes` of data were left on disk. Its own `data` is empty."""
 
     data_bytes: int
+    checksum: int = 0  # the CRC-32 of that data
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -79,6 +81,29 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     accept_quorum: int = 0
 
 
+CHECKSUM: Final = Struct("<QBI")
+"""One item of `History.checksums`: an entry's index, its kind, and the CRC-32 of its data."""
+
+
+class History(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """Summarizes the entries from `first` to `last` by the checksums of a few of them; see `history`."""
+
+    first: Index
+    last: Index
+    checksums: bytes = b""
+
+    def __post_init__(self) -> None:
+        if len(self.checksums) % CHECKSUM.size:
+            raise ValueError("a history ends in the middle of a checksum")
+
+
+class Divergence(msgspec.Struct, frozen=True):
+    """A replica had applied `history` when it stopped, because a quorum has another entry at `index`."""
+
+    index: Index
+    history: History
+
+
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     """Names a checkpoint: the state after applying `index`, whose entry had `epoch`, under `configuration`."""
 
@@ -86,6 +111,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     epoch: Term
     configuration: Configuration
     log_time_ms: int = 0
+    history: History | None = None  # releases up to 0.10.0 ignore and omit it
 
 
 class WriteBatch(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ from zcluster.base.types import (
     Configuration,
     Entry,
     HardState,
+    History,
     Index,
     Nanoseconds,
     ReplicaId,
@@ -63,6 +64,17 @@ class Recovered(msgspec.Struct, frozen=True, kw_only=True):
 # -- messages between replicas: one frozen class each, tagged on the wire by a small integer --------------------------
 
 
+class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The sender's committed `history` at `sent_at`. `logged`: that of its log at its start, while that is longer.
+
+    The driver adds and checks it (`node.histories`); a core never reads it. Releases up to 0.10.0 ignore and omit it.
+    """
+
+    history: History
+    sent_at: Nanoseconds
+    logged: History | None = None
+
+
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Base of all replica messages. The sender, its incarnation and the receiver are in the transport's envelope."""
 
@@ -75,6 +87,7 @@ class PreVoteRequest(Message, frozen=True, array_like=True, gc=False, tag=1):
     last_index: Index
     last_term: Term
     certificate: Certificate | None = None
+    claim: Claim | None = None
 
 
 class PreVoteReply(Message, frozen=True, array_like=True, gc=False, tag=2):
@@ -91,6 +104,7 @@ class VoteRequest(Message, frozen=True, array_like=True, gc=False, tag=3):
     last_term: Term
     certificate: Certificate | None = None
     transfer: bool = False
+    claim: Claim | None = None
 
 
 class VoteReply(Message, frozen=True, array_like=True, gc=False, tag=4):
@@ -133,6 +147,7 @@ class Heartbeat(Message, frozen=True, array_like=True, gc=False, tag=7):
     quorum_commit: Index = 0
     repaired: bool = False  # the receiver holds everything it may ever have acknowledged: it leaves repair mode
     incarnation: int = 0  # with `repaired`: the receiver's incarnation that it applies to
+    claim: Claim | None = None
 
 
 class HeartbeatReply(Message, frozen=True, array_like=True, gc=False, tag=8):
@@ -161,6 +176,7 @@ class TrialPrepare(Message, frozen=True, array_like=True, gc=False, tag=11):
     commit_index: Index
     last_index: Index
     certificate: Certificate | None = None
+    claim: Claim | None = None
 
 
 class TrialPromise(Message, frozen=True, array_like=True, gc=False, tag=12):
@@ -185,6 +201,7 @@ class Prepare(Message, frozen=True, array_like=True, gc=False, tag=13):
     held_ballot: Term = 0
     certificate: Certificate | None = None
     transfer: Term = 0
+    claim: Claim | None = None
 
 
 class Promised(Message, frozen=True, array_like=True, gc=False, tag=14):

@@ -14,6 +14,7 @@
       gathering         when a leader waits for more frames before it proposes an entry
       duty              `LeaderDuty`: a leader's work for a service; `kv` holds the store's duties
       snapshots         checkpoints and digests of a frozen state
+      histories         ignores peers that have applied other entries, and says when to stop for that
       handover          when a leader gives its leadership away
     server              the real world: sockets, threads and the clock
       poller            sleeps between turns

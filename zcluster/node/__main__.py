@@ -1,8 +1,8 @@
 """`python -m zcluster.node CLUSTER_DIRECTORY NODE [--create]`: one replica process.
 
 Exit codes: 0 stopped cleanly; 71 out of memory; 73 the disk is full; 74 the disk failed; 78 the data directory is
-refused (missing, another cluster's, newer, damaged beyond local repair). But for the first the reason is also in
-`run/<node>.error`, where there is room for it.
+refused (missing, another cluster's, newer, damaged beyond local repair, of another history). But for the first the
+reason is also in `run/<node>.error`, where there is room for it.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from zcluster.base.types import Nanoseconds
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import StorageError
 from zcluster.node import start
+from zcluster.node.histories import Diverged
 from zcluster.node.memory import default_quota
 from zcluster.node.memory_exit import MemoryExit, lacks_memory
 from zcluster.node.observe import log
@@ -74,6 +75,8 @@ def main(arguments: list[str]) -> int:
             pass
         if full:
             return EXIT_FULL
+        if isinstance(error, Diverged):
+            return EXIT_REFUSED
         # A refusal has a class of its own; no other one means that the disk did not do what it was told.
         return EXIT_DISK if serving or type(error) is StorageError else EXIT_REFUSED
     return 0

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from zcluster.base import wire
+from zcluster.base.history import extended, history_of
 from zcluster.base.types import (
     KIND_CONFIG,
     KIND_FRAMES,
@@ -17,6 +18,7 @@ from zcluster.base.types import (
     NEVER,
     Configuration,
     Entry,
+    History,
     Index,
     Nanoseconds,
     SnapshotMeta,
@@ -58,7 +60,7 @@ class Applied:
         on_noop: called with the epoch of each no-op. A leader's own writes come after its first one.
     """
 
-    __slots__ = ("_log_time_ms", "configuration", "epoch", "index", "knows", "machine", "on_noop")
+    __slots__ = ("_history", "_kind", "_log_time_ms", "configuration", "epoch", "index", "knows", "machine", "on_noop")
 
     def __init__(self, machine: Machine, meta: SnapshotMeta, knows: int = wire.VERSION) -> None:
         """`meta`: of the checkpoint that `machine` has been restored from; index 0: nothing."""
@@ -73,6 +75,8 @@ class Applied:
         self.epoch: Term = meta.epoch
         self.configuration: Configuration = meta.configuration
         self._log_time_ms = meta.log_time_ms
+        self._history = history_of(meta)  # not updated for frames that follow frames, which need no checksum
+        self._kind: int | None = None  # of the entry applied last
 
     def apply(self, entry: Entry) -> Sequence[bytes]:
         """Apply the next log entry, and return the encoded result of each of its frames, if it has any.
@@ -91,6 +95,9 @@ class Applied:
             self.on_noop(entry.epoch)
         else:
             raise _too_new(entry, f"has kind {entry.kind}")
+        if entry.kind != KIND_FRAMES or self._kind != KIND_FRAMES:
+            self._history = extended(self.history, [entry])
+            self._kind = entry.kind
         self.index = entry.index
         self.epoch = entry.epoch
         return results
@@ -115,9 +122,13 @@ class Applied:
         self.machine.upgrade(version)
 
     @property
+    def history(self) -> History:
+        return History(self._history.first, self.index, self._history.checksums)
+
+    @property
     def meta(self) -> SnapshotMeta:
         """The description of a checkpoint of the current state."""
-        return SnapshotMeta(self.index, self.epoch, self.configuration, self._log_time_ms)
+        return SnapshotMeta(self.index, self.epoch, self.configuration, self._log_time_ms, self.history)
 
 
 def _decode_configuration(entry: Entry) -> Configuration:

@@ -53,6 +53,7 @@ from zcluster.node.snapshot_transfer import (
     SILENCE_MAX,
     SNAPSHOT_BYTES_MAX,
     WINDOW,
+    Admits,
     FileSource,
     Incoming,
     Installed,
@@ -96,6 +97,7 @@ class Connections:
         checkpoints: Path,
         *,
         files: NodeFiles,
+        admits: Admits,
         new_machine: Callable[[], Machine],
         notify: Callable[[], None],
         name_of: NameOf,
@@ -128,6 +130,7 @@ class Connections:
             node=node,
             me=me,
             files=files,
+            admits=admits,
             new_machine=new_machine,
             notify=notify,
             is_cut=is_cut,
@@ -379,6 +382,7 @@ class SnapshotReceiver:
         node: str,
         me: Envelope,
         files: FileSource,
+        admits: Admits,
         new_machine: Callable[[], Machine],
         notify: Callable[[], None],
         is_cut: Callable[[ReplicaId], bool] = lambda replica: False,
@@ -388,7 +392,7 @@ class SnapshotReceiver:
             context, zmq.ROUTER, bind=bind, security=security, message_bytes_max=2 * CHUNK_BYTES, high_water=100
         )
         self.inbox = Inbox(self.socket)
-        self._incoming = Incoming(disk, checkpoints, me.cluster_id, new_machine, files)
+        self._incoming = Incoming(disk, checkpoints, me.cluster_id, new_machine, files, admits)
         self._files = files
         self._node = node
         self._me = me

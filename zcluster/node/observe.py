@@ -14,12 +14,13 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from zcluster.base.histogram import Histogram
-from zcluster.base.problems import older_copy_text
+from zcluster.base.problems import history_fixes, older_copy_text, text
 from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId, Term
 from zcluster.config import ClusterSpec, parse_durability
 from zcluster.consensus.core import Core
 from zcluster.consensus.slots import Slots
 from zcluster.events import EventLog
+from zcluster.node.histories import Contradiction, Histories
 from zcluster.node.replica import Replica
 from zcluster.storage.policy import LAG_MAX
 from zcluster.storage.recover import RecoveredStore
@@ -99,6 +100,7 @@ class EventRecorder:
         self._syncs = 0
         self._slow_at: Nanoseconds = 0
         self._repairing = False
+        self._contradictions: dict[ReplicaId, Contradiction] = {}  # those that have their event
         self._on_lead = on_lead
         replica.applied.on_noop = self._noop_applied
         self._counts: Counter[str] = Counter()
@@ -130,6 +132,14 @@ class EventRecorder:
         """Record, after `started`, that this process has found files older than those that the last one left."""
         log(self._node, older_copy_text(rolled_back=not self._repairing))
         self.record("older_copy", rolled_back=not self._repairing)
+
+    def diverged(self, command: str) -> None:
+        """Record that this process stops for its history. `command`: see `problems.text`."""
+        divergence = self._replica.histories.divergence
+        assert divergence is not None
+        self.record(
+            "history_diverged", index=divergence.index, fix=[text(fix, command) for fix in history_fixes(self._node)]
+        )
 
     def exited(self, peer: ReplicaId, now: Nanoseconds) -> None:
         """Record that a peer's process has exited, and keep the time for the event of a takeover from it."""
@@ -163,6 +173,10 @@ class EventRecorder:
         if self._repairing and not core.status().repair:
             self._repairing = False
             self.record("repaired")
+        for peer, contradiction in self._replica.histories.contradictions.items():
+            if self._contradictions.get(peer) is not contradiction:
+                self._contradictions[peer] = contradiction
+                self.record("history_differs", peer=self._name(peer), index=contradiction.index)
 
     def observe_syncs(self, now: Nanoseconds, completion: Completion) -> None:
         """Count the log's new syncs, and record a slow one. Quick turns call only this."""
@@ -285,6 +299,7 @@ def describe_node(
         "older_copy": recovered.older_copy,
         "rolled_back": recovered.older_copy and not recovered.repair,
         "unpacked_over": recovered.unpacked_over,
+        **_describe_histories(replica.histories),
         "checkpoint_lost": replica.checkpoints.is_lost,
         "engine": spec.settings.engine,
         "cluster_version": replica.applied.machine.version,
@@ -301,6 +316,16 @@ def describe_node(
         "cpu_seconds": round(usage.ru_utime + usage.ru_stime, 3),
         "counters": counters,
         "faults": faults,
+    }
+
+
+def _describe_histories(histories: Histories) -> dict[str, Any]:
+    return {
+        "diverged_at": None if histories.divergence is None else histories.divergence.index,
+        "ignored_peers": [
+            {"replica_id": peer, "incarnation": contradiction.incarnation, "index": contradiction.index}
+            for peer, contradiction in histories.contradictions.items()
+        ],
     }
 
 

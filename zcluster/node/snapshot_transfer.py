@@ -43,6 +43,9 @@ SNAPSHOT_BYTES_MAX: Final = 1 << 40
 
 MORE, DONE, REFUSED = 0, 1, 2
 
+Admits = Callable[[ReplicaId, int, SnapshotMeta], bool]
+"""Says whether the checkpoint of a sender and its incarnation fits this replica's history."""
+
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
     """Header of one chunk."""
@@ -156,8 +159,15 @@ class Incoming:
     """
 
     def __init__(
-        self, disk: Disk, checkpoints: Path, cluster_id: str, new_machine: Callable[[], Machine], files: FileSource
+        self,
+        disk: Disk,
+        checkpoints: Path,
+        cluster_id: str,
+        new_machine: Callable[[], Machine],
+        files: FileSource,
+        admits: Admits,
     ) -> None:
+        self._admits = admits
         self._files = files
         self._named: Sequence[OwnedFile] = ()
         self.offset = 0
@@ -188,6 +198,8 @@ class Incoming:
         key = (source, sender, incarnation, piece.meta.index, piece.meta.epoch, piece.size)
         if self.complete:
             return REFUSED if key != self._key else MORE
+        if not self._admits(sender, incarnation, piece.meta):
+            return REFUSED
         try:
             if piece.offset == 0 and key != self._key:
                 goes_on = self._file is not None and now - self._heard <= SILENCE_MAX

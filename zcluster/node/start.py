@@ -282,7 +282,7 @@ def new_replica(
         random.Random(f"{spec.cluster_id}.{replica_id}.{incarnation}"),
         now,
     )
-    return Replica(
+    replica = Replica(
         core,
         machine,
         CheckpointPolicy(
@@ -302,6 +302,8 @@ def new_replica(
         duties=duties_for(machine, spec.settings, default_quota),
         quick_for=QUICK_FOR,
     )
+    replica.histories.recover(store.recovered.entries, core.commit_index, store.recovered.divergence)
+    return replica
 
 
 def recovered_core(recovered: RecoveredStore, initial: Configuration, locked_at: Nanoseconds = NEVER) -> Recovered:

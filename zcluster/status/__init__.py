@@ -4,6 +4,7 @@
     replies       the status that a supervisor, a replica or the router sends, of this release or an earlier one
     network       the injected network faults
     digests       the comparison of the replicas' states
+    histories     the problems of nodes that have applied different entries
     records       `Status` and its parts
     inspection    the results of `inspect` and `verify`
     job_problems  why jobs do not run

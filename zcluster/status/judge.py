@@ -9,12 +9,22 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from zcluster.base.problems import DATA_PROBLEMS, DISK_FULL, OUT_OF_MEMORY, Fix, Problem, older_copy_text, text
+from zcluster.base.problems import (
+    DATA_PROBLEMS,
+    DISK_FULL,
+    DIVERGED,
+    OUT_OF_MEMORY,
+    Fix,
+    Problem,
+    older_copy_text,
+    text,
+)
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
 from zcluster.consensus.quorum import prepare_quorum_size
 from zcluster.status.app_problems import explain_apps
 from zcluster.status.archive import explain_archive
 from zcluster.status.capacities import explain_capacities, explain_due_restarts
+from zcluster.status.histories import explain_histories
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
 from zcluster.status.open_problems import explain_further, is_storing_first_base
@@ -80,6 +90,8 @@ def judge_quorums(status: Status) -> tuple[bool, bool]:
     able = [node.name for node in status.nodes if node.voter and node.responsive and not node.repair]
     electable = in_touch(able, cuts) >= quorums.leader
     leads = leader is not None and leader in able and in_touch(able, cuts, [leader]) >= quorums.write
+    if leader is None and explain_histories(status)[0]:
+        electable = False
     return leads or electable, electable
 
 
@@ -105,6 +117,7 @@ def judge_processes(status: Status) -> str:
         status.leader is not None
         and all(node.responsive and not node.repair and node.phase == MEMBER for node in members)
         and not _suspects(status)
+        and not explain_histories(status)[0]
         and not _is_changing(status)
         and not _network_problems(status)
         and (status.verified is None or status.verified.equal)
@@ -141,6 +154,7 @@ def _explain(status: Status) -> Findings:
         return [Problem("stopped"), *explain_archive(status.archive)[0]], [Fix("up")]
     parts = (
         _explain_processes(status),
+        explain_histories(status),
         _explain_data(status),
         _explain_balance(status),
         explain_deployments(status),
@@ -275,7 +289,7 @@ def _start_fixes(status: Status) -> list[Fix]:
     fixes = []
     if startable:
         fixes.append(Fix("start", startable))
-    failed = [node for node in down if node.failure]
+    failed = [node for node in down if node.failure and node.failure_code != DIVERGED]
     full = [node.name for node in failed if node.disk_full]
     if full:
         fixes.append(Fix("", (), "make_room", {"directory": status.directory, "nodes": full}))

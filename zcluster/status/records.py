@@ -74,7 +74,7 @@ class NodeStatus(Record, kw_only=True):
         lag: the number of entries by which the node's applied index trails the leader's commit index.
         failure: why the node cannot run, as text.
         failure_code: `DiskFull`, `OutOfMemory`, `DataLost`, `StorageError`, `FormatTooNew`, `QuorumChanged`,
-            `WrongCluster`, `Corrupt` or `Refused`; empty if unknown; None without a failure.
+            `WrongCluster`, `Diverged`, `Corrupt` or `Refused`; empty if unknown; None without a failure.
     """
 
     INLINED = ("reply", "usage", "down")

@@ -189,6 +189,14 @@ class StuckFollower(Struct, kw_only=True):
     failed_transfers: int
 
 
+class IgnoredPeer(Struct, kw_only=True):
+    """A process whose history differs from this node's at `index`."""
+
+    replica_id: int
+    incarnation: int
+    index: int
+
+
 class NodeMetrics(Struct, kw_only=True):
     leader_changes: int
     unserved_ns: int
@@ -222,6 +230,8 @@ class NodeReply(Reply, kw_only=True):
         checkpoint_lost, receive_failure: its newest checkpoint is damaged and not yet replaced; why it could not store
             the last one that it was sent.
         unpacked_over: its process found a copy that was put over newer files, which are still in force.
+        ignored_peers: the processes whose [history differs](../operations.md#histories-that-differ).
+        diverged_at: the entry at which its own differed when it stopped, until it has rejoined.
         suspect: true after a power failure with weak durability, or a rollback: the node may lack acknowledged writes.
         engine, durability: [settings](settings.md#settings).
         cluster_version, cluster_version_known: the current version, and the newest that the node's code knows; see
@@ -267,6 +277,8 @@ class NodeReply(Reply, kw_only=True):
     older_copy: bool = False
     rolled_back: bool = False
     unpacked_over: bool = False
+    ignored_peers: list[IgnoredPeer] = []
+    diverged_at: int | None = None
     checkpoint_lost: bool = False
     receive_failure: str | None = None
     received_bytes: int = 0

@@ -502,7 +502,8 @@ class CheckpointReceiver:
             if self._file.offset != self.size:
                 raise Corrupt(self._file.path, self._file.offset, f"the transfer ended early, {self.size} expected")
             found = verify(self._disk, self._file.path, self._cluster_id)
-            if found != self.meta:
+            # A node of 0.10.0 announces no history, even if it has got the file from a newer node.
+            if self.meta not in (found, msgspec.structs.replace(found, history=None)):
                 raise Corrupt(self._file.path, 0, f"announced as {self.meta}, but it is {found}")
             return self._file.publish()
         except StorageError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from zcluster.base.checksum import crc32
 from zcluster.base.types import (
     KIND_FRAMES,
     PAXOS,
@@ -81,7 +82,7 @@ class Replay:
                 if with_data or kind != KIND_FRAMES:
                     entries[index] = Entry(index, epoch, kind, body)
                 else:
-                    entries[index] = StoredEntry(index, epoch, kind, b"", len(body))
+                    entries[index] = StoredEntry(index, epoch, kind, b"", len(body), crc32(body))
                 indices.append(index)
                 self._last = max(self._last, index)
             elif type_ == record.TRUNCATE:

@@ -45,7 +45,7 @@ from zcluster.supervisor.children import GONE, Child, Fleet, Note
 from zcluster.supervisor.plan import Create, Drop, Enter, Propose
 from zcluster.supervisor.requests import Requests
 from zcluster.supervisor.settings import with_setting
-from zcluster.system import ports, run_files
+from zcluster.system import node_data, ports
 from zcluster.system.ask import Connections
 from zcluster.system.control import CHANGE_S
 from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN
@@ -532,10 +532,10 @@ class Reconciler:
             fleet.kill(living[0], signal.SIGKILL)  # it is no member: there is nothing to hand over, or to keep
         if living:
             return
-        run_files.remove_data(fleet.spec.data_directory(node))
-        run_files.sync_removal(fleet.spec.data_directory(node))
+        kept = node_data.place_of_kept_files(fleet.spec, node)
+        node_data.erase(fleet.spec, node)
         self._save(membership.after(fleet.spec, step))
-        self._note("node_removed", fleet.children[node])
+        self._note("node_removed", fleet.children[node], kept=kept and str(kept))
         fleet.remove_node(node)
         if fleet.desired.down[node].reason == GONE or membership.number(NodeSpec(node, 0)) > fleet.spec.settings.nodes:
             del fleet.desired.down[node]

@@ -4,6 +4,7 @@
     forking      start the first processes as forks of the supervisor
     run_files    what is written about processes: run files, locks, logs; removing it all; is there room on the disk
     log_streams  keeps a process's output on its log when that file is renamed
+    node_data    erases the data of a wiped or removed node, unless its history differs
     node_failures
                  why nodes have given up, as a client can tell from their files
     deployments  the job modules for which the supervisor keeps a job runner, and their file

@@ -11,6 +11,8 @@ segments of buffered writes, and marks that name the highest earlier index.
 Its last ten keys are in that log alone.
 
 `tests/data/killed.tar.gz`: three killed nodes of release 0.9.0, with its new settings and the inodes in its witnesses.
+
+`tests/data/diverged.tar.gz`: three stopped nodes whose checkpoints have histories. n3 has stopped for its own.
 """
 
 from __future__ import annotations
@@ -24,9 +26,11 @@ import pytest
 import zcluster
 from tests.e2e.node_programs import OLDER
 from tests.e2e.wrong_clock import YEAR_S, WrongClock
+from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import down, up
+from zcluster.admin.restoring import recover
 from zcluster.base import wire
-from zcluster.errors import NotSupported
+from zcluster.errors import Degraded, NotSupported
 from zcluster.system import control
 
 DATA = Path(__file__).parents[2] / "data"
@@ -126,6 +130,21 @@ def test_stored_killed_cluster_opens_whole_and_keeps_its_settings(private_home: 
             assert client.kv.increment("n", timeout=120) == 1
     finally:
         down("killed")
+
+
+def test_stored_diverged_cluster_keeps_both_histories(private_home: Path) -> None:
+    unpack("diverged", private_home)
+    try:
+        with pytest.raises(Degraded, match="n3: Diverged"):
+            up("diverged", {}, 120)
+        with zcluster.connect("diverged") as client:
+            assert client.kv.list("", timeout=120) == {"common": b"1", "new": b"3"}
+        down("diverged")
+        recovered, _, _ = recover.force_new(Cluster(private_home / "diverged"), "n3", 120)
+        with recovered.connect() as client:
+            assert client.kv.list("", timeout=120) == {"common": b"1", "old": b"2"}
+    finally:
+        down("diverged")
 
 
 def check_stored_streams(client: zcluster.Client) -> None:

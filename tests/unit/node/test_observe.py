@@ -47,6 +47,7 @@ class Told:
 
     def __post_init__(self) -> None:
         self.replica = SimpleNamespace(core=self.core, applied=SimpleNamespace(epoch=1, configuration=Configuration()))
+        self.replica.histories = SimpleNamespace(contradictions={})
         log = SimpleNamespace(record=lambda event, node, **facts: self.events.append({"event": event, **facts}))
         replica = cast(Replica, self.replica)
         self.recorder = EventRecorder(

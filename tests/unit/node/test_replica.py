@@ -8,12 +8,14 @@ import pytest
 from tests.unit.node.scripted import META0, A, B, EchoMachine, ScriptedCore, effects, make, refusal, result
 from zcluster.base import wire
 from zcluster.base.types import (
+    CHECKSUM,
     KIND_CONFIG,
     KIND_FRAMES,
     KIND_NOOP,
     NEVER,
     Configuration,
     Entry,
+    History,
     SnapshotMeta,
     WriteBatch,
 )
@@ -723,14 +725,14 @@ def test_entries_advance_index_and_return_results() -> None:
     assert list(applied.apply(frames(1, b"a", b"b"))) == [b"A", b"B"]
     assert list(applied.apply(Entry(2, 4, KIND_NOOP, b""))) == []
     assert machine.applied == [(1, 10, [b"a", b"b"])]
-    assert applied.meta == SnapshotMeta(2, 4, MEMBERS, 10)
+    assert applied.meta == SnapshotMeta(2, 4, MEMBERS, 10, History(1, 2, CHECKSUM.pack(2, KIND_NOOP, 0)))
 
 
 def test_applying_continues_from_the_checkpoint() -> None:
     applied, machine = make_applied(SnapshotMeta(7, 3, MEMBERS, 500))
     applied.apply(frames(8, b"a", time_ms=20, term=5))
     assert machine.applied == [(8, 500, [b"a"])], "log time goes on from the checkpoint"
-    assert applied.meta == SnapshotMeta(8, 5, MEMBERS, 500)
+    assert applied.meta == SnapshotMeta(8, 5, MEMBERS, 500, History(9, 8))
 
 
 @pytest.mark.parametrize("index", [1, 2, 4])
@@ -782,7 +784,7 @@ def test_failed_apply_does_not_advance(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_checkpoint_replaces_all_of_it() -> None:
     applied, _ = make_applied()
     applied.apply(frames(1, b"x", time_ms=90))
-    other, meta = EchoMachine(), SnapshotMeta(9, 2, Configuration((1, 2)), 60)
+    other, meta = EchoMachine(), SnapshotMeta(9, 2, Configuration((1, 2)), 60, History(1, 9))
     applied.replace(other, meta)
     assert (applied.machine, applied.meta) == (other, meta)
 

@@ -53,10 +53,12 @@ class Bench:
             node="n1",
             me=Envelope(wire.PROTOCOL, CLUSTER, 1, 1, 0, 1, 1),
             files=NoFiles(),
+            admits=lambda sender, incarnation, meta: self.admits,
             new_machine=lambda: self.made,
             notify=self.finished.set,
         )
         self.sockets: list[zmq.Socket[bytes]] = []
+        self.admits = True
         self.follows = 0
         self.now = 0
 
@@ -142,6 +144,14 @@ def test_sender_hears_from_a_follower_that_loads_but_not_forever(bench: Bench) -
         now = due
     assert now >= LOAD_MAX and not bench.receiver.is_loading
     assert value_of(bench.finish()) == b"one"
+
+
+def test_checkpoint_of_another_history_gets_no_name_that_a_start_would_find(bench: Bench) -> None:
+    leader = bench.leader()
+    meta, data = bench.checkpoint(b"one")
+    bench.admits = False
+    bench.say(leader, meta, data, slice(0, None))
+    assert answer(leader) == (REFUSED, 0) and not list(bench.checkpoints.iterdir())
 
 
 def test_pieces_in_order_become_checkpoint(bench: Bench) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import IDENTITY, ROOT, SEGMENT, Node, entry, meta, new_node, segments
+from zcluster.base.checksum import crc32
 from zcluster.base.types import KIND_CONFIG, NEVER, PAXOS, RAFT, Entry, Identity, StoredEntry, WriteBatch
 from zcluster.errors import Corrupt, StorageError
 from zcluster.storage import wal
@@ -102,7 +103,7 @@ def test_recovery_loads_only_the_end_of_a_long_log_and_configurations() -> None:
     node.put(*range(2, 101))
     entries = reopen(disk, 250).recovered.entries
     assert entries[0] == change
-    assert entries[1:97] == [StoredEntry(index, 1, 0, b"", 40) for index in range(2, 98)]
+    assert entries[1:97] == [StoredEntry(index, 1, 0, b"", 40, crc32(entry(index).data)) for index in range(2, 98)]
     assert entries[97:] == [entry(98), entry(99), entry(100)]
 
 

@@ -36,6 +36,8 @@ EVENTS: Final = {
     "hands_over": "{node} hands over: {why}",
     "older_copy": "{node} finds that its files are an older copy",
     "copy_not_restored": "{node} ignores a copy that was put over its files",
+    "history_differs": "{node} ignores {peer}, whose history differs",
+    "history_diverged": "{node} stops, because its history differs",
     "repaired": "{node} has a complete log again",
     "file_damaged": "{node} finds a stream segment damaged",
     "file_repaired": "{node} has repaired a stream segment",

@@ -23,7 +23,7 @@ import shutil
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -33,16 +33,18 @@ from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import staging_directory
 from zcluster.admin.operations import Progress
 from zcluster.admin.restoring.restore import Copying, seed_cluster
+from zcluster.base.history import extended, first_difference, history_of
 from zcluster.base.owned_files import OwnedFile
-from zcluster.base.problems import text
-from zcluster.base.types import PAXOS, Index, Term
+from zcluster.base.problems import HISTORY_CAUSES, history_fixes, text
+from zcluster.base.types import PAXOS, History, Index, Term
 from zcluster.config import ClusterSpec, Settings, save_spec, with_fitting_quorum
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
+from zcluster.node.histories import is_in_log
 from zcluster.node.start import open_node_store, witness_for
 from zcluster.platform.clock import monotonic
-from zcluster.storage.disk import LOST_AND_FOUND, PosixDisk
+from zcluster.storage.disk import DIVERGED_PREFIX, LOST_AND_FOUND, PosixDisk
 from zcluster.storage.files import FILES, file_name
 from zcluster.storage.recover import WAL, RecoveredStore
 from zcluster.storage.wal import read_watermark
@@ -58,10 +60,21 @@ SUSPECT: Final = "suspect"
 MISSING: Final = "missing"
 UNREADABLE: Final = "unreadable"
 _NO_REFUSAL: Final = shutil.ignore_patterns("*.loss")  # a new cluster may begin from any copy
-_NOT_COPIED: Final = shutil.ignore_patterns("lock", FILES, "*.damaged", "*.spare", "*.tmp", LOST_AND_FOUND)
+_NOT_COPIED: Final = shutil.ignore_patterns(
+    "lock", FILES, "*.damaged", "*.spare", "*.tmp", f"{DIVERGED_PREFIX}*", LOST_AND_FOUND
+)
 
 Accepted = dict[Index, tuple[Term, int | None]]
 """By Paxos slot, a node's ballot and the hash of its value. A checkpoint tells only the ballot of its last slot."""
+
+
+class _Log(NamedTuple):
+    """What is compared between the nodes. `diverged_at`: the entry for which the node has stopped, or 0."""
+
+    accepted: Accepted
+    committed: History = history_of(None)
+    logged: History = history_of(None)
+    diverged_at: Index = 0
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +87,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     lost_files: the number of stream segments in its state that no node has.
     superseded: the number of entries up to `index`, from the first that lost to another node's value (Paxos).
     abandoned: it is a copy from before a rollback or a power cut, so the cluster may have replaced its entries.
+    differs_from, differs_at: the nodes with another history, and the first entry that differs.
     """
 
     node: str
@@ -86,6 +100,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     lost_files: int = 0
     superseded: int = 0
     abandoned: bool = False
+    differs_from: tuple[str, ...] = ()
+    differs_at: Index = 0
 
     @property
     def usable(self) -> bool:
@@ -102,15 +118,46 @@ def survey(cluster: Cluster) -> dict[str, Finding]:
     _refuse_running(cluster)
     examined = []
     for node in cluster.spec.nodes:
-        finding, rebuilt, accepted = _examine(cluster.spec, node.name)
-        examined.append((finding, rebuilt.checkpoint_index if rebuilt else 0, accepted))
+        finding, rebuilt, log = _examine(cluster.spec, node.name)
+        examined.append((finding, rebuilt.checkpoint_index if rebuilt else 0, log))
         del rebuilt  # only one node's state is in memory at a time
-    logs = [accepted for _, _, accepted in examined]
+    logs = [log.accepted for _, _, log in examined]
+    current = {finding.node: log for finding, _, log in examined if not finding.abandoned}
     findings = {}
-    for finding, covered, accepted in examined:
+    for finding, covered, log in examined:
+        accepted = log.accepted
         superseded = _count_superseded(accepted, range(covered + 1, finding.index + 1), logs) if accepted else 0
         findings[finding.node] = msgspec.structs.replace(finding, superseded=superseded)
-    return findings
+    return findings | {node: _with_differences(findings[node], current) for node in current}
+
+
+def _with_differences(finding: Finding, logs: dict[str, _Log]) -> Finding:
+    """Add to a finding the nodes whose history differs, by the rules of `node.histories`."""
+    own = logs[finding.node]
+    indexes = {node: _difference(own, log) or _difference(log, own) for node, log in logs.items() if log is not own}
+    others = tuple(node for node, index in indexes.items() if index)
+    if not others:
+        return finding
+    index = min(indexes[node] for node in others)
+    problem = f"its history differs from that of {', '.join(others)} at entry {index:,}"
+    if finding.problem:
+        problem += f"; {finding.problem}"
+    return msgspec.structs.replace(finding, differs_from=others, differs_at=index, problem=problem)
+
+
+def _difference(one: _Log, other: _Log) -> Index:
+    if 0 < one.diverged_at < other.logged.first:
+        return one.diverged_at
+    return first_difference(one.committed, other.logged if one.diverged_at else other.committed)
+
+
+def _log_of(found: RecoveredStore, engine: str) -> _Log:
+    accepted = _accepted(found) if engine == PAXOS else {}
+    checkpointed = history_of(found.checkpoint)
+    logged = extended(checkpointed, found.entries)
+    if found.divergence is not None and is_in_log(found.divergence, logged):
+        return _Log(accepted, found.divergence.history, logged, found.divergence.index)
+    return _Log(accepted, extended(checkpointed, found.entries, found.chosen), logged)
 
 
 def _count_superseded(own: Accepted, slots: range, logs: list[Accepted]) -> int:
@@ -192,6 +239,8 @@ def _refuse_running(cluster: Cluster) -> None:
     if cluster.running:
         command = config.command(cluster.directory)
         fixes = cluster.describe().fix_details
+        if any(fix.first == "keep_own_history" for fix in fixes):
+            fixes = []  # none of them is without loss
         helps = "; ".join(text(fix, command) for fix in fixes if fix.verb != "recover")
         first = (
             f"if a majority of its nodes can be brought back, nothing is lost: {helps}. Otherwise, stop"
@@ -211,10 +260,10 @@ def _place_aside(directory: Path) -> Path:
     raise Conflict(f"{directory.with_name(base)} and its numbered variants already exist; try again in a second")
 
 
-def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, Accepted]:
+def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, _Log]:
     """Open a copy of a node's data, because opening repairs it, and the original must stay unchanged."""
     if not (spec.data_directory(node) / "identity.json").exists():
-        return Finding(node=node, state=MISSING, problem="its data is missing"), None, {}
+        return Finding(node=node, state=MISSING, problem="its data is missing"), None, _Log({})
     disk = PosixDisk()
     with staging_directory(spec.path.parent) as place:
         copy = msgspec.structs.replace(spec, directory=str(place))
@@ -223,7 +272,7 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, Acc
             with suppress(OSError):  # the data can be recovered without them
                 shutil.copytree(spec.path / WITNESSES, copy.path / WITNESSES, ignore=_NO_REFUSAL)
         except (OSError, shutil.Error) as error:
-            return Finding(node=node, state=UNREADABLE, problem=f"its files cannot be copied: {error}"), None, {}
+            return Finding(node=node, state=UNREADABLE, problem=f"its files cannot be copied: {error}"), None, _Log({})
         try:
             witness = witness_for(copy, node, lambda name: disk)
             store = open_node_store(disk, copy, node, create=False, boot_id=boot_id(), witness=witness)
@@ -234,7 +283,7 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, Acc
                 store.close()
         except Error as error:
             problem = str(error).replace(str(place), str(spec.path))
-            return Finding(node=node, state=UNREADABLE, problem=problem), None, {}
+            return Finding(node=node, state=UNREADABLE, problem=problem), None, _Log({})
         found = store.recovered
     state, problem = _state_of(found, rebuilt)
     if is_abandoned := _is_abandoned(spec, node):
@@ -254,7 +303,7 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None, Acc
             lost_files=_count_lost(rebuilt.seed(file_directories(disk, spec, node))),
         ),
         rebuilt,
-        _accepted(found) if spec.settings.engine == PAXOS else {},
+        _log_of(found, spec.settings.engine),
     )
 
 
@@ -335,7 +384,9 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
             f"Writes that had not reached {node} are LOST, even acknowledged ones. Writes that had reached it are "
             "kept, even if they were never acknowledged."
         )
-    if chosen.superseded:
+    if chosen.differs_from:
+        lines.append(f"The writes of {', '.join(chosen.differs_from)} from entry {chosen.differs_at:,} on are LOST.")
+    elif chosen.superseded:
         first = chosen.index - chosen.superseded + 1
         lines.append(f"Another node has a newer value for entry {first:,}, which is LOST.")
     if chosen.left_out:
@@ -345,7 +396,7 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
         )
     if chosen.lost_files:
         lines.append(f"The records of {plural(chosen.lost_files, 'stream segment')} are LOST: no node has the files.")
-    best = _furthest(findings, settings)
+    best = _furthest({name: one for name, one in findings.items() if name not in chosen.differs_from}, settings)
     if best is not None and _reach(best, settings.engine) > _reach(chosen, settings.engine):
         more = "more" if best.index > chosen.index else "newer"
         lines.append(f"{best.node} has {more} data, up to entry {best.index:,}: recover from that node instead.")
@@ -364,8 +415,10 @@ def is_lossless(findings: dict[str, Finding], node: str) -> bool:
 
 
 def advise(findings: dict[str, Finding], spec: ClusterSpec) -> str:
-    """Return one line of advice, based on the data of all nodes."""
+    """Return advice, based on the data of all nodes."""
     command = config.command(spec.path)
+    if any(finding.differs_from for finding in findings.values()):
+        return _advise_on_histories(findings, spec)
     if enough := _sound_and_enough(findings, spec.settings):
         return (
             f"{', '.join(enough)} {'is' if len(enough) == 1 else 'are'} enough; start the cluster without loss: "
@@ -384,8 +437,24 @@ def advise(findings: dict[str, Finding], spec: ClusterSpec) -> str:
     return f"if the other nodes' data is permanently lost: {force}"
 
 
+def _advise_on_histories(findings: dict[str, Finding], spec: ClusterSpec) -> str:
+    """Return the ways out, one in each line. A node can be wiped only if a quorum contradicts it."""
+    command = config.command(spec.path)
+    needed = service_quorum_size(len(findings), spec.settings.accept_quorum)
+    outvoted = [finding.node for finding in findings.values() if len(finding.differs_from) >= needed]
+    lines = [f"each history may hold writes that the other lacks ({HISTORY_CAUSES}). Choose one:"]
+    for node in outvoted or [finding.node for finding in findings.values() if finding.differs_from]:
+        wipe, recover = history_fixes(node)
+        if outvoted:
+            lines.append(f"  after `{command} up`, {text(wipe, command)}")
+        lines.append(f"  {text(recover, command)}")
+    return "\n".join(lines)
+
+
 def _sound_and_enough(findings: dict[str, Finding], settings: Settings) -> list[str]:
-    """Return the nodes with intact data if they can serve without the others; else an empty list."""
+    """Return the nodes with intact data if they can serve without the others and lose nothing; else an empty list."""
+    if any(finding.differs_from for finding in findings.values()):
+        return []
     sound = [f.node for f in findings.values() if f.state == SOUND]
     return sound if len(sound) >= service_quorum_size(len(findings), settings.accept_quorum) else []
 

@@ -48,7 +48,8 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     Stream segments are taken from any node that has an intact copy. The command names those that no node has.
 
     Use it also when a Paxos cluster with a custom accept quorum has lost too many nodes to elect a proposer, or when a
-    cluster with weak durability (any but fsync) has lost a node whose vote it needs after a power failure.
+    cluster with weak durability (any but fsync) has lost a node whose vote it needs after a power failure. If the
+    histories of the nodes differ, it keeps that of the chosen node.
     """
     from zcluster.admin.backups import redeploy
     from zcluster.admin.restoring import recover

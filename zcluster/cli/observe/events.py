@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.base.problems import older_copy_text
+from zcluster.base.problems import diverged_text, older_copy_text
 from zcluster.cli.main import verb
 from zcluster.cli.observe.logs import Follower
 from zcluster.cli.shared.app import INTERRUPTED, App, pass_app
@@ -347,10 +347,10 @@ SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "change_done": lambda e: f"done: {e['what']}, in {e['seconds']:.1f} s",
     "change_not_done": lambda e: str(e["reason"]),
     #: node_created, node_phase, node_removed: a membership change takes a step
-    #: Fields: `replica_id`; `phase`: joining, member, leaving
+    #: Fields: `replica_id`; `phase`: joining, member, leaving; `kept`: the place of files that were not erased
     "node_created": lambda e: f"created as replica {e['replica_id']}",
     "node_phase": _node_phase,
-    "node_removed": lambda e: "removed with its data",
+    "node_removed": lambda e: f"removed; its files remain in {e['kept']}" if e.get("kept") else "removed with its data",
     #: the network is cut; this replaces all earlier cuts
     #: Fields: `cuts` (pairs of from and to), `text`, `seconds`
     "partition": _partition,
@@ -438,6 +438,12 @@ SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     #: the node's files are [an older copy](../operations.md#older-copies)
     #: Fields: `rolled_back`: it goes on from them, without a repair
     "older_copy": lambda e: older_copy_text(rolled_back=e["rolled_back"]),
+    #: a peer has [applied another entry](../operations.md#histories-that-differ) than this node, which now ignores it
+    #: Fields: `peer`, `index`
+    "history_differs": lambda e: f"ignores {e['peer']}, whose history DIFFERS at entry {e['index']:,}",
+    #: a quorum follows such a peer, so the node stops and keeps its files
+    #: Fields: `index`; `fix`: the two ways out, as text
+    "history_diverged": lambda e: f"STOPS: {diverged_text(e['index'])}. Fix: {'; or '.join(e['fix'])}",
     #: a damaged or older log is complete again
     "repaired": lambda e: "repaired: its log is complete again",
     #: draining, stopped: a node is stopping cleanly; it has stopped

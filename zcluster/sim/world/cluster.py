@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.base import wire
+from zcluster.base.problems import DIVERGED
 from zcluster.base.types import MS, NEVER, PAXOS, Identity, Nanoseconds, ReplicaId
 from zcluster.cached_reads.table import COLUMNS, SINCE_VERSION
 from zcluster.config import FORMAT, JOINING, MEMBER, NodeSpec, Settings
@@ -24,6 +25,7 @@ from zcluster.errors import Corrupt, StorageError, WrongCluster
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
 from zcluster.node.gathering import Gathering, GatheringLimits
+from zcluster.node.histories import Diverged
 from zcluster.node.replica import Replica
 from zcluster.sim.checkers.applied import WatchedMachine
 from zcluster.sim.checkers.files import check_started
@@ -198,6 +200,7 @@ class Cluster:
             self.spec.cluster_id,
             lambda: WatchedMachine(options.new_machine(self.spec), node.id, self._checkers.applied_log, None),
             life.files,
+            replica.histories.admits_checkpoint,
         )
         return life
 
@@ -400,6 +403,13 @@ class Cluster:
         """Run code of a process, and handle the process's crash in it."""
         try:
             action(*arguments)
+            for peer, contradiction in life.replica.histories.contradictions.items():
+                if not self._may_differ(life.node.id, peer):
+                    raise Violation("false alarm", f"{life.node.name} ignores {peer} for entry {contradiction.index}")
+        except Diverged as error:
+            if not self._may_differ(life.node.id):
+                raise Violation("false alarm", f"{life.node.name} stops: {error}") from error
+            self.retire(life.node.id, DIVERGED)
         except Crashed:
             self.crash(life.node.id, life.node.crash_keeps)
             self.restart_later(life.node)
@@ -410,6 +420,11 @@ class Cluster:
                 raise Violation("storage", f"{life.node.name} stops without a fault of its disk: {error}") from error
             self.crash(life.node.id)
             self.restart_later(life.node)
+
+    def _may_differ(self, *replicas: ReplicaId) -> bool:
+        """Return whether one of the replicas is joining, and so may have kept more than the voters in a power cut."""
+        has_lost_writes = self.boot > 1 and self.spec.settings.durability != "fsync"
+        return has_lost_writes and not set(replicas).isdisjoint(self._checkers.configurations.committed.learners)
 
     def restart_later(self, node: Node) -> None:
         """Restart a crashed process after a delay, as the supervisor does."""
