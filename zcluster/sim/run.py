@@ -7,7 +7,7 @@
     end        the whole history is checked once more
 
 Most seeds are *storms*, whose safety phase has one quiet client and a dense row of faults (`world.storm`).
-At its end, the healthy cluster must survive the loss of any one node.
+At its end, the healthy cluster must survive the loss of any one node. A fork may follow (`world.forks`).
 
 A run is a pure function of its `Case`. `run_case` returns a violation instead of raising it.
 """
@@ -57,6 +57,7 @@ from zcluster.sim.world.faults import (
     draw_schedule,
     draw_table_faults,
 )
+from zcluster.sim.world.forks import Fork
 from zcluster.sim.world.generation import (
     Generation,
     Plan,
@@ -92,6 +93,8 @@ CACHED_SHARE: Final = 0.7
 """Of the same worlds, those in which clients make cached reads."""
 STORM_SHARE: Final = 0.7
 """Of the cases that ask for no particular world, those that are storms."""
+FORK_SHARE: Final = 0.3
+"""Of the storms, those that a fork follows."""
 STORM_LOAD: Final = Load(sessions=1, callers=1, think=150 * MS, read_share=0.3, timeout=(100 * MS, 8000 * MS))
 FILES_WITHIN: Final[Nanoseconds] = 30_000 * MS
 
@@ -463,6 +466,7 @@ class Run:
             self._judge()
             if self.plan.is_storm:
                 self._lose_any_node()
+                self._maybe_fork()
         except Violation as violation:
             return self._outcome(violation.name, violation.detail)
         except Exception as error:
@@ -577,6 +581,13 @@ class Run:
         world.run_until(world.now + 2 * timeout)  # a leader without a quorum steps down
         if not world.run_until(world.now + patience, self._everything_agrees):
             raise Violation("liveness", self._what_is_missing("a healthy cluster does not survive the loss of a node"))
+
+    def _maybe_fork(self) -> None:
+        """Play a fork, which has a world of its own. Its events join this world's trace."""
+        if self.world.random("is fork").random() < FORK_SHARE:
+            fork = Fork(self.case.seed, self.case.engine, self.case.core_class)
+            fork.world.trace, fork.world.now = self.world.trace, self.world.now
+            fork.play()
 
     def _settle_streams(self) -> None:
         """Check that every record can be read, and that each member ends with exactly the segments of its state."""

@@ -14,6 +14,7 @@ The modules of this package are the things in a world:
     operator        changes the members of a cluster
     faults          draws the schedule of faults, and injects them
     storm           the faults of a world that is all about recovery
+    forks           a cluster whose disks are put back unnoticed, so that it gets two histories
     harm            kinds of lasting damage to a replica's files
     rehearsal       starts on a copy of a disk, after any crash and damage
     generation      one cluster with its operator, faults and checkers, from its creation to its end
