@@ -48,3 +48,15 @@ def test_wipe_and_purge_keep_what_is_found_on_a_node_s_volume(private_home: Path
     assert z_json("status", "--wait", "60s")["state"] == "healthy"
     z("down", "--purge")
     assert sorted(path for path in private_home.rglob("*") if path.is_file()) == found
+
+
+def test_wipe_names_the_link_that_it_replaces(private_home: Path, tmp_path: Path) -> None:
+    link, disk = private_home / "default/data/n3", tmp_path / "disk"
+    z("up", "-w", "0")
+    z("stop", "n3")
+    link.symlink_to(shutil.move(link, disk))
+    files = sorted(disk.rglob("*"))
+    warning = z("start", "n3", "--wipe").stderr
+    assert f"{link} is a symbolic link" in warning and f"remain in {disk}" in warning
+    assert not link.is_symlink() and sorted(disk.rglob("*")) == files
+    z("down", "--purge")

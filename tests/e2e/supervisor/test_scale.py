@@ -17,6 +17,7 @@ import msgspec
 import pytest
 
 import zcluster
+from tests.e2e.cli.commands import z
 from tests.e2e.judging import STEADY_MS
 from tests.e2e.supervisor.conftest import kill_supervisor
 from tests.e2e.supervisor.scaling import assert_settled, names, when
@@ -338,3 +339,12 @@ def test_node_count_bounds(private_home: Path, count: Any) -> None:
     handle = Cluster.__new__(Cluster)
     with pytest.raises(InvalidInput, match="nodes must be a whole number from 1 to 9"):
         handle.scale(count)
+
+
+def test_shrinking_warns_only_of_a_dead_node_that_remains() -> None:
+    with zcluster.LocalCluster(nodes=5, workers=0) as cluster:
+        cluster.kill("n4")
+        warning = z("-c", str(cluster.directory), "scale", "4").stderr
+        assert "n4 is down" in warning and "survive 0 more failures" in warning and "start n4 --wipe" in warning
+        assert list(cluster.nodes) == ["n1", "n2", "n3", "n4"]
+        assert "warning" not in z("-c", str(cluster.directory), "scale", "3").stderr

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zcluster.cli.lifecycle.start import warn_of_kept_files
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION
@@ -42,7 +43,8 @@ def scale(app: App, nodes: int | None, workers: WorkerCount | None, timeout: flo
     New nodes vote once they have caught up. The nodes and workers with the highest numbers are removed: the workers
     finish their running tasks, and then a node's data is deleted. A task that takes longer than 30 s is rerun on
     another worker, unless it must not run twice; such a task may take as long as it needs. If you interrupt the
-    command, the change continues; to undo it, scale back. The new counts also hold after `down` and `up`.
+    command, the change continues; to undo it, scale back. The new counts also hold after `down` and `up`. To replace a
+    dead node, use `start NODE --wipe` instead.
 
     A task that is rerun because its worker was removed uses up no attempt or retry. An actor on a removed worker ends,
     unless it has `restarts`. The command first names the actors that it will affect.
@@ -58,6 +60,8 @@ def scale(app: App, nodes: int | None, workers: WorkerCount | None, timeout: flo
 
     if isinstance(workers, str):
         workers = workers_per_node(cluster.spec.settings.nodes if nodes is None else nodes)
+    if nodes is not None and 0 < nodes < len(cluster.staying):
+        _warn_of_shrinking(app, cluster, nodes)
     confirm_evictions(app, cluster, nodes, workers)
     nodes_before = len(cluster.nodes)
     workers_before = cluster.spec.settings.workers
@@ -96,6 +100,26 @@ def scale(app: App, nodes: int | None, workers: WorkerCount | None, timeout: flo
         each = "" if workers is None else f" with {plural(workers, 'worker')} per node"
         app.say(f"Already at {plural(len(done['nodes']), 'node')}{each}: {names}")
     app.emit({"cluster": cluster.name, **done, "seconds": round(seconds, 3)})
+
+
+def _warn_of_shrinking(app: App, cluster: Cluster, count: int) -> None:
+    """Warn if nodes that are down will remain, or if a removed node leaves its files behind."""
+    from zcluster.consensus.quorum import service_quorum_size
+
+    names = cluster.staying
+    removed = names[count:]
+    for name in removed:
+        warn_of_kept_files(app, cluster.spec, name)
+    down = [name for name in names[:count] if cluster.identity(name) is None]
+    if not down:
+        return
+    spare = count - len(down) - service_quorum_size(count, cluster.spec.settings.accept_quorum)
+    outlook = f"the cluster will survive {plural(spare, 'more failure')}" if spare >= 0 else "too few for a quorum"
+    app.warn(
+        f"{', '.join(down)} {'is' if len(down) == 1 else 'are'} down and will remain, because scale removes the "
+        f"highest numbers: {', '.join(removed)}. Then {count - len(down)} of {plural(count, 'node')} will run: "
+        f"{outlook}. To replace a node: {app.command} start {down[0]} --wipe"
+    )
 
 
 def confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: int | None) -> None:

@@ -16,6 +16,7 @@ from zcluster.errors import Conflict, Degraded, Error
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
+    from zcluster.config import ClusterSpec
 
 
 @verb("start")
@@ -28,7 +29,8 @@ def start(app: App, nodes: tuple[str, ...], wipe: bool) -> None:
     """Start nodes that are down, all by default. Running nodes are not affected.
 
     Use --wipe to replace a lost disk. The node's old replica is removed from the membership, its data is erased, and it
-    rejoins under a new replica id. It votes again once it has caught up.
+    rejoins under a new replica id. It votes again once it has caught up. The files of a node that has stopped because
+    its history differs are set aside instead. A symbolic link to another disk is replaced by a plain directory.
     """
     selector = ",".join(nodes) or "all"
     cluster = app.running_cluster(f"{selector} to start")
@@ -47,7 +49,8 @@ def _wipe(app: App, cluster: Cluster, nodes: tuple[str, ...]) -> None:
     names = {*cluster.nodes, *(f"n{i + 1}" for i in range(cluster.spec.settings.nodes))}  # one may just be being wiped
     if len(nodes) != 1 or nodes[0] not in names:
         raise click.UsageError(f"--wipe takes the name of one node: {', '.join(cluster.nodes)}")
-    app.confirm(f"Erase the data of {nodes[0]}?")
+    is_kept = nodes[0] in cluster.nodes and warn_of_kept_files(app, cluster.spec, nodes[0])
+    app.confirm(f"{'Replace' if is_kept else 'Erase'} the data of {nodes[0]}?")
     began = time.monotonic()
     erase = partial(cluster.wipe, nodes[0], progress=lambda text: app.transient(f"   wiping {nodes[0]}: {text} …"))
     try:
@@ -57,6 +60,21 @@ def _wipe(app: App, cluster: Cluster, nodes: tuple[str, ...]) -> None:
             raise
         erase()
     app.step(f"{nodes[0]} was wiped", "", time.monotonic() - began)
+
+
+def warn_of_kept_files(app: App, spec: ClusterSpec, node: str) -> bool:
+    """Say where a node's files remain after its wipe or removal, if they do. Return whether they do."""
+    from zcluster.system.node_data import place_of_kept_files
+
+    directory, place = spec.data_directory(node), place_of_kept_files(spec, node)
+    if directory.is_symlink():
+        app.warn(
+            f"{directory} is a symbolic link, and only the link is removed: the old files remain in {place}, and a "
+            f"new {node} gets a plain directory on the cluster's own disk"
+        )
+    elif place is not None:
+        app.warn(f"the cluster gives up the writes that only {node} has; the files of {node} are kept in {place}")
+    return place is not None
 
 
 def _fails_to_start(cluster: Cluster, node: str) -> bool:
