@@ -29,6 +29,7 @@ from zcluster.config import WORKERS_MAX
 from zcluster.errors import Closed, InvalidInput, Unpicklable, WrongType
 from zcluster.guest import leaving
 from zcluster.shipping.program import Program
+from zcluster.shipping.untracked import UntrackedProgram
 from zcluster.system.processors import usable_processors
 from zcluster.tasks.client.backend import TaskFuture, check_map_arguments
 from zcluster.tasks.client.pool import TaskPool
@@ -61,7 +62,7 @@ class Executor(concurrent.futures.Executor):
     What a task sees:
 
     * Tasks see the globals, the environment and the working directory as of the submit, except module data that they
-      write. If a task needs an earlier value, pass that value.
+      write. If a task needs an earlier value, pass that value, or use `track_changes=False`.
     * Only some of what the top of the script does to a library applies in tasks. For the rest, use an initializer or
       the "fork" context.
     * Using a global or a class that cannot be pickled raises Unpicklable. Examples are a connection, a SQLAlchemy model
@@ -117,10 +118,15 @@ class Executor(concurrent.futures.Executor):
         max_workers: the size of the private cluster, at most WORKERS_MAX. The default is one worker per processor that
             the affinity mask and the cgroup quota allow.
         max_tasks_per_child: the number of calls after which a process is replaced.
+        track_changes: with False, tasks see the program as it is at this moment: its globals, modules, settings,
+            environment and directory. Submits then compare none of that. Arguments, closures, later globals, and the
+            script's functions and classes that are defined again are still current. A copy of the executor that is
+            passed to a task tracks the changes of that task.
 
     Raises:
         NotRunning: The cluster does not exist or is not running.
         InvalidInput: A number is below 1, or `max_workers` is given twice or with the name of a cluster.
+        Unpicklable: `track_changes` is False, and the initializer cannot be pickled or a global keeps changing.
     """
 
     def __init__(
@@ -132,9 +138,10 @@ class Executor(concurrent.futures.Executor):
         *,
         max_workers: SupportsIndex | None = None,
         max_tasks_per_child: int | None = None,
+        track_changes: bool = True,
     ) -> None:
         self._process_setup = initializer, tuple(initargs), max_tasks_per_child
-        program = self._choose_program(_make_program(*self._process_setup, wants_fork(mp_context)))
+        program = self._choose_program(_make_program(*self._process_setup, wants_fork(mp_context), track_changes))
         if name is not None and not isinstance(name, (str, os.PathLike, Client)):
             if max_workers is not None:
                 raise InvalidInput(f"max_workers is given twice: {name!r} and {max_workers!r}")
@@ -150,6 +157,8 @@ class Executor(concurrent.futures.Executor):
         # Fork first, so that the child has none of the threads and connections that are created below.
         fork_server = ForkServer(program) if program is not None and wants_fork(mp_context) else None
         try:
+            if isinstance(program, UntrackedProgram):
+                program.keep_state(_in_worker())
             pool = client = None
             if name is not None:
                 pool, client = _open_pool(name, program)
@@ -350,12 +359,16 @@ def _worker_count(wanted: SupportsIndex | None) -> int:
 
 
 def _make_program(
-    initializer: Callable[..., object] | None, initargs: tuple[Any, ...], tasks_max: int | None, fork: bool
+    initializer: Callable[..., object] | None,
+    initargs: tuple[Any, ...],
+    tasks_max: int | None,
+    fork: bool,
+    track_changes: bool,
 ) -> Program | None:
     """Return a program with this set-up, or None if the process's own will do.
 
     Raises:
-        WrongType: `initializer` is not callable, or `tasks_max` is not a whole number.
+        WrongType: `initializer` is not callable, `tasks_max` is not a whole number, or `track_changes` is no bool.
         InvalidInput: `tasks_max` is below 1.
     """
     if initializer is not None and not callable(initializer):
@@ -364,6 +377,10 @@ def _make_program(
         raise WrongType(f"max_tasks_per_child must be a whole number, not {tasks_max!r}")
     if tasks_max is not None and tasks_max < 1:
         raise InvalidInput("max_tasks_per_child must be at least 1")
+    if type(track_changes) is not bool:
+        raise WrongType(f"track_changes must be True or False, not {track_changes!r}")
+    if not track_changes:
+        return UntrackedProgram(initializer=initializer, initargs=initargs, tasks_max=tasks_max)
     if initializer is None and tasks_max is None and not fork:
         return None
     return Program(initializer=initializer, initargs=tuple(initargs), tasks_max=tasks_max)

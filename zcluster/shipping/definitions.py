@@ -50,6 +50,7 @@ class Kind(enum.IntEnum):
     SETUP = 11  # a part of the program's set-up; see `setup.preparation`
     EAGER = 12  # the globals that tasks may find without naming them, in the order of their definition
     SCRIPT = 13  # no data; its module is the script's namespace that is to be `__main__`, if that is not MAIN
+    EARLIER = 14  # the definitions of a context that a runner enters once, before this one; see `untracked`
     LOG_CODE = 32  # the filters and formatters of `logging`; see `setup.logs`
 
 

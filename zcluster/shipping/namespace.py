@@ -87,6 +87,7 @@ class Namespace:
         self._setup_parts: list[UnpackedDefinition] = []
         self._script: list[UnpackedDefinition] = []  # empty for MAIN
         self._initialized = False
+        self._has_entered_earlier = False
         self._initializer_failure = b""
         self._tasks_left = self._program.tasks_max
         self._inheritance = _inherit(self._program.startup.fork_address)
@@ -223,9 +224,16 @@ class Namespace:
     # -- contexts -----------------------------------------------------------------------------------------------------
     def _enter_context(self, context: Context) -> None:
         """Apply everything in which this context differs from the one before."""
+        current, others = _sort_by_kind(self._definitions[key] for key in context.needs)
+        if Kind.EARLIER in others and not self._has_entered_earlier:
+            earlier = dict(pickle.loads(others[Kind.EARLIER][0].data))
+            for key in earlier.keys() - self._definitions.keys():
+                self.learn(Definition(key, earlier[key]))
+            self._enter_context(Context(b"", context.program, tuple(earlier), b"", context.options))
+            self._has_entered_earlier = True
         self._functions.clear()
         self._context_key = b""
-        self._binder.current, others = _sort_by_kind(self._definitions[key] for key in context.needs)
+        self._binder.current = current
         self._binder.has_initializer = self._setup.keep_ours = Kind.INITIALIZER in others
         changed = others[Kind.ENVIRONMENT][0] if Kind.ENVIRONMENT in others else None
         if (changed.key if changed else b"") != self._environment_key:

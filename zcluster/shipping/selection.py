@@ -60,9 +60,10 @@ class Selection:
         self.detector = ChangeDetector()
         modules: dict[str, tuple[list[str], list[Any]]] = {}
         for (module, name), variable in variables.items():
-            names, values = modules.setdefault(module, ([], []))
-            names.append(name)
-            values.append(variable.value)
+            if variable.is_tracked:
+                names, values = modules.setdefault(module, ([], []))
+                names.append(name)
+                values.append(variable.value)
             self.detector.add(variable.detector)
         for module, (names, values) in modules.items():
             self.detector.add_names(globals_of(module), names, values)
@@ -89,7 +90,7 @@ class Selection:
         """Return the globals that tasks may find without naming them, in the order of their definition."""
         names = [name for name in _globals_in(self.scripts) if name in self.variables]
         if self.reach is Reach.ALL:
-            return names
+            return list(dict.fromkeys([*names, *(name for name, one in self.variables.items() if not one.is_tracked)]))
         return [name for name in names if _extends_a_library(self.variables[name].value)]
 
 
@@ -143,7 +144,8 @@ class Selector:
         """
         table, reflective = self._variables, reach is Reach.ALL
         table.wanted.update(dict.fromkeys(reached))
-        others = [name for name in _globals_in(scripts) if name.variable[:2] != "__"] if reflective else []
+        others = [*_globals_in(scripts), *within(scripts, table.older)] if reflective else []
+        others = [name for name in others if name.variable[:2] != "__"]
         wanted = [*reached, *within(scripts, table.wanted)]
         if reflective or not table.stored.isdisjoint(reached):  # objects that tasks have left there may read anything
             reached = table.collect(wanted, True)

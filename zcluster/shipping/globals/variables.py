@@ -115,18 +115,20 @@ class Variable:
         serial: stays the same as long as the global is the same object.
         definition: None for the name of a builtin, which the runner has too.
         reads: the other globals that it needs.
+        holds: those of them whose values are a part of its own.
         code: see `Pickler.code`.
         closed: it gives access to nothing that can change.
         reflective: its code may look globals up without naming them.
         left_out: it was not sent, because it is big.
         outdated: it must be pickled again; see `aliases`.
+        is_tracked: any assignment of its name is a change. Otherwise `detector` alone decides; see `untracked`.
         handles: the scattered values in it.
         generator: the random generator that is copied with it, if it has exactly one.
     """
 
     __slots__ = (
         *("closed", "definition", "handles", "left_out", "outdated", "reads", "code", "reflective", "serial"),
-        *("value", "detector", "generator"),
+        *("value", "detector", "generator", "is_tracked", "holds"),
     )
 
     def __init__(self, value: Any, serial: int) -> None:
@@ -134,9 +136,10 @@ class Variable:
         self.serial = serial
         self.definition: Definition | None = None
         self.reads: tuple[GlobalName, ...] = ()
+        self.holds: tuple[GlobalName, ...] = ()
         self.detector = ChangeDetector()
         self.code: list[Any] = []
-        self.closed = True
+        self.closed = self.is_tracked = True
         self.left_out = self.outdated = self.reflective = False
         self.handles: tuple[Scattered, ...] = ()
         self.generator: Any = None
@@ -152,6 +155,7 @@ class Variables:
         wanted: the globals that a submitted function has read.
         others: the names of the modules that are sent by value, without `__main__`.
         stored: the globals that functions assign.
+        older: the globals that keep an earlier value; see `untracked`.
         inheritance: set if the runners are forks of the program.
     """
 
@@ -164,6 +168,7 @@ class Variables:
         self._numbers = itertools.count(1)
         self.others: list[bytes] = []
         self.stored: set[GlobalName] = set()
+        self.older: dict[GlobalName, Variable] = {}
         self.exports = Exports()
         self.inheritance: Inheritance | None = None
         self._aliases = Aliases(self.snapshot)
@@ -203,17 +208,13 @@ class Variables:
             return
         if kind in (tuple, frozenset) and is_frozen(value):
             return
-        if kind is types.FunctionType or issubclass(kind, type):
-            if is_importable(value):
-                return
+        if is_definition(name, value):
             self.functions[name] = None
             if kind is types.FunctionType:
                 stores = analyze(value.__code__).stores
                 self.stored.update(GlobalName(module_name(value.__globals__), stored) for stored in stores)
-        elif callable(value) and _is_wrapper(value):
-            self.functions[name] = None
-        elif kind.__module__ == "typing" and getattr(value, "__name__", None) == name.variable:
-            self.functions[name] = None  # a NewType, type variable or alias: pickle writes only its name
+        elif kind is types.FunctionType or issubclass(kind, type):
+            return
         known = self.names.get(id(value))
         if known is None or globals_of(known.module).get(known.variable) is not value:
             self.names[id(value)] = name
@@ -393,7 +394,7 @@ class Variables:
             if self.inheritance is None and arrays.loses_sharing(value):
                 warn(f"the sharing of the memory of {name.variable}", "each worker gets a copy")
             if not frozen:  # first, so that no change after it goes unnoticed
-                variable.detector.add_snapshot(self.snapshot(value))
+                variable.detector.add_snapshot(self._watch(value))
             if is_long_and_plain(value):
                 return Kind.DATA, plain_pickle(value)
             may_race = frozen and has_other_threads()
@@ -421,13 +422,13 @@ class Variables:
         if base is not None or first not in (None, name):  # a view of another global, or another name for it
             other = base or first
             assert other is not None
-            variable.reads = (other,)
+            variable.reads = variable.holds = (other,)
             other_value = globals_of(other.module)[other.variable]
             variable.detector.add_part(globals_of(other.module).get, other.variable, other_value)
             variable.closed = True
             # It must be bound again whenever the other one is.
             if not is_frozen(value) and not _is_unseeded(other, value):
-                variable.detector.add_snapshot(self.snapshot(other_value))
+                variable.detector.add_snapshot(self._watch(other_value))
             reference = Reference(other)
             if base is not None:
                 return Kind.GLOBAL, plain_pickle(_view(value, other_value, reference))
@@ -540,10 +541,14 @@ class Variables:
             return snapshot(value, self.fingerprint)  # faster to compare
         return PickleSnapshot(value, self.fingerprint, checksum=not self.inheritance.surveying)
 
+    def _watch(self, value: Any) -> Snapshot:
+        """Return the snapshot by which a global's data is compared."""
+        return self.snapshot(value)
+
     def _track_parts(self, name: GlobalName, variable: Variable, pickler: Pickler) -> None:
         """Track the functions and classes in a value that was pickled, and note what they read."""
         frozen = is_frozen(variable.value)
-        variable.code = pickler.code
+        variable.code, variable.holds = pickler.code, tuple(pickler.referred)
         if not frozen and pickler.look_alikes:
             variable.detector.add_snapshot(PickleSnapshot(variable.value, partial(self._with_ids, pickler.look_alikes)))
         if len(pickler.generators) == 1:  # of several, each task may have its own
@@ -557,7 +562,7 @@ class Variables:
                 if not is_frozen(value):
                     harmless = False
                     if not pickler.classes or self._is_comparable(value):
-                        variable.detector.add_snapshot(self.snapshot(value))
+                        variable.detector.add_snapshot(self._watch(value))
             variable.closed = frozen and harmless and self._is_harmless(name, variable.value)
         else:
             track_code(variable.detector, pickler)
@@ -619,7 +624,7 @@ class Variables:
         if not is_long_and_plain(value):
             surveyor = self.survey(value, limit)
         if not is_frozen(value):
-            inheritance.snapshots[name] = self.snapshot(value)
+            inheritance.snapshots[name] = self._watch(value)
             variable.detector.add_snapshot(inheritance.snapshots[name])
         variable.closed = False
         if surveyor is not None:
@@ -721,6 +726,16 @@ def _is_unseeded(name: GlobalName, value: Any) -> bool:
     return kind.__name__ == "SystemRandom" or (unseeded and kind.__name__ in script.GENERATORS)
 
 
+def is_definition(name: GlobalName, value: Any) -> bool:
+    """Return whether a global is a function or class that a runner cannot import, or is pickled by name like one."""
+    kind = type(value)
+    if kind is types.FunctionType or issubclass(kind, type):
+        return not is_importable(value)
+    if callable(value) and _is_wrapper(value):
+        return True
+    return kind.__module__ == "typing" and getattr(value, "__name__", None) == name.variable  # such as a NewType
+
+
 def _is_wrapper(value: Any) -> bool:
     """Return whether a callable object wraps a function, as the result of `functools.cache` does."""
     try:
@@ -732,10 +747,15 @@ def _is_wrapper(value: Any) -> bool:
 _DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "array", "configparser", "numpy"))
 
 
+def is_known_data(value: Any) -> bool:
+    """Return whether a value has a known type of data."""
+    module = str(type(value).__module__)
+    return module in _DATA_MODULES or module.startswith(("pandas", "numpy")) or goes_by_value(module)
+
+
 def _is_moderate_data(value: Any) -> bool:
     """Return whether a value has a known type of data, and a pickle of at most MODERATE_BYTES_MAX."""
-    module = str(type(value).__module__)
-    if module not in _DATA_MODULES and not module.startswith(("pandas", "numpy")) and not goes_by_value(module):
+    if not is_known_data(value):
         return False
     try:
         pickle.dump(value, BoundedFile(MODERATE_BYTES_MAX), 5)

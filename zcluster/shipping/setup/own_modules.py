@@ -341,7 +341,11 @@ def _is_own(name: str, module: Any) -> bool:
         return False
     if getattr(spec, "name", None) != name or name in ("sitecustomize", "usercustomize"):
         return False
-    return not getattr(spec, "_initializing", False) and not goes_by_value(name)
+    return not is_being_imported(module) and not goes_by_value(name)
+
+
+def is_being_imported(module: Any) -> bool:
+    return bool(getattr(own_attributes(module).get("__spec__"), "_initializing", False))
 
 
 # -- in a runner -------------------------------------------------------------------------------------------------------

@@ -1,0 +1,186 @@
+"""Keep the script's globals as they were when an `Executor(track_changes=False)` was created.
+
+A global is *older* if it existed at that moment, and otherwise *later*.
+
+  1. An older global keeps its definition, and its content is never compared. An assignment gives a notice.
+  2. A function or class that is defined again is tracked from then on. Older objects that hold the old one keep it.
+  3. A later global is sent only once a task names it, and is then tracked. It has its own copy of any older data in it.
+  4. A builtin that an older function names counts as an older global, so no later one hides it.
+  5. For clean runners, the older globals are pickled at once, except for big data and objects of libraries that no
+     function of the script names. If a task names such a global after all, it is pickled then, with a notice.
+"""
+
+from __future__ import annotations
+
+import builtins
+import copy
+import sys
+import types
+from contextlib import suppress
+from typing import Any, Final
+
+from zcluster.shipping import script
+from zcluster.shipping.definitions import GlobalName
+from zcluster.shipping.globals.changes import ChangeDetector, Snapshot
+from zcluster.shipping.globals.variables import (
+    MODERATE_BYTES_MAX,
+    Variable,
+    Variables,
+    is_definition,
+    is_known_data,
+    is_light,
+)
+from zcluster.shipping.pickling.modules import globals_of
+from zcluster.shipping.pickling.pickler import Pickler
+from zcluster.shipping.pickling.plain import TooBig
+from zcluster.shipping.pickling.value_types import ABSENT, is_frozen
+from zcluster.text.notices import notify
+
+_NOT_SENT: Final = Variable(ABSENT, 0)
+_ASSIGNED: Final = (
+    "the program has assigned the global {}, but tasks keep the old value, because the executor has "
+    "track_changes=False. Pass the new value as an argument, or give it a new name"
+)
+_COPIED_LATE: Final = (
+    "no function named the global {} when the executor was created, so tasks get its present content despite "
+    "track_changes=False. To avoid that, define the function before the executor"
+)
+
+
+class UntrackedVariables(Variables):
+    """The globals of a program that does not track its changes. Call `keep` before the first submit."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_redefined = False  # an older function or class has been defined again
+        self._is_recording = True
+        self._older_code: set[int] = set()
+        self._read: set[GlobalName] = set()  # by the globals that have been recorded
+        self._big: dict[GlobalName, Variable] = {}  # placeholders for big older globals, until a task names them
+        self._told: set[GlobalName] = set()
+        self._selected: dict[GlobalName, Variable] = {}
+
+    # -- at the creation ----------------------------------------------------------------------------------------------
+    def record(self) -> dict[GlobalName, Variable]:
+        """Pickle the globals, unless the runners inherit them."""
+        return self.collect([GlobalName(module, name) for module, seen in self.modules.items() for name in seen], False)
+
+    def keep(self) -> None:
+        """Make the recorded globals the older ones."""
+        for name, variable in self._known.items():
+            if variable.value is not ABSENT or hasattr(builtins, name.variable):
+                self.older[name] = variable
+                self._older_code.update(map(id, variable.code))
+                self._aliases.forget(name)
+                if self.inheritance is None and variable.value is not ABSENT and not is_light(variable.value):
+                    self._big[name] = Variable(variable.value, 0)
+                    self._leave_out(name, self._big[name])
+                if not is_frozen(variable.value) or _is_closure(variable.value):
+                    self.names.pop(id(variable.value), None)  # later pickles must have its present content
+        self.exports.own = {
+            key: name
+            for key, name in self.exports.own.items()
+            if not is_known_data(globals_of(name.module).get(name.variable))
+        }
+        self._known, self._scattered, self._is_recording = {}, [], False
+
+    def _record(self, name: GlobalName, is_named: bool) -> Variable:
+        """Pickle a global if a task may need it."""
+        source, value = script.current(), globals_of(name.module).get(name.variable)
+        is_named |= name in self.functions or name in self._read or name.variable in source.names
+        if not is_named and self.inheritance is None and name.variable[:2] != "__":
+            is_named = (not source.body and is_known_data(value)) or super()._is_moderate(name)
+        variable = super()._refresh(name, is_named, False)
+        self._unsettled |= not self._read.issuperset(variable.reads)
+        self._read.update(variable.reads)
+        return variable
+
+    def _watch(self, value: Any) -> Snapshot:
+        return self.snapshot(None if self._is_recording else value)
+
+    def survey(self, value: Any, limit: int = sys.maxsize) -> Pickler:
+        """Look only at the beginning of big data, which a fork inherits without a copy."""
+        assert self.inheritance is not None
+        surveyor = self.inheritance.surveyor(self.names, lambda _: False, min(limit, MODERATE_BYTES_MAX), value)
+        with suppress(TooBig):
+            surveyor.dumps(value)
+        return surveyor
+
+    # -- at a submit --------------------------------------------------------------------------------------------------
+    def _note(self, name: GlobalName, value: Any) -> None:
+        if name in self.older:
+            if not self._is_defined_again(name, value):
+                return
+            self.is_redefined = True
+            self.wanted[name] = None
+            del self.older[name]
+        super()._note(name, value)
+
+    def _is_defined_again(self, name: GlobalName, value: Any) -> bool:
+        """Tell a definition from an assignment, such as `operation = multiply`."""
+        old = self.older[name].value
+        if old is ABSENT or old is value or id(value) in self._older_code or not is_definition(name, value):
+            return False
+        own_name = getattr(value, "__qualname__", name.variable)
+        if globals_of(name.module).get(own_name) is value:
+            return own_name == name.variable
+        return name in self.functions  # a lambda, or the result of a decorator
+
+    def _is_moderate(self, name: GlobalName) -> bool:
+        older = self.older.get(name)
+        if older is None or older.left_out or older.definition is None:
+            return False
+        return len(older.definition.blob) <= MODERATE_BYTES_MAX
+
+    def _refresh(self, name: GlobalName, sent: bool, with_big: bool) -> Variable:
+        if self._is_recording:
+            return self._record(name, sent)
+        if name in self.older:
+            variable = self._refresh_older(name, sent, with_big)
+        elif sent:
+            variable = super()._refresh(name, sent, with_big)
+        else:
+            variable = self._select(name, _NOT_SENT, left_out=True)
+        if name in self.wanted and not self.wanted.keys() >= set(variable.reads):
+            self.wanted.update(dict.fromkeys(variable.reads))
+            self._unsettled = True
+        return variable
+
+    def _refresh_older(self, name: GlobalName, sent: bool, is_named: bool) -> Variable:
+        older = self.older[name]
+        if sent and older.left_out:
+            notify(_COPIED_LATE.format(name.variable))
+            self._define_variable(name, older)
+            self._aliases.forget(name)
+            older.left_out = False
+        if not sent and name in self._big:
+            return self._select(name, self._big[name], left_out=True)
+        is_untold = (
+            name not in self._told and globals_of(name.module).get(name.variable, older.value) is not older.value
+        )
+        if is_untold and is_named:
+            self._told.add(name)
+            notify(_ASSIGNED.format(name.variable))
+        # As long as it counts as left out, arguments whose code names it come here, too.
+        return self._select(name, older, left_out=is_untold and not is_named)
+
+    def _select(self, name: GlobalName, source: Variable, left_out: bool) -> Variable:
+        """Return a copy of `source` that detects only the first assignment of the global, and each new definition."""
+        variable = self._selected.get(name)
+        is_alike = variable is not None and variable.definition is source.definition and variable.left_out == left_out
+        if variable is None or not is_alike or not variable.detector.unchanged():
+            namespace = globals_of(name.module)
+            value = namespace.get(name.variable, ABSENT)
+            variable = self._selected[name] = copy.copy(source)
+            variable.is_tracked, variable.left_out, variable.detector = False, left_out, ChangeDetector()
+            if callable(value):
+                variable.value = value
+            if callable(value) or value is source.value or value is ABSENT:
+                variable.detector.add_part(namespace.get, name.variable, None if value is ABSENT else value)
+            else:
+                variable.detector.add_part(lambda text: callable(namespace.get(text)), name.variable, False)
+        return variable
+
+
+def _is_closure(value: Any) -> bool:
+    return type(value) is types.FunctionType and bool(value.__closure__) and "<locals>" in value.__qualname__
