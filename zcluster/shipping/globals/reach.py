@@ -15,7 +15,7 @@ from typing import Any, Final
 from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.pickling.bytecode import analyze
-from zcluster.shipping.pickling.modules import globals_of, is_importable, is_script, module_name
+from zcluster.shipping.pickling.modules import attribute, globals_of, is_importable, is_script, module_name
 from zcluster.shipping.pickling.pickler import Pickler
 from zcluster.shipping.script import is_own_file
 
@@ -85,9 +85,16 @@ def track_names(detector: ChangeDetector, pickler: Pickler) -> None:
     """Require the names in a pickle to go on standing for the same objects."""
     for (module, variable), value in pickler.referred.items():
         detector.add_part(globals_of(module).get, variable, value)
+    for member in pickler.members.values():
+        detector.add_part(_is_in_its_class, member, True)
     for value in pickler.code:
         if callable(value) and is_importable(value) and is_own_file(vars(sys.modules[value.__module__])):
             detector.add_importable(value)
+
+
+def _is_in_its_class(member: tuple[Any, str, Any]) -> bool:
+    cls, path, value = member
+    return bool(attribute(cls, path) == value)  # each look-up of a class method makes a new object
 
 
 def is_harmless_import(function: Any) -> bool:

@@ -266,6 +266,7 @@ class Pickler(pickle.Pickler):
         functions, classes: those that were written by value.
         code: all functions, classes and modules that it has met, and the names of the modules' objects.
         referred: the value of each global that was written as a reference.
+        members: (class, path, value) of each attribute of a class that was written as a look-up.
         contents: the objects with an identity that were written, by `id`. Empty without `tokens`.
         generators: the random generators that were copied into a global, by `id`.
         look_alikes: the `id` of each marker that its pickle does not tell from another; see `markers`.
@@ -298,6 +299,7 @@ class Pickler(pickle.Pickler):
         self.classes: list[type] = []
         self.code: list[Any] = []
         self.referred: dict[GlobalName, Any] = {}
+        self.members: dict[tuple[int, str], tuple[Any, str, Any]] = {}
         self.contents: dict[int, Any] = {}
         self.generators: dict[int, Any] = {}
         self.look_alikes: set[int] = set()
@@ -353,6 +355,8 @@ class Pickler(pickle.Pickler):
         root = self._root
         if issubclass(kind, _CODE):
             self.code.append(value)
+        elif kind is types.MethodType:
+            self._note_method(value)
         if self._style.use == "global" and is_mock(value):
             return reduce_mock(value)
         if root is not None and value is root.value:
@@ -612,8 +616,17 @@ class Pickler(pickle.Pickler):
         if id(owner) in self._names and id(owner) not in self._inside:
             with suppress(AttributeError):
                 if attribute(owner, path) is value:
+                    self.members[id(owner), path] = owner, path, value
                     return attribute, (owner, path)
         return None
+
+    def _note_method(self, method: types.MethodType) -> None:
+        """Note the attribute of the class through which the receiver will find a bound method."""
+        owner = method.__self__ if issubclass(type(method.__self__), type) else type(method.__self__)
+        name = getattr(method.__func__, "__name__", "")
+        found = getattr(owner, name, None)
+        if found is method.__func__ or (type(found) is types.MethodType and found == method):
+            self.members[id(owner), name] = owner, name, found
 
     # -- classes ------------------------------------------------------------------------------------------------------
     def _class(self, cls: type, name: GlobalName) -> Any:
