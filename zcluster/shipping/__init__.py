@@ -32,6 +32,7 @@ The layers, of which each imports only from those below it:
     untracked             a program whose tasks see it as it was when its pool was created
     program, namespace    the entry points of client and runner
     description           the definition of the program itself, from which a runner is started
+    bound                 partials and bound methods that are like earlier ones
     selection             the globals that go with a call
     setup/                everything but the script's globals: own modules, library set-up, environment, logging
     globals/              the script's globals: their pickles, whether they have changed, how to bind them
