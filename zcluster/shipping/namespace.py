@@ -226,11 +226,7 @@ class Namespace:
         """Apply everything in which this context differs from the one before."""
         current, others = _sort_by_kind(self._definitions[key] for key in context.needs)
         if Kind.EARLIER in others and not self._has_entered_earlier:
-            earlier = dict(pickle.loads(others[Kind.EARLIER][0].data))
-            for key in earlier.keys() - self._definitions.keys():
-                self.learn(Definition(key, earlier[key]))
-            self._enter_context(Context(b"", context.program, tuple(earlier), b"", context.options))
-            self._has_entered_earlier = True
+            self._enter_earlier(others[Kind.EARLIER][0])
         self._functions.clear()
         self._context_key = b""
         self._binder.current = current
@@ -254,6 +250,14 @@ class Namespace:
             logs.undo_imports()  # after the program's modules have been imported, before the initializer
             for definition in others.get(Kind.INITIALIZER, ()):
                 self._run_initializer(definition)
+
+    def _enter_earlier(self, definition: UnpackedDefinition) -> None:
+        """Enter the context in an EARLIER definition, but delete no global that has been bound since."""
+        earlier = [UnpackedDefinition(Definition(*one)) for one in pickle.loads(definition.data)]
+        needs = {one.key: one for one in earlier if one.kind != Kind.ABSENT or not self._binder.is_bound(one.name)}
+        self._definitions.update(needs)
+        self._enter_context(Context(b"", b"", tuple(needs), b"", DEFAULT))
+        self._has_entered_earlier = True
 
     def _enter_environment(self, changed: UnpackedDefinition | None) -> None:
         """Enter a changed environment or, given None, the one in the program's own definition."""

@@ -1,6 +1,7 @@
 """Tell the user, once, why submits are slow and what helps.
 
 A notice names a global once its checks of over a millisecond add up to a second, or to 0.15 s in a loop of 50 submits.
+The same limits hold for the time that goes into pickling a global again, if it has changed at least ten times.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from zcluster.text.notices import notify
 STANDSTILL_S: Final = 2.0
 PACKAGE_S: Final = 0.5  # a package that has taken less processor time is not the reason for a standstill
 SLOW_S: Final = 0.001  # a faster comparison is no loss
+SLOW_CHANGE_S: Final = 0.0003  # lower, because the runners must also load and merge each new pickle
+CHANGES_MIN: Final = 10
 LOST_S: Final = 1.0
 LOOP_SUBMITS, LOOP_S = 50, 0.15  # a loop of this many submits gets the advice after less time
 _losses: Final[dict[str, list[float]]] = defaultdict(list)
@@ -55,13 +58,25 @@ reading: Final = Reading()
 
 def count_comparison(subject: str, seconds: float) -> None:
     """Count time that was lost on data which had not changed."""
-    if subject in _advised:
+    remedy = "Use one map() for many items, or scatter() it and pass the handle to the tasks"
+    _count(f"each submit checks {subject} for changes", remedy, seconds, 1)
+
+
+def count_change(name: str, seconds: float) -> None:
+    """Count the processor time of pickling a global that had changed."""
+    if seconds > SLOW_CHANGE_S:
+        remedy = "Keep such data in a local variable"
+        _count(f"submits send the global {name} again after each change", remedy, seconds, CHANGES_MIN)
+
+
+def _count(cause: str, remedy: str, seconds: float, count_min: int) -> None:
+    if cause in _advised:
         return
-    losses = _losses[subject]
+    losses = _losses[cause]
     losses.append(seconds)
-    if sum(losses) >= (LOST_S if len(losses) < LOOP_SUBMITS else LOOP_S):
-        _advised.add(subject)
+    if len(losses) >= count_min and sum(losses) >= (LOST_S if len(losses) < LOOP_SUBMITS else LOOP_S):
+        _advised.add(cause)
         notify(
-            f"each submit checks {subject} for changes, which has taken {sum(losses):.1f} s so far. "
-            "Use one map() for many items, or scatter() it and pass the handle to the tasks"
+            f"{cause}, which has taken {sum(losses):.1f} s so far. {remedy}. If tasks need not see its changes, use "
+            "an Executor(track_changes=False) that is created after it"
         )

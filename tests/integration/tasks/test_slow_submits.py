@@ -73,4 +73,22 @@ def test_the_advice_on_a_global_comes_once_after_a_second_or_in_a_loop(tmp_path,
     lines = script(tmp_path, HEAD + textwrap.dedent(text)).splitlines()
     (notice,) = (line for line in lines if not line.isdigit())
     assert "the global model" in notice
+    assert "track_changes=False" in notice
     assert checks // 2 <= lines.index(notice) <= checks
+
+
+@pytest.mark.parametrize(("seconds", "changes", "notices"), [(0.004, 60, 1), (2, 5, 0), (0.0002, 800, 0)])
+def test_a_global_that_changes_before_each_submit_gets_the_advice(tmp_path, seconds, changes, notices):
+    text = f"""
+        import itertools, types
+        from zcluster.shipping.globals import variables
+        settings, results = [3], [0]
+        def score(): return settings[0]
+        def main():
+            variables.time = types.SimpleNamespace(thread_time=itertools.count(0, {seconds}).__next__)
+            for results[0] in range({changes}):
+                runner.submit(score)
+        main()
+    """
+    lines = script(tmp_path, HEAD + textwrap.dedent(text)).splitlines()
+    assert ["the global results" in line and "track_changes=False" in line for line in lines] == [True] * notices

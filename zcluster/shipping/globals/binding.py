@@ -94,6 +94,9 @@ class Binder:
         self._has_unbound = True
         self.need([name for name, one in self.current.items() if forked or bound.get(name, one.key) != one.key])
 
+    def is_bound(self, name: GlobalName) -> bool:
+        return name in self._bound
+
     def is_binding(self) -> bool:
         return bool(self._binding)
 

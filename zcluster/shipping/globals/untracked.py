@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zcluster.shipping import script
-from zcluster.shipping.definitions import GlobalName
+from zcluster.shipping.definitions import GlobalName, Kind
 from zcluster.shipping.globals.changes import ChangeDetector, Snapshot
 from zcluster.shipping.globals.variables import (
     MODERATE_BYTES_MAX,
@@ -36,7 +36,6 @@ from zcluster.shipping.pickling.plain import TooBig
 from zcluster.shipping.pickling.value_types import ABSENT, is_frozen
 from zcluster.text.notices import notify
 
-_NOT_SENT: Final = Variable(ABSENT, 0)
 _ASSIGNED: Final = (
     "the program has assigned the global {}, but tasks keep the old value, because the executor has "
     "track_changes=False. Pass the new value as an argument, or give it a new name"
@@ -56,7 +55,7 @@ class UntrackedVariables(Variables):
         self._is_recording = True
         self._older_code: set[int] = set()
         self._read: set[GlobalName] = set()  # by the globals that have been recorded
-        self._big: dict[GlobalName, Variable] = {}  # placeholders for big older globals, until a task names them
+        self._unsent: dict[GlobalName, Variable] = {}  # what runners get until a task names a big or later global
         self._told: set[GlobalName] = set()
         self._selected: dict[GlobalName, Variable] = {}
 
@@ -73,8 +72,8 @@ class UntrackedVariables(Variables):
                 self._older_code.update(map(id, variable.code))
                 self._aliases.forget(name)
                 if self.inheritance is None and variable.value is not ABSENT and not is_light(variable.value):
-                    self._big[name] = Variable(variable.value, 0)
-                    self._leave_out(name, self._big[name])
+                    self._unsent[name] = Variable(variable.value, 0)
+                    self._leave_out(name, self._unsent[name])
                 if not is_frozen(variable.value) or _is_closure(variable.value):
                     self.names.pop(id(variable.value), None)  # later pickles must have its present content
         self.exports.own = {
@@ -124,7 +123,8 @@ class UntrackedVariables(Variables):
         own_name = getattr(value, "__qualname__", name.variable)
         if globals_of(name.module).get(own_name) is value:
             return own_name == name.variable
-        return name in self.functions  # a lambda, or the result of a decorator
+        # It is a lambda or the result of a decorator. The global must not be a second name of either function.
+        return name in self.functions and self.names.get(id(old), name) == name and self.name_of(value) is None
 
     def _is_moderate(self, name: GlobalName) -> bool:
         older = self.older.get(name)
@@ -137,10 +137,13 @@ class UntrackedVariables(Variables):
             return self._record(name, sent)
         if name in self.older:
             variable = self._refresh_older(name, sent, with_big)
-        elif sent:
+        elif sent or name.variable not in globals_of(name.module):
             variable = super()._refresh(name, sent, with_big)
         else:
-            variable = self._select(name, _NOT_SENT, left_out=True)
+            if name not in self._unsent:  # without a definition, a runner would not look for its next one
+                self._unsent[name] = Variable(ABSENT, 0)
+                self._unsent[name].definition = self.define(Kind.ABSENT, name, b"")
+            variable = self._select(name, self._unsent[name], left_out=True)
         if name in self.wanted and not self.wanted.keys() >= set(variable.reads):
             self.wanted.update(dict.fromkeys(variable.reads))
             self._unsettled = True
@@ -153,8 +156,8 @@ class UntrackedVariables(Variables):
             self._define_variable(name, older)
             self._aliases.forget(name)
             older.left_out = False
-        if not sent and name in self._big:
-            return self._select(name, self._big[name], left_out=True)
+        if not sent and name in self._unsent:
+            return self._select(name, self._unsent[name], left_out=True)
         is_untold = (
             name not in self._told and globals_of(name.module).get(name.variable, older.value) is not older.value
         )
