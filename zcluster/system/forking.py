@@ -161,7 +161,7 @@ class Forker:
             Forked: Always.
         """
         try:
-            sys.orig_argv = [sys.executable, "-P", *arguments]
+            sys.orig_argv = [sys.orig_argv[0], "-P", *arguments]  # `sys.executable` may be another spelling
             sys.argv[:] = ["-m", *arguments[2:]]
             platform.relabel(sys.orig_argv, environment)
             os.setsid()

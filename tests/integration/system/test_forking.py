@@ -57,17 +57,17 @@ OBSTACLES = {
     "gevent's patches": {"before": "sys.modules['gevent.monkey'] = sys"},
     "portable mode": {"before": "platform.PORTABLE = True"},
     "a kernel that refuses": {"after": "platform.relabel = lambda *arguments: os.close(-1)"},
-    "an emulator's command line": {"after": "sys.executable = '/emulated/python'"},
+    "an emulator's command line": {"after": "sys.orig_argv[0] = '/emulated/python'"},
     "a refused fork": {"after": "platform.fork = lambda: os.close(-1)"},
     "a hanging fork": {"after": "process.SETTLE_S = 0.05; os.register_at_fork(after_in_child=lambda: time.sleep(600))"},
 }
 
 
-def run_parent(directory: Path, before: str = "", after: str = "") -> list[str]:
+def run_parent(directory: Path, before: str = "", after: str = "", python: str = sys.executable) -> list[str]:
     (directory / "child").mkdir()
     (directory / "child" / "__main__.py").write_text(CHILD)
     (directory / "child" / "__init__.py").touch()
-    command = [sys.executable, "-W", "error::RuntimeWarning", "-c", PARENT.format(before=before, after=after)]
+    command = [python, "-W", "error::RuntimeWarning", "-c", PARENT.format(before=before, after=after)]
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}
     return subprocess.check_output(command, cwd=directory, env=environment, text=True, timeout=60).splitlines()
 
@@ -79,6 +79,13 @@ def test_a_fork_ends_as_an_interpreter_does_and_has_its_own_random_numbers(tmp_p
     assert log.count("LookupError: failed") == log.count("at exit child ['word']") == 2
     assert "unflushed" not in log and "Forked" not in log
     assert len({line for line in log.splitlines() if line.startswith("random")}) == 2
+
+
+@linux_only("forks of the supervisor")
+def test_an_interpreter_forks_under_another_spelling_of_its_path(tmp_path: Path) -> None:
+    """A program that runs as `../.venv/bin/python` starts its supervisor by such a path."""
+    python = tmp_path / os.path.relpath(sys.executable, tmp_path)
+    assert run_parent(tmp_path, python=str(python)) == ["1", "1", "no child is left"]
 
 
 @linux_only("forks of the supervisor")
