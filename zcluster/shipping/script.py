@@ -4,7 +4,8 @@
 sessions have no source; there, the functions in `__main__` take its place.
 
 The script is usually `__main__`. A profiler or a tracer may stay `__main__` itself, and run the script in a dictionary
-of its own. `namespace` returns the script's globals in both cases.
+of its own. `namespace` returns the script's globals in both cases. An installed module that runs as `__main__` is read
+only if it has a guard, is no package's `__main__.py`, and is outside the standard library and zcluster.
 """
 
 from __future__ import annotations
@@ -321,7 +322,7 @@ def _read(file: Any) -> Script:
     if frame is not None and frame.f_code.co_filename == "<string>" and "-c" in sys.orig_argv[:-1]:
         with suppress(SyntaxError):
             return Script("<string>", ast.parse(sys.orig_argv[sys.orig_argv.index("-c") + 1]))
-    if not isinstance(file, str) or is_installed(file):
+    if not isinstance(file, str) or (is_installed(file) and not _may_be_program(file)):
         return Script("", None)
     running = None
     if frame is not None and frame.f_code.co_filename.endswith(os.path.basename(file)):
@@ -330,6 +331,8 @@ def _read(file: Any) -> Script:
     try:
         with open(file, "rb") as opened:
             tree = parse(opened.read(), file)
+        if is_installed(file) and not any(map(is_guard, tree.body)):
+            return Script("", None)
         if running is not None and may_be_edited(file) and compile_quietly(tree, file) != running:
             return Script(file, None, edited=True)
     except (OSError, SyntaxError, ValueError) as error:
@@ -337,6 +340,13 @@ def _read(file: Any) -> Script:
             _report_lost_setup(file, "the working directory has no such file now", "Start it by its absolute path")
         return Script(file, None, edited=isinstance(error, SyntaxError))
     return Script(file, tree)
+
+
+def _may_be_program(file: str) -> bool:
+    """Return whether an installed file with a guard counts as a script. `spawn` repeats no `__main__.py` either."""
+    is_module = file.endswith(".py") and os.path.basename(file) != "__main__.py"
+    is_standard = file.startswith(_STANDARD_LIBRARY) and set(file.split(os.sep)).isdisjoint(_PACKAGE_DIRECTORIES)
+    return not is_standard and is_module and not file.startswith(_ZCLUSTER)
 
 
 def parse(source: bytes, file: str) -> ast.Module:
@@ -367,6 +377,7 @@ _INTERPRETER_DIRECTORIES: Final = tuple(
         for resolve in (str, os.path.realpath)
     }
 )
+_STANDARD_LIBRARY: Final = (_paths["stdlib"] + os.sep, os.path.realpath(_paths["stdlib"]) + os.sep)
 _ZCLUSTER: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 

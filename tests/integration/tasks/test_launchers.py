@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.integration.tasks.scripts import script
+from tests.integration.tasks.scripts import HEAD, ROOT, script
+from zcluster.shipping.script import current
 
 PROGRAM = """
 import dataclasses, json, random
@@ -80,3 +85,56 @@ def test_a_script_that_has_left_its_directory_gets_a_notice(tmp_path: Path) -> N
     profiler = ("-m", "cProfile", "-o", "profile")
     assert script(tmp_path, text, *profiler, "script.py").count("absolute path") == 1
     assert script(tmp_path, text, *profiler, str(tmp_path / "script.py")) == RIGHT
+
+
+LINTER = """
+checks = []
+def register_check(name): checks.append(name)
+def start(): pass
+def add_run(): open("runs", "a").close()
+"""
+INSTALLED = """
+import linter
+linter.register_check("spaces")
+{more}
+if {condition}:
+    print(run(lambda: linter.checks))
+runner.close()
+"""
+GUARD = "__name__ == '__main__'"
+
+
+def run_installed(directory: Path, file: str, condition: str, more: str = "") -> subprocess.CompletedProcess[str]:
+    """Install a program in this file, and run it with `-m` and with warnings as errors."""
+    packages = directory / "site-packages"
+    (packages / "tools").mkdir(parents=True)
+    (packages / "linter.py").write_text(LINTER)
+    (packages / file).write_text(HEAD + INSTALLED.format(more=more, condition=condition))
+    command = [sys.executable, "-W", "error::RuntimeWarning", "-m", file.removesuffix(".py").replace("/", ".")]
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{packages}"}
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120)
+
+
+@pytest.mark.parametrize(
+    ("file", "condition", "checks"),
+    [("tools/lint.py", GUARD, ["spaces"]), ("tools/__main__.py", GUARD, []), ("lint.py", "True", [])],
+)
+def test_only_a_guarded_installed_module_has_its_set_up_repeated(
+    tmp_path: Path, file: str, condition: str, checks: list[str]
+) -> None:
+    done = run_installed(tmp_path, file, condition)
+    assert (done.stdout, done.stderr) == (f"{checks}\n", "")
+
+
+def test_lost_set_up_of_an_installed_module_gives_notices_and_no_warning(tmp_path: Path) -> None:
+    """The program reports the first call, and the runner the second."""
+    done = run_installed(tmp_path, "lint.py", GUARD, "linter.start()\nlinter.add_run()")
+    assert done.stdout == "['spaces']\n", done.stderr
+    assert done.stderr.count("`linter.start()`") == done.stderr.count("`linter.add_run()`") == 1
+    assert "Warning" not in done.stderr
+
+
+@pytest.mark.parametrize("name", ["timeit", "zcluster.supervisor.main"])
+def test_no_module_of_python_or_zcluster_is_a_script(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "__main__", importlib.import_module(name))
+    assert not current().body

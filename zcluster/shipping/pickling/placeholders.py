@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from zcluster.release.moved import keep_pickled_names
 from zcluster.shipping import script
+from zcluster.text.notices import notify
 
 FORK: Final = 'mp_context=multiprocessing.get_context("fork")'
 REMEDY: Final = (
@@ -16,13 +17,20 @@ REMEDY: Final = (
 
 
 def warn(subject: str, reason: str = "", line: int = 0, *, is_certain: bool = True) -> None:
-    """Warn that tasks lack a part of the program's set-up. `line` is a line of the script."""
+    """Warn that tasks lack a part of the program's set-up. `line` is a line of the script.
+
+    The user of an installed script cannot mend it, and so gets a notice, which `-W error` does not raise.
+    """
     verb = "does" if is_certain else "may"
     text = (
-        f"zcluster: {subject} {verb} not reach the program's tasks{f' ({reason})' if reason else ''}. "
+        f"{subject} {verb} not reach the program's tasks{f' ({reason})' if reason else ''}. "
         f"Do it in an initializer, or pass {FORK} to Executor"
     )
-    warnings.warn_explicit(text, RuntimeWarning, script.namespace().get("__file__", "__main__"), line)
+    file = script.namespace().get("__file__", "__main__")
+    if script.is_installed(file) and script.current().file:
+        notify(text)
+    else:
+        warnings.warn_explicit(f"zcluster: {text}", RuntimeWarning, file, line)
 
 
 class Unavailable:
