@@ -38,6 +38,7 @@ The layers, of which each imports only from those below it:
     globals/              the script's globals: their pickles, whether they have changed, how to bind them
     calls, inputs         running one call, or one chunk of calls; joining arguments with the results of futures
     together              the values of a chunk that may share one pickle
+    records               the classes whose instances are just their fields
     traced                a task that carries the context of a span
     payload               arguments, results and exceptions as bytes
     pickling/             functions, classes and awkward objects as bytes

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import pickle
 import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import chain, compress
 from typing import Any, Final
 
 import msgspec
 
-from zcluster.shipping.payload import ATOMS, BY_NAME, SHORT_MAX, Singles, finds_names
-from zcluster.shipping.pickling import reducers
+from zcluster.shipping.payload import ATOMS, BY_NAME, SHORT_MAX, DumpByValue, PickledResult, Singles, finds_names
 from zcluster.shipping.pickling.plain import BoundedFile, Evaluated
+from zcluster.shipping.records import from_rows, has_plain_dictionary, row_fields, to_rows
 from zcluster.tasks.protocol import INLINE_BYTES_MAX
 
 PARTS_MAX: Final = 32
@@ -23,9 +26,7 @@ PARTS_MAX: Final = 32
 CONTAINERS_MAX: Final = 8
 _CONTAINERS: Final = frozenset((tuple, list, dict, set, frozenset))
 _Rows = list[dict[str, int | float | str | bool | None]]
-_HOOKS: Final = frozenset(
-    ("__new__", "__del__", "__slots__", "__getattr__", "__getattribute__", "__reduce__", "__reduce_ex__")
-) | {"__getstate__", "__setstate__", "__getnewargs__", "__getnewargs_ex__"}
+Copiers = dict[type, Callable[[Any], Any]]
 
 
 class Nameless(Evaluated):
@@ -47,8 +48,11 @@ def join_arguments(calls: object, items: list[Any], bytes_max: int) -> object | 
     if kind not in _CONTAINERS and len(set(map(type, items))) == 1:
         if len(set(map(id, items))) == len(items) and all(map(_is_plain_array, items)):
             return calls if sum(item.nbytes for item in items) <= bytes_max else None
-        if _is_record(kind):  # a runner that lacks the class fails each call alike
+        if has_plain_dictionary(kind):  # a runner that lacks the class fails each call alike
             items = list(map(vars, items))
+        elif calls is not items and (names := row_fields(kind)) and (rows := to_rows(items, names)):
+            items = rows
+            calls = Evaluated(Singles, from_rows(kind, names, rows))
     are_rows = kind is dict and _look_like_rows(items)
     if not are_rows and not _are_independent(items):
         return None
@@ -81,25 +85,59 @@ def count_fitting(items: list[Any], bytes_max: int) -> int:
     return len(items)
 
 
-def copy_result(value: Any, records: set[type]) -> Any | None:
+def join_results(results: list[Any], by_value: DumpByValue) -> object:
+    """Return an object that pickles as the results of a chunk, which `copy_result` has copied or refused."""
+    if len(results) < 2:
+        return results
+    kind = type(results[0])
+    names = row_fields(kind)
+    if names and len(set(map(type, results))) == 1 and (rows := to_rows(results, names)):
+        with suppress(Exception):  # the caller reports each result that cannot be pickled
+            return PickledResult(from_rows(kind, names, rows), by_value)
+    return results
+
+
+def copy_result(value: Any, copiers: Copiers) -> Any | None:
     """Return a copy that later calls cannot change, or None if only pickling can make one.
 
     Args:
-        records: collects the classes that have passed `_is_record`, so that a chunk checks each of them once.
+        copiers: collects the function for each class, so that a chunk examines a class once.
     """
     kind = type(value)
     if kind is dict or kind is list:
         return _copy_tree(value)
-    if kind not in records:
-        if _is_plain_array(value):
-            return value.copy(order="A") if value.flags.forc else None
-        if not _is_record(kind):
-            return None
-        records.add(kind)
-    fields = vars(value)
+    if kind not in copiers:
+        if names := row_fields(kind):
+            copiers[kind] = _copy_named_tuple if issubclass(kind, tuple) else partial(_copy_by_slots, names)
+        else:
+            copiers[kind] = _copy_by_dictionary if has_plain_dictionary(kind) else _copy_if_array
+    return copiers[kind](value)
+
+
+def _copy_if_array(value: Any) -> Any | None:
+    return value.copy(order="A") if _is_plain_array(value) and value.flags.forc else None
+
+
+def _copy_named_tuple(record: Any) -> Any | None:
+    fields = record if ATOMS.issuperset(map(type, record)) else _copy_tree(list(record))
+    return None if fields is None else tuple.__new__(type(record), fields)
+
+
+def _copy_by_slots(names: Sequence[str], record: Any) -> Any | None:
+    fields = _copy_tree({name: getattr(record, name, NotImplemented) for name in names})  # refuses an empty slot
+    if fields is None:
+        return None
+    copy = object.__new__(type(record))
+    for name, value in fields.items():
+        object.__setattr__(copy, name, value)
+    return copy
+
+
+def _copy_by_dictionary(record: Any) -> Any | None:
+    fields = vars(record)
     if type(fields) is not dict or (fields := _copy_tree(fields)) is None:
         return None
-    copy = object.__new__(kind)
+    copy = object.__new__(type(record))
     vars(copy).update(fields)
     return copy
 
@@ -155,12 +193,3 @@ def _are_independent(values: list[Any]) -> bool:
 
 def _is_plain_array(value: Any) -> bool:
     return type(value) is getattr(sys.modules.get("numpy"), "ndarray", None) and value.dtype.kind in "biufc"
-
-
-def _is_record(kind: type) -> bool:
-    """Return whether the pickle of an instance is just the name of its class and its `__dict__`."""
-    if type(kind) is not type or kind.__bases__ != (object,) or "__weakref__" not in vars(kind):
-        return False
-    if getattr(sys.modules.get(kind.__module__), "__dict__", {}).get(kind.__qualname__) is not kind:
-        return False
-    return _HOOKS.isdisjoint(vars(kind)) and not reducers.is_registered(kind)

@@ -38,6 +38,18 @@ for call in (lambda: client.submit(lambda: 2), lambda: client.actor(collections.
     except zcluster.Conflict as error:
         print("refused" if "older version" in str(error) else error)
 """
+MAPS_OF_RECORDS = """
+import collections, dataclasses, zcluster
+Pair = collections.namedtuple("Pair", "x y")
+@dataclasses.dataclass(slots=True)
+class Slotted: x: int; y: list
+@dataclasses.dataclass(slots=True, frozen=True)
+class Frozen: x: int; y: list
+client = zcluster.connect()
+for kind in (Pair, Slotted, Frozen):
+    records = [kind(number, [number]) for number in range(110)]
+    print(list(client.map(lambda record: record, records, chunksize=100, timeout=60)) == records)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -68,6 +80,8 @@ def has_our_task_protocol(installation: Installation) -> bool:
 def check_tasks_across_releases(installation: Installation, shares_tasks: bool) -> None:
     """A program of another release than the cluster's gets its results, or is told to upgrade."""
     assert installation.python("-c", TASK_AND_ACTOR).split() == ["2" if shares_tasks else "refused"] * 2
+    if shares_tasks:
+        assert installation.python("-c", MAPS_OF_RECORDS).split() == ["True"] * 3
 
 
 def restart_across_task_protocols(installation: Installation, client: Client, release: Release) -> None:

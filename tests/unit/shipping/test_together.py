@@ -119,10 +119,10 @@ def test_joined_arguments_share_neither_a_part_nor_an_error():
 @pytest.mark.medium
 def test_a_copied_result_stays_as_it_was_returned():
     copied = 0
-    records = set()
+    copiers = {}
     for seed in range(deep(1500)):
         value = generate(random.Random(seed), [])
-        expected, copy = alone(repr, value), copy_result(value, records)
+        expected, copy = alone(repr, value), copy_result(value, copiers)
         if copy is not None:
             copied += 1
             changed = alone(change, value)
@@ -141,7 +141,7 @@ def test_cycles_large_chunks_and_registered_classes_stay_separate(monkeypatch):
 
 
 def test_a_result_whose_class_goes_by_value_is_pickled_at_once():
-    assert copy_result(type("Record", (), {"numbers": []})(), set()) is None  # a later call could change `numbers`
+    assert copy_result(type("Record", (), {"numbers": []})(), {}) is None  # a later call could change `numbers`
 
 
 def test_items_with_many_parts_are_not_searched():
