@@ -6,6 +6,8 @@ executor and never use it there. The class imports from higher wings because it 
 
 As with every executor, submitted calls are finished even if their results are not awaited: after
 `shutdown(wait=False)`, after the executor is garbage-collected, and at exit. Only Ctrl-C ends the program at once.
+
+The client of tasks is slow to import. So it is imported on first use, for a private cluster while that starts.
 """
 
 from __future__ import annotations
@@ -19,26 +21,29 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
+from importlib import import_module
 from operator import index
 from types import TracebackType
-from typing import Any, ParamSpec, SupportsIndex, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar, Unpack
 
 from zcluster.admin.local import LocalCluster
 from zcluster.api import Client, connect
 from zcluster.config import WORKERS_MAX
 from zcluster.errors import Closed, InvalidInput, Unpicklable, WrongType
-from zcluster.guest import leaving
-from zcluster.shipping.program import Program
-from zcluster.shipping.untracked import UntrackedProgram
+from zcluster.guest import leaving, modules
+from zcluster.system.control import while_starting
 from zcluster.system.processors import usable_processors
-from zcluster.tasks.client.backend import TaskFuture, check_map_arguments
-from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.client.signatures import typed_map
-from zcluster.tasks.client.submitting_map import submitting_map
+from zcluster.tasks.client.task_future import TaskFuture
 from zcluster.tasks.options import TaskOptions
 from zcluster.tasks.protocol import Options
-from zcluster.tasks.worker import runner
-from zcluster.tasks.worker.fork_server import ForkServer, wants_fork
+
+if TYPE_CHECKING:
+    from zcluster.shipping.program import Program
+    from zcluster.tasks.client.pool import TaskPool
+    from zcluster.tasks.worker.fork_server import ForkServer
+
+import_module("zcluster.shipping.setup.environment")  # it keeps the real `os.environ`, which a test may replace later
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -141,13 +146,14 @@ class Executor(concurrent.futures.Executor):
         track_changes: bool = True,
     ) -> None:
         self._process_setup = initializer, tuple(initargs), max_tasks_per_child
-        program = self._choose_program(_make_program(*self._process_setup, wants_fork(mp_context), track_changes))
+        forks = _wants_fork(mp_context)
+        program = self._choose_program(_make_program(*self._process_setup, forks, track_changes))
         if name is not None and not isinstance(name, (str, os.PathLike, Client)):
             if max_workers is not None:
                 raise InvalidInput(f"max_workers is given twice: {name!r} and {max_workers!r}")
             name, max_workers = None, name
-        if name is None and program is None and Program.current().has_open_pools():
-            program = Program()  # so that its own runners start from the present data of the modules
+        if name is None and program is None:
+            program = _program_beside_open_pools()
         self._is_shut_down = False
         self._origin: Executor | None = None  # set by `options`: the executor that owns the workers
         if name is None:
@@ -155,10 +161,13 @@ class Executor(concurrent.futures.Executor):
         elif max_workers is not None:
             raise InvalidInput("max_workers only applies to a private cluster; leave it out, or leave out the name")
         # Fork first, so that the child has none of the threads and connections that are created below.
-        fork_server = ForkServer(program) if program is not None and wants_fork(mp_context) else None
+        fork_server = _fork(program) if program is not None and forks else None
         try:
-            if isinstance(program, UntrackedProgram):
-                program.keep_state(_in_worker())
+            if not track_changes:
+                from zcluster.shipping.untracked import UntrackedProgram
+
+                if isinstance(program, UntrackedProgram):
+                    program.keep_state(_in_worker())
             pool = client = None
             if name is not None:
                 pool, client = _open_pool(name, program)
@@ -220,6 +229,8 @@ class Executor(concurrent.futures.Executor):
             buffersize: maximum number of items read ahead of the consumed results. By default all are read at once.
             progress: show a progress bar while the results are consumed.
         """
+        from zcluster.tasks.client.backend import check_map_arguments
+
         self._check_open()
         if not iterables:
             return iter(())
@@ -228,6 +239,8 @@ class Executor(concurrent.futures.Executor):
         if calls_per_process is not None:
             chunksize = 1  # workers count tasks, not calls
         if getattr(self.submit, "__func__", None) is not _OWN_SUBMIT:
+            from zcluster.tasks.client.submitting_map import submitting_map
+
             return submitting_map(self.submit, fn, iterables, timeout, chunksize or 1, buffersize, progress)
         return self._pool.map(
             fn,
@@ -339,9 +352,39 @@ def _open_pool(name: str | os.PathLike[str] | Client, program: Program | None) -
         raise
 
 
+def _import_pool() -> type[TaskPool]:
+    from zcluster.tasks.client.pool import TaskPool
+
+    return TaskPool
+
+
+def _wants_fork(mp_context: object) -> bool:
+    """Return whether an executor's `mp_context` asks for forks of the program."""
+    get_start_method = getattr(mp_context, "get_start_method", None)
+    return get_start_method is not None and bool(get_start_method() == "fork")
+
+
+def _fork(program: Program) -> ForkServer:
+    from zcluster.tasks.worker.fork_server import ForkServer
+
+    _import_pool()  # if another thread were importing it, the child would inherit a held lock
+    return ForkServer(program)
+
+
+def _program_beside_open_pools() -> Program | None:
+    """Return a new program if the process's own is in use, so that runners start from the modules' present data."""
+    modules.restore()
+    if "zcluster.shipping.program" not in sys.modules:
+        return None
+    from zcluster.shipping.program import Program
+
+    return Program() if Program.current().has_open_pools() else None
+
+
 def _in_worker() -> bool:
     """Return whether this process runs tasks, imports modules for one that will, or is a child of `multiprocessing`."""
-    if runner.inside or "ZCLUSTER_PROCESS" in os.environ:
+    runner = sys.modules.get("zcluster.tasks.worker.runner")
+    if getattr(runner, "inside", False) or "ZCLUSTER_PROCESS" in os.environ:
         return True
     process = sys.modules.get("multiprocessing.process")
     return process is not None and bool(process.parent_process() or hasattr(process.current_process(), "_inheriting"))
@@ -380,9 +423,13 @@ def _make_program(
     if type(track_changes) is not bool:
         raise WrongType(f"track_changes must be True or False, not {track_changes!r}")
     if not track_changes:
+        from zcluster.shipping.untracked import UntrackedProgram
+
         return UntrackedProgram(initializer=initializer, initargs=initargs, tasks_max=tasks_max)
     if initializer is None and tasks_max is None and not fork:
         return None
+    from zcluster.shipping.program import Program
+
     return Program(initializer=initializer, initargs=tuple(initargs), tasks_max=tasks_max)
 
 
@@ -417,8 +464,9 @@ class _Resources:
         if self._pool is None:
             with self._opening:
                 if self._pool is None:
-                    self._cluster = LocalCluster(nodes=1, workers=self._workers, oom_score_adj=0)
-                    self._pool = TaskPool(self._cluster.spec, self._program)
+                    with while_starting(_import_pool):
+                        self._cluster = LocalCluster(nodes=1, workers=self._workers, oom_score_adj=0)
+                    self._pool = _import_pool()(self._cluster.spec, self._program)
                     _in_use.add(self)
         return self._pool
 

@@ -27,7 +27,7 @@ from zcluster import platform
 HERE = Path(__file__).resolve().parent
 RUN_SECONDS_MAX = 120
 STANDARD_MODULES = "concurrent.futures.process multiprocessing.synchronize multiprocessing.popen_fork textwrap"
-OUR_MODULES = "multiprocessing textwrap zcluster.executor"
+OUR_MODULES = "multiprocessing textwrap zcluster.executor zcluster.tasks.client.pool"
 DASK_MODULES = f"{OUR_MODULES} numpy zcluster.adapters.external zcluster.adapters.dask"
 
 

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from zcluster import platform
 from zcluster.base.types import MS, SECOND
 from zcluster.config import ClusterSpec, load_spec, save_spec
 from zcluster.errors import Error, StorageError
@@ -354,7 +355,8 @@ class Supervisor:
 def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bool = False) -> int:
     """Take the cluster's lock and supervise it until it stops or a successor takes over. Return the exit code.
 
-    The process that started this one learns through `--ready-fd` whether the start has succeeded.
+    The process that started this one learns through `--ready-fd` whether the start has succeeded. With `may_fork`, the
+    process is this function's own, and an ephemeral cluster's supervisor exits here.
 
     Raises:
         Forked: With `may_fork`, in a child.
@@ -411,6 +413,8 @@ def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bo
     supervisor.clean()
     supervisor.close()
     run_files.unlock(held)
+    if may_fork and spec.ephemeral and not platform.PORTABLE:  # portable mode removes its sockets at exit
+        os._exit(0)  # the owner waits for this, and no file is left that the interpreter's slow exit could write
     return 0
 
 

@@ -10,7 +10,9 @@ from __future__ import annotations
 import errno
 import os
 import threading
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Final
 
@@ -46,6 +48,17 @@ CHANGE_S: Final = 60.0
 _started: list[Process] = []
 """Supervisors that this process has started: collected when they have ended, so that they are no zombies of ours."""
 _collecting = threading.Lock()
+_meanwhile: Final[ContextVar[Callable[[], object]]] = ContextVar("meanwhile", default=lambda: None)
+
+
+@contextmanager
+def while_starting(work: Callable[[], object]) -> Iterator[None]:
+    """Within the block, let this thread call `work` after it has spawned a supervisor, before it waits for that."""
+    token = _meanwhile.set(work)
+    try:
+        yield
+    finally:
+        _meanwhile.reset(token)
 
 
 def spawn_supervisor(
@@ -95,6 +108,7 @@ def spawn_supervisor(
     finally:
         os.close(write_end)
     try:
+        _meanwhile.get()()
         text = ""
         if system.readable(read_end, START_TIMEOUT_S):
             text = os.read(read_end, 4096).decode(errors="replace")

@@ -68,6 +68,39 @@ def run(directory: Path, body: str, cluster: LocalCluster | None = None) -> subp
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
 
+# -- the start --------------------------------------------------------------------------------------------------------
+def test_the_client_of_tasks_is_imported_while_the_supervisor_starts() -> None:
+    code = """
+        import sys, typing
+        from zcluster import Executor
+        from zcluster.system import process
+        for method in (Executor.__init__, Executor.submit, Executor.map, Executor.options):
+            typing.get_type_hints(method)
+        def reporting(function):
+            def call(*args, **kwargs):
+                print(function.__name__, "zcluster.shipping.program" in sys.modules)
+                return function(*args, **kwargs)
+            return call
+        process.spawn, process.readable = reporting(process.spawn), reporting(process.readable)
+        Executor(1).shutdown()
+    """
+    output = subprocess.check_output([sys.executable, "-c", textwrap.dedent(code)], text=True, timeout=TIMEOUT_S)
+    assert output.splitlines()[:2] == ["spawn False", "readable True"]
+
+
+def test_an_environment_that_was_replaced_during_the_start_is_not_kept() -> None:
+    code = """
+        import os
+        from unittest import mock
+        from zcluster import Executor
+        with mock.patch("os.environ", dict(os.environ)):
+            pool = Executor(1)
+        os.environ["COLOUR"] = "red"
+        print(pool.submit(os.getenv, "COLOUR").result())
+    """
+    assert subprocess.check_output([sys.executable, "-c", textwrap.dedent(code)], timeout=TIMEOUT_S) == b"red\n"
+
+
 # -- the end ----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("end", ["", "pool.shutdown(wait=False)", "del pool", "sys.exit()"])
 def test_a_program_that_ends_finishes_what_it_submitted(end: str, files: Path, cluster: LocalCluster) -> None:

@@ -112,7 +112,9 @@ def run_installed(directory: Path, file: str, condition: str, more: str = "") ->
     (packages / file).write_text(HEAD + INSTALLED.format(more=more, condition=condition))
     command = [sys.executable, "-W", "error::RuntimeWarning", "-m", file.removesuffix(".py").replace("/", ".")]
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{packages}"}
-    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120)
+    return subprocess.run(
+        command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120, check=False
+    )
 
 
 @pytest.mark.parametrize(

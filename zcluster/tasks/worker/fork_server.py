@@ -40,12 +40,6 @@ if TYPE_CHECKING:
     from zcluster.shipping.program import Program
 
 
-def wants_fork(mp_context: object) -> bool:
-    """Return whether an executor's `mp_context` asks for forks of the program."""
-    get_start_method = getattr(mp_context, "get_start_method", None)
-    return get_start_method is not None and bool(get_start_method() == "fork")
-
-
 class ForkServer:
     """The program's handle of its fork server. Creating it forks the program.
 
