@@ -246,7 +246,7 @@ class JobTask:
         """
         mark = self._set_mark(job_id)
         try:
-            journal = Journal(self._keys, job_id, claim, self._connect)
+            journal = self._open_journal(job_id, claim)
             arguments = self._begin(journal)
             if not isinstance(arguments, bytes):
                 return arguments, None
@@ -298,7 +298,7 @@ class JobTask:
         mark = self._set_mark(job_id)
         try:
             try:
-                journal = Journal(self._keys, job_id, claim, self._connect)
+                journal = self._open_journal(job_id, claim)
                 begin = partial(self._begin, journal)
                 arguments = await asyncio.to_thread(begin) if self._begins_with_the_store(journal) else begin()
             except Exception as error:
@@ -336,6 +336,13 @@ class JobTask:
             self._finish_output(run)
         return self._returned(journal, result, forks), monotonic_ns() - began
 
+    def _open_journal(self, job_id: str, claim: bytes) -> Journal:
+        journal = Journal(self._keys, job_id, claim, self._connect)
+        if journal.record.key and self._spec.overlap > 1:
+            journal.shares_key = True
+            journal.may_be_held = retiring.may_have_retired(journal, self._presence)
+        return journal
+
     def _finish_output(self, run: Run) -> None:
         if self._recorder is not None:
             self._recorder.finish_lines(run)
@@ -364,7 +371,7 @@ class JobTask:
         """Return whether `_begin` will call the store, and so must not run on the event loop's thread."""
         record, spec = journal.record, self._spec
         is_old = abs(time.time_ns() - record.started) > FRESH_CLAIM
-        if record.generation or record.has_data or records.waits_for_threads(record):
+        if record.generation or record.has_data or records.waits_for_threads(record) or journal.may_be_held:
             return True
         return is_old or not record.arguments or spec.rate is not None or not spec.rerun or self._presence is None
 

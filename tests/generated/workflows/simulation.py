@@ -224,7 +224,7 @@ class Life(Store):
         is_expired = bool(record.due) and not self.is_signalled(job_id)
         if is_expired and not skip_delays:
             self.seconds = max(self.seconds, (record.due - EPOCH) / 1e9)
-        policy = POLICY._replace(retries=required_spec(function).retries)
+        policy = POLICY._replace(retries=required_spec(function).retries, rerun=required_spec(function).rerun)
         self._commit(transitions.claim(KEYS, self.job(job_id), "runner", policy, is_expired, self.now()))
         with self.process():
             task = execute.JobTask(execute.Target(function, "default", "runner", b"", "", hooks=((), ())))

@@ -39,6 +39,7 @@ class Store:
         self.leases: dict[int, set[str]] = {}
         self.lease_of: dict[str, int] = {}
         self.history: list[Change] = []
+        self.ttls_ms: dict[str, int] = {}  # they are only noted
         self.forgotten = 0
         self.requests = 0
         self.wakes = 0
@@ -75,6 +76,9 @@ class Store:
         value, revision = self.data.get(key, Versioned(None, 0))
         if code in (wire.OP_PUT, wire.OP_PUT_LEASE):
             return self.set(key, *arguments)
+        if code == wire.OP_PUT_TTL:
+            self.ttls_ms[key] = arguments[1]
+            return self.set(key, arguments[0])
         if code == wire.OP_GET:
             return value
         if code == wire.OP_GET_META:

@@ -14,6 +14,7 @@
                         turn-BUCKET          the same for some of the keys, on several hosts; see `sharing`
     zcluster/job-data/QUEUE/REF/...          the parts of a job that job runners need not see; see `DataKeys`
     zcluster/job-unique/QUEUE/TEXT           the REF of the job that was enqueued with `unique=TEXT`, until it ends
+    zcluster/job-hold/QUEUE/HASH/ID          a NoteRecord for the jobs of one `key`; has a lease or a ttl
     zcluster/job-outbox/NUMBER               OutboxRecord, until it becomes a job; see `outbox`
     zcluster/job-alias/QUEUE/ID              the id of the job that held the `unique` text of such a record; has a ttl
     zcluster/job-functions/FUNCTION          Declaration
@@ -32,6 +33,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import cached_property
+from hashlib import blake2b
 from typing import Final, Generic, Literal, NamedTuple, TypeVar, get_args
 
 import msgspec
@@ -724,6 +726,10 @@ class QueueKeys:
 
     def alias(self, job_id: str) -> str:
         return f"zcluster/job-alias/{self.queue}/{job_id}"
+
+    def holds(self, key: str) -> str:
+        """Return the prefix of the notes that hold the jobs with this `key`; see `workflow.threads`."""
+        return f"zcluster/job-hold/{self.queue}/{blake2b(key.encode(), digest_size=16).hexdigest()}/"
 
     def signal(self, ref: str, name: str) -> str:
         return f"{self.signals}{ref}/{name}"

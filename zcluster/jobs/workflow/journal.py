@@ -144,6 +144,8 @@ class Journal:
         single_file: those of these two kinds of calls whose executor has only one thread -> that executor.
         has_late_try: a try has timed out on its thread.
         has_noted_steps: this run has stored a note that holds the next one; see `threads`.
+        shares_key: the job has both `overlap` and a `key`, so its abandoned calls can hold the next such job.
+        may_be_held: an earlier job of that key may have left a call in a retired process.
         has_failed: this run is over, and has ended with an exception of the job's function.
         was_stopped: the job runner has cancelled this run, an overlapping coroutine.
         after_landing: is set if this run has left steps behind, and is called when one of them ends; see `threads`.
@@ -170,6 +172,8 @@ class Journal:
     has_received = False
     has_late_try = False
     has_noted_steps = False
+    shares_key = False
+    may_be_held = False
     has_failed = False
     was_stopped = False
     waits_after_failure = False

@@ -62,6 +62,13 @@ def _has_threads() -> bool:
     return any(_has_step(journal) or _has_call(journal) for journal in causes)
 
 
+def may_have_retired(journal: Journal, presence: Presence | None) -> bool:
+    """Return False if no process that shares this job's store is retired. That spares the job a read."""
+    if presence is None or journal.record.routing is not None:  # marks say nothing of other hosts
+        return True
+    return any(map(presence.is_set, range(1, PROCESSES_MAX + 1)))
+
+
 def after_run(journal: Journal, presence: Presence | None, *, shares_loop: bool) -> None:
     """Retire this process if a run has left an abandoned thread that calls for it.
 

@@ -13,6 +13,10 @@ functions, and causes no other wait.
     thread/ID          a NoteRecord. On the same host, the death of its owner makes the note void
     thread/ID/lease    exists while that process lives. It decides for other hosts, which cannot see the process
 
+If that job has `overlap` and a `key`, the next jobs of the key that have `overlap` would queue there too, even after a
+success. So a retired process stores the same note under `QueueKeys.holds`, where it outlives the job. No job owns that
+note, so it expires: with the lease, or PATIENCE_S after its hold has begun. A held job counts as begun.
+
 The hold:
 * It begins when the next run is due, and happens once for each run that abandons steps. It ends no process.
 * None of the job's own timeouts counts it: neither its `timeout`, nor those of asyncio or of a wait. A deadline outside
@@ -83,8 +87,8 @@ BODY: Final = "(a call outside steps)"
 _FUNCTIONS: Final = (FunctionType, MethodType, BuiltinFunctionType, partial)
 
 _own_notes: Final[set[str]] = set()
-_unheld: Final[dict[Future[Any], tuple[Journal, str]]] = {}
-"""Each blocking call whose job needs no hold unless this process retires -> its run and its step."""
+_unheld: Final[dict[Future[Any], tuple[Journal, str, list[str]]]] = {}
+"""Each blocking call that needs notes only if this process retires -> its run, its step, and the notes' prefixes."""
 
 
 def _this_process() -> Owner:
@@ -203,7 +207,7 @@ def leave_behind(journal: Journal) -> None:
     compensates = journal.has_compensations()
     has_succeeded = journal.raised is None and journal.ending is None
     if compensates or not has_succeeded:
-        note = _Note(journal)
+        note = _Note(journal, journal.data.threads)
         note.store(compensates)
         if journal.has_late_try and compensates and not has_succeeded:
             runner.before_exit = note.wait
@@ -214,32 +218,36 @@ def leave_behind(journal: Journal) -> None:
 def hold_for_executors(journal: Journal) -> None:
     """After `leave_behind`, hold the next run for the `blocking_calls`, unless a saga's note holds it already."""
     has_succeeded = not journal.has_failed and journal.ending is None
-    if has_succeeded or journal.has_noted_steps or interrupt.requested or is_turned_off():
+    holds_job = not (has_succeeded or journal.has_noted_steps)
+    if not (holds_job or journal.shares_key) or interrupt.requested or is_turned_off():
         return
     calls = blocking_calls(journal)
-    if calls and (journal.was_stopped or is_saga(journal)):
-        _QueueNote(journal).hold(calls)
-        return
+    prefixes = [journal.keys.holds(journal.record.key)] if journal.shares_key else []
+    if holds_job and calls and (journal.was_stopped or is_saga(journal)):
+        _QueueNote(journal, journal.data.threads).hold(calls)
+    elif holds_job:
+        prefixes.append(journal.data.threads)
     for call, step in calls.items():
-        _unheld[call] = journal, step
+        _unheld[call] = journal, step, prefixes
         call.add_done_callback(lambda ended: _unheld.pop(ended, None))
 
 
 def hold_other_jobs() -> None:
-    """In a process that has retired, hold the jobs whose next run would have queued behind their call here."""
+    """In a process that has retired, hold the jobs and keys whose next run would have queued behind their call here."""
     for call in list(_unheld):
         if entry := _unheld.pop(call, None):
-            journal, step = entry
-            _QueueNote(journal).hold({call: step})
+            journal, step, prefixes = entry
+            for prefix in prefixes:
+                _QueueNote(journal, prefix).hold({call: step})
 
 
 class _Note:
     """The note of one run. A thread that a successful step has left in the background counts only after a failure."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: Journal, prefix: str) -> None:
         self._journal = journal
         self._kv = journal.connect().kv
-        self._key = journal.data.threads + os.urandom(8).hex()
+        self._key = prefix + os.urandom(8).hex()
         self._ended = threading.Event()
         has_failed = journal.raised is not None and not isinstance(journal.ending, Suspend)
         self._in_background = set() if has_failed else set(journal.returned)
@@ -267,7 +275,8 @@ class _Note:
         self._lease = patiently(self._kv.lease)
         _own_notes.add(self._key)
         patiently(lambda: self._kv.put(self._key + LEASE, b"", lease=self._lease))
-        patiently(lambda: self._kv.put(self._key, records.encode(record)))
+        lease = None if self._key.startswith(self._journal.data.threads) else self._lease
+        patiently(lambda: self._kv.put(self._key, records.encode(record), lease=lease))
 
     def _maybe_delete(self) -> None:
         if not self._is_needed():
@@ -324,27 +333,47 @@ def wait_before_run(journal: Journal) -> Suspended | None:
     """
     record, must_wait = journal.record, records.waits_for_threads(journal.record)
     stored = patiently(lambda: journal.connect().kv.list(journal.data.threads)) if record.has_data or must_wait else {}
+    if journal.may_be_held:
+        stored |= patiently(lambda: journal.connect().kv.list(journal.keys.holds(record.key)))
+    now, starts = time.time_ns(), []
     for key, value in stored.items():
         if key.endswith(LEASE) or not _goes_on(key, (note := records.decode_note(value)).owner, key + LEASE in stored):
             continue
         only_holds = "" in note.steps.values()
         if must_wait and not only_holds:
             return Suspended(_next_wait(journal))
-        is_waiting = not note.held_at or abs(time.time_ns() - note.held_at) < PATIENCE_S * SECOND
+        is_waiting = not note.held_at or abs(now - note.held_at) < PATIENCE_S * SECOND
         if note.steps and is_waiting and record.undoing is None and not is_turned_off():
-            return _hold(journal, key, value, note)
-        if not only_holds:
+            starts.append(note.held_at or now)
+            if not note.held_at:
+                _begin_hold(journal, key, value, replace(note, held_at=now))
+        elif not only_holds:
             journal.abandoned |= note.steps
-    return None
+    return _hold(journal, max(starts)) if starts else None
 
 
-def _hold(journal: Journal, key: str, stored: bytes, note: NoteRecord) -> Suspended:
-    """Put a run off until the next look at this note. The record keeps the wait from which the job has woken."""
+def _begin_hold(journal: Journal, key: str, stored: bytes, note: NoteRecord) -> None:
+    """Store a note with its `held_at`, unless its calls have just ended."""
+    value = records.encode(note)
+
+    def write_with_ttl() -> None:
+        transaction = journal.transaction()
+        transaction.compare(key, stored)
+        transaction.put(key, value, ttl=PATIENCE_S)
+        transaction.commit()
+
+    if key.startswith(journal.data.threads):
+        cause = f"its abandoned step {min(note.steps)!r}"
+        journal.commit(Write(key, stored, value))
+    else:
+        cause = f"a call that a job with the key {journal.record.key!r} has abandoned"
+        patiently(write_with_ttl)
+    LOGGER.warning("job %s waits up to %g s for %s", journal.id, PATIENCE_S, cause)
+
+
+def _hold(journal: Journal, start: int) -> Suspended:
+    """Put a run off until the next look at the notes. The record keeps the wait from which the job has woken."""
     now = time.time_ns()
-    start = note.held_at or now
-    if not note.held_at:
-        LOGGER.warning("job %s waits up to %g s for its abandoned step %r", journal.id, PATIENCE_S, min(note.steps))
-        journal.commit(Write(key, stored, records.encode(replace(note, held_at=now))))
     until = min(now + round(CHECK_S * SECOND), start + round(PATIENCE_S * SECOND))
     deadlines.store_hold(journal, deadlines.Span(start, until))
     return Suspended(None, until)
