@@ -7,7 +7,7 @@ from zcluster.testing import jobs_under_test
 
 
 class OwnCluster(TransactionTestCase):
-    databases = frozenset({"default", "default_mirror", "unused_mirror"})
+    databases = frozenset({"default", "unused_mirror"})
 
     def test_work_reaches_the_declared_test_databases(self):
         jobs = self.enterContext(jobs_under_test(database="default", nodes=1))

@@ -1,6 +1,7 @@
 """Lead Django in a test's runners to the test's databases and mail backend. Their settings name the real ones.
 
-Django makes test databases only for the aliases that tests declare, so a runner refuses the others.
+Django makes test databases only for the aliases that tests declare, so a runner refuses the others. If a test has not
+asked for this, its runners keep their settings, and list the real databases that they use in a file.
 """
 
 from __future__ import annotations
@@ -8,17 +9,30 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from zcluster.databases.connections import in_test_environment
+from zcluster.databases.connections import in_test_environment, uses_django
 
 Places = dict[str, tuple[dict[str, Any], bool | None]]
 """The place of each alias, and whether it may be used. None: only if the place is a test database."""
 
 _PLACE: Final = ("NAME", "HOST", "PORT", "USER", "PASSWORD")
+_OTHERS: Final = "*"
+"""In Places, it stands for all aliases that are not listed. Its place may name the "file" for real databases."""
 
-tests: Final[dict[str, dict[str, bool]]] = {}
-"""The `permissions` of the running tests that have asked for a database. Without one, runners keep their settings."""
+
+class Rules(NamedTuple):
+    """A test's `permissions`. `is_strict`: none of them counts unless its alias has a test database."""
+
+    permissions: dict[str, bool]
+    is_strict: bool
+
+
+tests: Final[dict[object, Rules]] = {}
+"""The open clusters that have `database` or `protect_databases`."""
+unprotected: Final[dict[object, str]] = {}
+"""The other open clusters -> the file in which runners list real databases; empty if the test wants no notice."""
+_listed: Final[set[tuple[str, str]]] = set()
 _received: Final[Places] = {}
 _real_names: Final[set[str]] = set()
 """The names in a runner's own settings. Django replaces a name only in the test's process, by a test database's."""
@@ -30,6 +44,8 @@ def permissions(*, is_one_test: bool = False) -> dict[str, bool]:
     Args:
         is_one_test: the caller is no shared fixture, which pytest-django blocks just as a test without `django_db`.
     """
+    if not uses_django():
+        return {}
     from django.db import connections
     from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -38,7 +54,8 @@ def permissions(*, is_one_test: bool = False) -> dict[str, bool]:
         return {}
     passed = {alias: _passes_guard(alias) for alias in connections}
     primaries = {alias: given.get("TEST", {}).get("MIRROR") or alias for alias, given in connections.settings.items()}
-    return {alias: passed[alias] for alias in passed if not passed[alias] or passed.get(primaries[alias])}
+    allowed = {alias: True for alias in passed if passed.get(primaries[alias])}
+    return {alias: False for alias in passed if not passed[alias]} | allowed
 
 
 def _passes_guard(alias: str) -> bool:
@@ -59,13 +76,32 @@ def _passes_guard(alias: str) -> bool:
 def read() -> Places:
     """Return the places for the newest test's runners. A runner passes its own on to the tasks that it submits."""
     if not (running := list(tests.values())):
-        return dict(_received)
-    from django.db import connections
+        file = ["", *unprotected.values()][-1]
+        return {_OTHERS: ({"file": file}, True)} if file and uses_django() else dict(_received)
+    rules = running[-1]
+    places: Places = {_OTHERS: ({}, False)} if rules.is_strict else {}
+    if uses_django():
+        from django.db import connections
 
-    return {
-        alias: ({name: given[name] for name in _PLACE}, running[-1].get(alias))
-        for alias, given in connections.settings.items()
-    }
+        for alias, given in connections.settings.items():
+            is_allowed = rules.permissions.get(alias)
+            if rules.is_strict and is_allowed is not False:
+                is_allowed = False if _is_in_memory(given) else None
+            places[alias] = {name: given[name] for name in _PLACE}, is_allowed
+    return places
+
+
+def _is_in_memory(settings: dict[str, Any]) -> bool:
+    """Return whether these are the settings of an SQLite database that only one process can see."""
+    return settings["NAME"] == ":memory:" or "mode=memory" in str(settings["NAME"])
+
+
+def _is_real(settings: dict[str, Any]) -> bool:
+    return str(settings["NAME"]) != str(settings.get("TEST", {}).get("NAME"))
+
+
+def _names_aliases(places: Places) -> bool:
+    return bool(places.keys() - {_OTHERS})
 
 
 def write(places: Places) -> None:
@@ -78,9 +114,14 @@ def write(places: Places) -> None:
     if not _received:
         BaseDatabaseWrapper.connect = _guarded(BaseDatabaseWrapper.connect)
         BaseDatabaseWrapper.cursor = _guarded(BaseDatabaseWrapper.cursor)
-        for given in connections.settings.values():
-            _real_names.update({str(given["NAME"])} - {str(given.get("TEST", {}).get("NAME"))})
+    if _names_aliases(places) and not _names_aliases(_received):
+        _real_names.update(str(given["NAME"]) for given in connections.settings.values() if _is_real(given))
+    _received.pop(_OTHERS, None)
     _received.update({alias: (place, False) for alias, (place, _) in places.items()})  # in case of an error below
+    if _OTHERS in places:
+        _received[_OTHERS] = places[_OTHERS]
+    if not _names_aliases(places):  # Django may have no settings yet
+        return
     for alias in filter(places.get, connections):
         place, is_allowed = places[alias]
         connection = connections[alias]
@@ -95,16 +136,36 @@ def _is_refused(alias: str) -> bool:
     """Return whether a runner must refuse an alias. One that its work has added has no test database."""
     from django.db import connections
 
-    return not _received[alias][1] if alias in _received else alias in connections and in_test_environment()
+    rule = _received.get(alias) or _received.get(_OTHERS)
+    return not rule[1] if rule else alias in connections and in_test_environment()
+
+
+def _remedy(settings: dict[str, Any]) -> str:
+    if _is_in_memory(settings):
+        return 'It is in the memory of the test\'s process; give it a file in DATABASES: "TEST": {"NAME": "test.db"}'
+    return (
+        "Add that alias, or the one that it mirrors, to `databases` of the Django test class or of django_db, and "
+        "start the cluster in the test. To use the real database, pass protect_databases=False and no database="
+    )
+
+
+def _list_if_real(alias: str, settings: dict[str, Any]) -> None:
+    """Add a database to the test's file, once. A runner's own output would not show in a passing test."""
+    file = _received.get(_OTHERS, ({}, None))[0].get("file")
+    line = f"{str(settings['NAME'])!r} (alias {alias!r})\n"
+    if file and (file, line) not in _listed and _is_real(settings) and not _is_in_memory(settings):
+        with suppress(OSError), open(file, "a", encoding="utf-8") as listing:  # the test may have ended
+            listing.write(line)
+        _listed.add((file, line))
 
 
 def _guarded(method: Callable[[Any], Any]) -> Callable[[Any], Any]:
     def guarded(connection: Any) -> Any:
-        if _is_refused(connection.alias):
-            raise AssertionError(
-                f"work under this test may not use the database {connection.alias!r}. Add that alias, and any that it "
-                "mirrors, to `databases` of the Django test class or of django_db, and start the cluster in the test"
-            )
+        alias, settings = connection.alias, connection.settings_dict
+        if _is_refused(alias):
+            raise AssertionError(f"work under this test may not use the database {alias!r}. {_remedy(settings)}")
+        if alias not in _received:
+            _list_if_real(alias, settings)
         return method(connection)
 
     return guarded
@@ -112,7 +173,7 @@ def _guarded(method: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 def read_environment() -> dict[str, bool]:
     """Return the arguments for Django's `setup_test_environment` if it is in force, which its mail outbox shows."""
-    if (tests or _received) and hasattr(sys.modules.get("django.core.mail"), "outbox"):
+    if (tests or _names_aliases(_received)) and hasattr(sys.modules.get("django.core.mail"), "outbox"):
         return {"debug": sys.modules["django.conf"].settings.DEBUG}
     return {}
 

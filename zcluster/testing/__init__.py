@@ -5,6 +5,7 @@
     isolation   keeps tests away from the developer's own clusters
     cluster     ClusterUnderTest: a private cluster that records the operations of the test's clients
     database    the schema of such a cluster in the application's PostgreSQL database
+    protection  keeps a test's work from Django's real databases, or names those that it has used
     jobs        JobsUnderTest: job runners that end with the test
     consumers   waits for a test's consumers, and finds the records on which they failed
     clients     clients whose store operations are recorded
@@ -38,6 +39,10 @@ BEGAN_NS = time.time_ns()
 """Clusters created before this time are the developer's own."""
 CLUSTERS: dict[str, list[ClusterUnderTest]] = {}
 """The clusters of each test, by its node id. (Old versions of pytest have no stash.)"""
+PROTECT_SETTINGS: list[bool | None] = []
+"""The `zcluster_protect_databases` of each run of pytest that is in progress."""
+NOTICES: list[str] = []
+"""The notices that the next report of pytest carries to its summary."""
 
 if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
     __getattr__ = _import_on_use(__name__, {"ClusterUnderTest": ".cluster", "jobs_under_test": ".jobs"})

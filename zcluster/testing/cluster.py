@@ -16,6 +16,7 @@ from zcluster.guest import leaving
 from zcluster.platform.clock import monotonic_ns
 from zcluster.system import run_files
 from zcluster.system.shared_data import Addresses
+from zcluster.testing import protection
 from zcluster.testing.recording import Recording, history
 
 if TYPE_CHECKING:
@@ -32,8 +33,9 @@ class ClusterUnderTest(LocalCluster):
     consumers may use. The same holds for the tasks that they or the test submit. Any other alias raises an
     `AssertionError` that names it, also one that a job adds. Under `manage.py test` or pytest-django:
 
-    * In a test class of Django, or in a test with `django_db` or `db`, they may use the aliases in `databases`. A
-      mirror of an undeclared alias also needs a test database. Before Django 5.1, the last rule applies instead.
+    * In a test class of Django, or in a test with `django_db` or `db`, they may use the aliases in `databases`, and
+      their mirrors. A declared mirror of an undeclared alias also needs a test database. Before Django 5.1, the last
+      rule applies instead.
     * From zcluster's fixtures in a pytest test without access to databases, they may use none.
     * Elsewhere, as in `setUpModule`, a shared fixture or a plain `unittest.TestCase`, they may use the aliases that
       have a test database, whichever test has declared them.
@@ -42,17 +44,23 @@ class ClusterUnderTest(LocalCluster):
     module. A database whose `NAME` equals its `TEST["NAME"]` does not count as real. With `settings.configure`, only an
     alias with `TEST["NAME"]` can have one.
 
-    If several clusters with `database=` are open, the newest decides for all work that starts then.
+    `protect_databases=True` has the same rules for any kind of database. In addition, every alias needs a test database
+    that is not in memory. Neither option covers the queries of `django.setup()`, or connections made without Django.
+
+    If several clusters with one of these options are open, the newest decides for all work that starts then.
     """
 
     _INTERNAL = ("begin_test", "close_clients")
 
-    def __init__(self, *, database: str | None = None, **settings: Any) -> None:
+    def __init__(self, *, database: str | None = None, protect_databases: bool | None = None, **settings: Any) -> None:
         """Start the cluster. `settings` are the arguments of `LocalCluster`.
 
         Args:
             database: keep the data in a new schema of this PostgreSQL database: an address, or Django's alias.
+            protect_databases: True keeps the test's work from Django's real databases, and False allows them without
+                a notice. By default, pytest's setting `zcluster_protect_databases` decides.
         """
+        protects = protection.chosen(protect_databases)
         self._schema = ExitStack()
         self._clients: weakref.WeakSet[Client] = weakref.WeakSet()
         self._tests = 0
@@ -62,6 +70,8 @@ class ClusterUnderTest(LocalCluster):
                     from zcluster.testing.database import own_schema
                 self._data = Addresses(on_failure.enter_context(own_schema(database)), "")
             super().__init__(**settings)
+            file, has_database = self._histories / "real-databases", database is not None
+            on_failure.enter_context(protection.applied(self, file, protects=protects, has_database=has_database))
             self._schema = on_failure.pop_all()
         self.nodes_at_first = len(self.nodes)
         self.begin_test()
@@ -106,6 +116,7 @@ class ClusterUnderTest(LocalCluster):
         for client in list(self._clients):
             client.close()
         self._clients.clear()
+        protection.report()
 
     def close(self) -> None:
         """Close the clients, end the cluster, and delete the recorded histories. Does nothing in a forked child."""

@@ -15,7 +15,6 @@ import psycopg
 from zcluster.adapters import holds_streams
 from zcluster.adapters.postgres.address import parse
 from zcluster.api import connect
-from zcluster.databases import redirection
 from zcluster.databases.connections import uses_django
 from zcluster.databases.statements import parameters_of
 from zcluster.errors import InvalidInput
@@ -32,12 +31,9 @@ def own_schema(database: str) -> Iterator[str]:
     options["schema"] = f"zcluster_test_{secrets.token_hex(6)}"
     address = f"postgresql://?{urlencode(options, quote_via=quote)}"
     connect(address).close()
-    if uses_django():
-        redirection.tests[address] = redirection.permissions()
     try:
         yield address
     finally:
-        redirection.tests.pop(address, None)
         _used.append(address)
         _drop_used()
 

@@ -11,8 +11,7 @@ import pytest
 from zcluster.client.kv.bulk import delete_all
 from zcluster.databases import redirection
 from zcluster.errors import Error
-from zcluster.system.shared_data import read_addresses
-from zcluster.testing import CLUSTERS, MARKER
+from zcluster.testing import CLUSTERS, MARKER, protection
 from zcluster.testing.cluster import ClusterUnderTest
 from zcluster.testing.isolation import as_default
 
@@ -35,7 +34,9 @@ def settings_of(item: pytest.Item) -> dict[str, Any]:
 
 def set_up_database(request: pytest.FixtureRequest) -> None:
     """Put pytest-django's fixtures before a cluster that uses their database, so that they also end after it."""
-    if settings_of(request.node).get("database") is not None and request.config.pluginmanager.hasplugin("django"):
+    settings = settings_of(request.node)
+    uses_database = settings.get("database") is not None or protection.chosen(settings.get("protect_databases"))
+    if uses_database and request.config.pluginmanager.hasplugin("django"):
         for name in ("db", "transactional_db", "django_db_reset_sequences", "django_db_serialized_rollback"):
             if name in request.fixturenames:
                 request.getfixturevalue(name)
@@ -47,8 +48,8 @@ def start(settings: dict[str, Any]) -> ClusterUnderTest:
         cluster = ClusterUnderTest(**settings)
     except Error as error:
         pytest.fail(f"zcluster could not start a cluster: {error}", pytrace=False)
-    if (address := read_addresses(cluster.spec).kv) in redirection.tests:
-        redirection.tests[address] = redirection.permissions(is_one_test=True)
+    if rules := redirection.tests.get(cluster):
+        redirection.tests[cluster] = rules._replace(permissions=redirection.permissions(is_one_test=True))
     return cluster
 
 
@@ -111,6 +112,8 @@ def restored(cluster: ClusterUnderTest) -> bool:
     """
     cluster.close_clients()
     if cluster.closed or cluster.spec.shares_data or len(cluster.nodes) != cluster.nodes_at_first:
+        return False
+    if cluster in redirection.tests:  # its runners have this test's databases
         return False
     with suppress(Error, OSError):
         if cluster.status()["state"] != "healthy":

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
-from zcluster.testing import BEGAN_NS, CLUSTERS, MARKER
+from zcluster.testing import BEGAN_NS, CLUSTERS, MARKER, NOTICES, PROTECT_SETTINGS
 
 TYPE_CHECKING = False  # see zcluster/__init__.py
 if TYPE_CHECKING:
@@ -25,18 +25,33 @@ if TYPE_CHECKING:
     from zcluster.testing.jobs import JobsUnderTest
 
 ALLOW_MARKER = "zcluster_allow_existing"
+PROTECT = "zcluster_protect_databases"
 FIXTURES = frozenset({"zcluster_cluster", "zcluster_shared", "zcluster_jobs"})
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addini(PROTECT, "keep the work of tests from Django's real databases", type="bool", default="")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    try:
+        protects = config.getini(PROTECT)
+    except (TypeError, ValueError):
+        raise pytest.UsageError(f"{PROTECT} takes true or false") from None
+    PROTECT_SETTINGS.append(None if protects == "" else bool(protects))
     config.addinivalue_line(
         "markers",
         f"{MARKER}(nodes=3, workers=1, engine='raft', durability='fsync', ...): settings for this test's "
-        "zcluster_cluster or zcluster_shared fixture; accepts any setting of zcluster.LocalCluster, and database=",
+        "zcluster_cluster or zcluster_shared fixture; accepts any setting of zcluster.LocalCluster, database= and "
+        "protect_databases=",
     )
     config.addinivalue_line(
         "markers", f"{ALLOW_MARKER}: let this test also use clusters that existed before pytest started"
     )
+
+
+def pytest_unconfigure() -> None:
+    del PROTECT_SETTINGS[-1:]
 
 
 def _needs_isolation(item: pytest.Item, *, has_cluster: bool = False) -> bool:
@@ -117,6 +132,9 @@ def zcluster_jobs(request: pytest.FixtureRequest) -> Iterator[JobsUnderTest]:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     """Add the events and logs of its clusters, and its unfinished jobs, to a failed test's report."""
     outcome = yield
+    if NOTICES:  # xdist passes the attributes of a report on
+        outcome.get_result().zcluster_notices = NOTICES.copy()
+        NOTICES.clear()
     clusters = CLUSTERS.get(item.nodeid)
     if clusters:
         report = outcome.get_result()
@@ -125,3 +143,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
             for cluster in clusters:
                 report.sections += sections(cluster)
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Show the notices. They are no warnings, which `-W error` would raise."""
+    reports = (report for reports in terminalreporter.stats.values() for report in reports)
+    for notice in sorted({*NOTICES, *(one for report in reports for one in getattr(report, "zcluster_notices", ()))}):
+        terminalreporter.write_line(f"zcluster: {notice}.", yellow=True)

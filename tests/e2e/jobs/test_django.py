@@ -6,8 +6,10 @@ import json
 import os
 import re
 import shutil
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -21,7 +23,7 @@ ROOT = Path(__file__).parents[3]
 PROJECT = ROOT / "tests" / "django_project"
 LIBRARIES = ("django", "psycopg[binary]", "pytest-django")
 MANAGE = "-m django test --no-input with_unittest", "Ran 2 tests"
-PYTEST = "-m pytest -W error -p no:zcluster -p zcluster.testing.plugin with_pytest.py", "4 passed"
+PYTEST = "-m pytest -W error -p no:zcluster -p zcluster.testing.plugin with_pytest.py", "5 passed"
 VISITS = """
 from django.conf import settings
 from django.db import connection
@@ -113,6 +115,39 @@ def test_work_under_test_leaves_the_real_databases_alone(tmp_path: Path, command
         assert [name for name, url in urls.items() if not run_statement(url, "select from invoices")] == []
     assert done.returncode == 0
     assert summary in done.stdout + done.stderr
+
+
+ON_SQLITE = "-m pytest -W error -p no:zcluster -p zcluster.testing.plugin with_pytest.py"
+
+
+@pytest.mark.medium(only=["manage"])
+@pytest.mark.parametrize(
+    ("command", "emptied", "named"),
+    [
+        ("-W error -m django test --buffer with_unittest", ["careless"], ["careless"]),
+        ("without_runner.py", [], []),
+        (ON_SQLITE, ["careless", "wanted"], ["careless"]),
+        (f"{ON_SQLITE} -o zcluster_protect_databases=true", ["wanted"], []),
+        (f"{ON_SQLITE} -o zcluster_protect_databases=false", ["careless", "wanted"], []),
+    ],
+    ids=["manage", "no-runner", "pytest", "setting-on", "setting-off"],
+)
+def test_a_real_database_is_protected_or_named(tmp_path: Path, command: str, emptied: list, named: list) -> None:
+    project = shutil.copytree(ROOT / "tests" / "django_sqlite", tmp_path / "project")
+    aliases = ("default", "memory", "careless", "wanted")
+
+    def query(alias: str, statement: str) -> list:
+        with closing(sqlite3.connect(project / f"{alias}.db")) as database:
+            return database.execute(statement).fetchall()
+
+    for alias in aliases:
+        query(alias, "create table invoices as select 7 id")
+    words, variables = [python_with_django(), *command.split()], os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}
+    done = subprocess.run(words, cwd=project, env=variables, capture_output=True, text=True, timeout=280, check=False)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    assert [alias for alias in aliases if not query(alias, "select id from invoices")] == emptied
+    assert re.findall(r"real database '(\w+)\.db'.*protect_databases=True", output) == named
 
 
 def test_guide_shows_code_that_is_tested() -> None:
