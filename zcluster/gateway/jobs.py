@@ -115,7 +115,7 @@ async def enqueue(exchange: Exchange) -> Response:
     async def store(slot: ReceiptSlot | None, *_: object) -> Any:
         value_bytes_max = kv.backend.current_settings().value_bytes_max
         template = await run_async(kv, enqueueing.named_template(request.function, chosen, value_bytes_max))
-        job = template.make(request.args, request.kwargs)
+        job = template.make(request.args, request.kwargs, command=kv.backend.command)
         recipe = _store(exchange.caller, job, template.queue, chosen)
         return await receipts.run_once(exchange.caller, slot, recipe, {"id": job.id, "queue": template.queue})
 
@@ -236,10 +236,9 @@ async def send(exchange: Exchange) -> Response:
     """
     value = await exchange.read_json(object, default=b"true")
     check_plain([value])
-    value_bytes_max = exchange.client.kv.backend.current_settings().value_bytes_max
 
     def recipe(job: Handle) -> Steps[bool]:
-        return single_job.send(job, exchange.names["name"], value, exchange.query.id, value_bytes_max)
+        return single_job.send(job, exchange.names["name"], value, exchange.query.id, exchange.client.kv.backend)
 
     return json_response(Sent(await _change(exchange, recipe)))
 

@@ -365,7 +365,7 @@ class OwnProcesses:
                 process.first_memory_bytes = process.first_memory_bytes or used
                 process.is_retired = process.is_retired or has_leaked(process.first_memory_bytes, used, limit)
                 if used > limit:
-                    process.runner.kill(over_memory(used, limit, is_used=process.runs_started > 1))
+                    process.runner.kill(over_memory(used, limit, self._spec, is_used=process.runs_started > 1))
         return self._memory_at
 
     # -- events -------------------------------------------------------------------------------------------------------

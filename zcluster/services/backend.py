@@ -259,6 +259,9 @@ class ServiceBackend(Protocol):
             Error: The store cannot be reached.
         """
 
+    def command(self) -> str:
+        """Return the zcluster command that addresses this system, for advice."""
+
     def is_deployed(self, name: str) -> bool:
         """Return whether a service that has no record at present may get one without a further deploy."""
 

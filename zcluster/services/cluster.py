@@ -16,7 +16,7 @@ from zcluster.actors.link import Link, Links, process_links
 from zcluster.actors.pickling import Arguments, dump_arguments
 from zcluster.base.types import SECOND
 from zcluster.client.shield import shielded
-from zcluster.config import ClusterSpec, load_spec
+from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import ActorDied, Error, Timeout
 from zcluster.services import gauge
 from zcluster.services.backend import PROBE, Blueprint, IdleState, Question, Reading
@@ -45,6 +45,9 @@ class ClusterServices(NamedTuple):
         from zcluster.client.kv.blocking import KV
 
         return KV(load_spec(self.directory))
+
+    def command(self) -> str:
+        return command(Path(self.directory))
 
     def is_deployed(self, name: str) -> bool:
         """Return whether a deployment has this service, or might: one that has not reported yet or has failed."""

@@ -451,9 +451,8 @@ class Route:
         others = ""
         if names:
             others = f" (there are: {names:.500})"
-        return UnknownService(
-            f"no service is named {self.name!r}{others}; deploy the module that has it: zcluster deploy MODULE"
-        )
+        advice = f"deploy the module that has it: {self.routes.backend.command()} deploy MODULE"
+        return UnknownService(f"no service is named {self.name!r}{others}; {advice}")
 
     def _timeout(self, call: RoutedCall) -> Timeout:
         record = self.record
@@ -461,7 +460,8 @@ class Route:
             reason = f"the list of its replicas cannot be read: {self.routes.store_error}"
         elif record is None or (record.state == "draining" and not self._is_internal):
             start = self.routes.backend.module_start(self.name)
-            reason = "no running module has it; see zcluster status" if start is None else start.reason()
+            command = self.routes.backend.command()
+            reason = f"no running module has it; see {command} status" if start is None else start.reason(command)
         elif record.state == "trial":
             reason = "its deploy has not finished"
         elif record.problem or (record.replicas and self._last_error is not None):

@@ -94,6 +94,9 @@ class _Recorder(BaseBackend):
     def close(self) -> None:
         self._inner.close()
 
+    def command(self) -> str:
+        return self._inner.command()
+
 
 class RecordingBackend(_Recorder, Backend):
     _inner: Backend

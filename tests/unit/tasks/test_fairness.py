@@ -137,7 +137,7 @@ def test_loss_is_reported_however_the_abandoned_task_ends_its_runner(status: int
 
 # -- overtaken programs -----------------------------------------------------------------------------------------------
 def two_programs(tasks: int = 10, priority: int = 0) -> Bench:
-    bench = Bench()
+    bench = Bench(command="zcluster -c blue")
     bench.client(A)
     bench.client(B)
     own = context(priority=priority)
@@ -153,7 +153,7 @@ def test_overtaken_program_is_told_once_after_ten_seconds_without_progress() -> 
     bench = two_programs()
     assert notices(later(bench, 9), b"queue_order") == []
     bench.done(1, 1)
-    assert [notices(later(bench, seconds), b"queue_order") for seconds in (9, 1, 60)] == [[], [A], []]
+    assert [notices(later(bench, seconds), b"-c blue config set") for seconds in (9, 1, 60)] == [[], [A], []]
 
 
 @pytest.mark.parametrize("case", [{"tasks": 2}, {"priority": 1}])

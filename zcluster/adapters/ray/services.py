@@ -52,6 +52,9 @@ class RayServices(NamedTuple):
         system: System = pickle.loads(self.store)
         return system.open_kv()
 
+    def command(self) -> str:
+        return "zcluster"
+
     def is_deployed(self, name: str) -> bool:
         return True  # only a running program leaves a trace, and another may be starting
 

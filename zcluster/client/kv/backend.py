@@ -77,6 +77,10 @@ class BaseBackend(ABC):
         """Return `settings`, after a look whether the system's limits have been raised."""
         return self.settings
 
+    def command(self) -> str:
+        """Return the zcluster command for advice. It names this store if that is a cluster."""
+        return "zcluster"
+
     def how_to_raise(self, setting: str) -> str:
         """Return the last sentence of an error about this limit, or nothing if the limit is fixed."""
         return ""

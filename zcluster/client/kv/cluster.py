@@ -92,8 +92,11 @@ class BaseClusterBackend(BaseBackend):
         self.settings = self._settings_watch.spec.settings
         return self.settings
 
+    def command(self) -> str:
+        return command(self.spec.path)
+
     def how_to_raise(self, setting: str) -> str:
-        return f". To raise the limit: {command(self.spec.path)} config set {setting} N"
+        return f". To raise the limit: {self.command()} config set {setting} N"
 
     def _needs_probe(self, ops: Ops) -> bool:
         """Return whether to wait for the cluster's version before sending a pipeline, which cannot be retried."""

@@ -226,7 +226,7 @@ def enqueue_many(
         raise InvalidInput("one `unique` text stands for one job; enqueue them one by one")
     settings = backend.current_settings()
     template = yield from template_for(function, chosen, settings.value_bytes_max)
-    made = (_make(template, args) for args in arguments)
+    made = (_make(template, args, backend) for args in arguments)
     jobs: Iterator[NewJob] = iter(partial(run_users_code, next, made, None), None)
     if outbox.may_overtake(chosen, backend):
         yield from outbox.drain()
@@ -244,15 +244,15 @@ def enqueue_many(
         if isinstance(arguments, Sequence):
             total = len(arguments)
             for args in islice(arguments, len(part), None):
-                run_users_code(_make, template, args)
+                run_users_code(_make, template, args, backend)
         ids = yield from _store_all(part, jobs, total, backend.operations_max())
     return [Handle(template.queue, job_id, directory, template.result_signature) for job_id in ids]
 
 
-def _make(template: Template, args: object) -> NewJob:
+def _make(template: Template, args: object, backend: BaseBackend) -> NewJob:
     if not isinstance(args, tuple):
         raise WrongType(f"enqueue_many takes a tuple of arguments for each job, as from zip(), not {args!r:.60}")
-    return template.make(args, {})
+    return template.make(args, {}, command=backend.command)
 
 
 def _size_bytes(job: NewJob) -> int:

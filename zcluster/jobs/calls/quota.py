@@ -125,9 +125,13 @@ def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T
             return result
         except LimitReached as error:
             refusal = error
-    if failed:
-        advice = f"It holds {plural(failed, 'failed job')}; to delete those: zcluster jobs purge failed"
+
+    def refuse(kv: EitherKV, timeout: float) -> None:
+        advice = f"It holds {plural(failed, 'failed job')}; to delete those: {kv.backend.command()} jobs purge failed"
         raise LimitReached(f"{refusal}. {advice}") from None
+
+    if failed:
+        yield refuse  # only a step sees the store
     raise refusal
 
 

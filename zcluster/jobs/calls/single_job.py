@@ -7,12 +7,15 @@ import math
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from zcluster import config
 from zcluster.base.types import SECOND
+from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.shield import run_users_code
 from zcluster.coordination.steps import POLL_S, Change, Sleep, Steps, current_revision, is_outage, retrying
 from zcluster.errors import (
@@ -208,12 +211,13 @@ def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
         if (yield from read(QueueKeys(queue).paused)) is not None:
             paused.add(queue)
     infos = []
+    command = config.command(Path(directory)) if directory and pending else "zcluster"
     for queue, job_id, _, record in jobs:
         deciding_queue = queue
         if record.adoptable and homes.get(record.function) in paused:
             deciding_queue = homes[record.function]
         start = start_by_function.get(record.function)
-        reason = waiting_for(deciding_queue, record, runners.get(queue, {}), deciding_queue in paused, start)
+        reason = waiting_for(deciding_queue, record, runners.get(queue, {}), deciding_queue in paused, start, command)
         shown_record = record
         if record.function in hidden_functions:
             shown_record = replace(record, hidden=True)
@@ -451,13 +455,16 @@ def retry_write(job: StoredJob, now: bool) -> Write | None:
     return None
 
 
-def send(job: Handle, name: str, value: object, message_id: str | None, value_bytes_max: int) -> Steps[bool]:
+def send(job: Handle, name: str, value: object, message_id: str | None, backend: BaseBackend) -> Steps[bool]:
     """Leave a value for `Run.receive`. Return False if it comes too late."""
     options.checked_name("the name of a signal", name)
     if message_id is not None:
         options.checked_name("the id of a value", message_id)
     message = PLAIN.encode(value, f"the value of the signal {name!r}")
-    check_size(message, f"the value of the signal {name!r} has", value_bytes_max, records.STEP_HEADER_BYTES)
+    value_bytes_max = backend.current_settings().value_bytes_max
+    check_size(
+        message, f"the value of the signal {name!r} has", value_bytes_max, backend.command, records.STEP_HEADER_BYTES
+    )
     stored = yield from load(job)
     keys = QueueKeys(job.queue)
     data = keys.data(stored.id, stored.record)

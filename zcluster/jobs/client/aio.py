@@ -78,9 +78,7 @@ class AsyncJob(BaseJob["AsyncClient"], Generic[T]):
     async def send(self, name: str, value: object = True, *, id: str | None = None) -> bool:
         """See Job.send."""
         kv = self._client.kv
-        return await run_async(
-            kv, single_job.send(self._handle, name, value, id, kv.backend.current_settings().value_bytes_max)
-        )
+        return await run_async(kv, single_job.send(self._handle, name, value, id, kv.backend))
 
 
 class AsyncJobs(BaseJobs["AsyncClient"]):
@@ -109,7 +107,7 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
             )
         else:
             template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
-        job = template.make(args, kwargs)
+        job = template.make(args, kwargs, command=kv.backend.command)
         job_id = job.id
         if outbox.may_overtake(chosen, kv.backend):
             await run_async(kv, outbox.drain())

@@ -246,7 +246,7 @@ class Job(BaseJob["Client"], Generic[T]):
             Unknown: the value may have been stored. Send it again only if it has an id.
         """
         kv = self._client.kv
-        return run(kv, single_job.send(self._handle, name, value, id, kv.backend.current_settings().value_bytes_max))
+        return run(kv, single_job.send(self._handle, name, value, id, kv.backend))
 
     def __reduce__(self) -> tuple[type[Self], tuple[Client, Handle]]:
         return type(self), (self._client, Handle(self.queue, self.id, self._handle.directory))
@@ -287,7 +287,7 @@ class Jobs(BaseJobs["Client"]):
             )
         else:
             template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
-        job = template.make(args, kwargs)
+        job = template.make(args, kwargs, command=kv.backend.command)
         job_id = job.id
         if outbox.may_overtake(chosen, kv.backend):
             run(kv, outbox.drain())

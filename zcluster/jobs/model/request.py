@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypedDict
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from zcluster import tracing
 from zcluster.client.shield import shielded
+from zcluster.config import program
 from zcluster.errors import InvalidInput, TooLarge, WrongType
 from zcluster.jobs import options
 from zcluster.jobs.model import records, shell_arguments
@@ -148,6 +149,10 @@ class NewJob(msgspec.Struct, frozen=True, gc=False):
     write: Write
 
 
+Command = Callable[[], str]
+"""Returns the zcluster command that addresses the store. It is called only for an error's advice."""
+
+
 class Template:
     """A function and options, from which jobs are made.
 
@@ -206,7 +211,9 @@ class Template:
             lacks_priority=chosen.priority is None and not is_declared,
         )
 
-    def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Parent | None = None) -> NewJob:
+    def make(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Parent | None = None, command: Command = program
+    ) -> NewJob:
         """Encode the arguments, and return a new job with them.
 
         Raises:
@@ -214,7 +221,7 @@ class Template:
             TooLarge: The arguments exceed the size limit.
         """
         arguments, texts = self.encode(args, kwargs)
-        return self.make_encoded(arguments, texts, self.parameters_for(args), parent)
+        return self.make_encoded(arguments, texts, self.parameters_for(args), parent, command)
 
     def parameters_for(self, args: Sequence[Any]) -> str:
         """Return the `parameters` of a job's record. A call by name with more arguments may be for the next deploy."""
@@ -233,7 +240,9 @@ class Template:
         call, texts = shell_arguments.split(args, kwargs)
         return UNTYPED.encode_arguments(call.args, call.kwargs), texts
 
-    def make_encoded(self, arguments: bytes, texts: bytes, parameters: str, parent: Parent | None = None) -> NewJob:
+    def make_encoded(
+        self, arguments: bytes, texts: bytes, parameters: str, parent: Parent | None = None, command: Command = program
+    ) -> NewJob:
         """Like `make`, with the results of `encode` and `parameters_for`.
 
         Raises:
@@ -252,7 +261,7 @@ class Template:
             record = replace(record, trace=carrier)
         others: tuple[tuple[str, bytes], ...] = ()
         if len(arguments) > INLINE_BYTES_MAX:
-            check_size(arguments, f"the arguments of {record.function} have", self._value_bytes_max)
+            check_size(arguments, f"the arguments of {record.function} have", self._value_bytes_max, command)
             record = replace(record, arguments=b"", has_data=True)
             others = ((self._keys.data(job_id, record).arguments, arguments),)
         return NewJob(job_id, now, Write(self._keys.jobs + job_id, None, records.encode(record), None, others))
@@ -274,11 +283,11 @@ def _cached_template(function: Function, marker: object, chosen: Options, value_
     return Template(function, chosen, value_bytes_max)
 
 
-def check_size(data: bytes, subject: str, value_bytes_max: int, header_bytes: int = 0) -> None:
+def check_size(data: bytes, subject: str, value_bytes_max: int, command: Command, header_bytes: int = 0) -> None:
     """Raise TooLarge if the store would not take a value. `subject` begins the message, and ends with its verb."""
     if len(data) + header_bytes > value_bytes_max:
         raise TooLarge(
             f"{subject} {len(data) + header_bytes:,} bytes, and value_bytes_max is {value_bytes_max:,}; "
             "put the data in a file or a database, and pass its name instead. A cluster can raise the limit: "
-            "zcluster config set value_bytes_max N"
+            f"{command()} config set value_bytes_max N"
         )

@@ -105,7 +105,7 @@ def store(journal: Journal, name: str, call: ChildCall) -> bytes:
     chosen = call.options
     value_bytes_max = journal.value_bytes_max
     template = journal.read(lambda: enqueueing.template_for(call.function, chosen, value_bytes_max))
-    job = template.make(call.args, call.kwargs, parent_of(journal, name))
+    job = template.make(call.args, call.kwargs, parent_of(journal, name), journal.connect().kv.backend.command)
     value = records.encode((template.queue, job.id))
     while True:
         holder, writes = _plan(journal, template, job, chosen)

@@ -351,7 +351,7 @@ class Journal:
         Raises:
             TooLarge: The value and a step's header exceed `value_bytes_max`. `subject` begins the message.
         """
-        check_size(value, subject, self.value_bytes_max, records.STEP_HEADER_BYTES)
+        check_size(value, subject, self.value_bytes_max, self.connect().kv.backend.command, records.STEP_HEADER_BYTES)
         return value
 
     def transaction(self) -> Transaction:

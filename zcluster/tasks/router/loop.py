@@ -24,7 +24,7 @@ import zmq
 
 from zcluster import platform
 from zcluster.base.types import MS, Nanoseconds
-from zcluster.config import AUTO_BALANCE, BALANCERS, FALLBACK_BALANCE, ClusterSpec, load_spec
+from zcluster.config import AUTO_BALANCE, BALANCERS, FALLBACK_BALANCE, ClusterSpec, command, load_spec
 from zcluster.platform import Wakeup
 from zcluster.tasks import shared_files
 from zcluster.tasks.hosting import RouterActors
@@ -80,6 +80,7 @@ class Router:
             is_auto=built_in == AUTO_BALANCE,
             takes_turns=settings.queue_order == "turns",
             spares_runners=settings.abandoned_tasks == "spare",
+            command=command(spec.path),
         )
         self._spec = spec
         self._stopping = False

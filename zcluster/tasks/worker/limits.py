@@ -11,6 +11,7 @@ import time
 from typing import Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
+from zcluster.config import ClusterSpec, command
 from zcluster.tasks import protocol as p
 from zcluster.tasks.worker.custody import Task
 from zcluster.tasks.worker.inbox import Inbox
@@ -24,14 +25,11 @@ MEMORY_POLL_NS: Final = 100 * MS
 
 
 class Limits:
-    """Watches the worker's current runner, and ends a run that passes a limit or is cancelled.
+    """Watches the worker's current runner, and ends a run that passes a limit or is cancelled."""
 
-    Args:
-        memory_bytes_max: 0 means no limit.
-    """
-
-    def __init__(self, memory_bytes_max: int, inbox: Inbox, outbox: Outbox, runners: Runners) -> None:
-        self._memory_bytes_max = memory_bytes_max
+    def __init__(self, spec: ClusterSpec, inbox: Inbox, outbox: Outbox, runners: Runners) -> None:
+        self._spec = spec
+        self._memory_bytes_max = spec.settings.worker_memory_bytes  # 0 means no limit
         self._custody = runners.custody
         self._inbox = inbox
         self._outbox = outbox
@@ -125,14 +123,15 @@ class Limits:
             return
         used = runner.memory_bytes()
         if used > limit:
-            runner.kill(over_memory(used, limit, is_used=runner.is_used))
+            runner.kill(over_memory(used, limit, self._spec, is_used=runner.is_used))
 
 
-def over_memory(used: int, limit: int, *, is_used: bool) -> Ending:
+def over_memory(used: int, limit: int, spec: ClusterSpec, *, is_used: bool) -> Ending:
     """Return the ending of a run whose process has `used` bytes. `is_used`: the process had earlier tasks."""
     text = f"the task was ended: it needed {used >> 20} MiB of memory, and a worker may have {limit >> 20} MiB"
     earlier = f". {p.AFTER_EARLIER_TASKS}" if is_used else ""
-    return Ending(p.OVER_MEMORY, f"{text}; to raise the limit: zcluster config set worker_memory_bytes N{earlier}")
+    advice = f"to raise the limit: {command(spec.path)} config set worker_memory_bytes N"
+    return Ending(p.OVER_MEMORY, f"{text}; {advice}{earlier}")
 
 
 def timed_out(timeout_ns: Nanoseconds) -> Ending:

@@ -95,7 +95,7 @@ class Worker:
             spec, name, record, inbox, outbox, self._reactor, self._on_runner_event, zygote_connection
         )
         self._custody = runners.custody
-        self._limits = Limits(spec.settings.worker_memory_bytes, inbox, outbox, runners)
+        self._limits = Limits(spec, inbox, outbox, runners)
         self._loans = Loans(name, record, inbox, outbox, runners, self._entrance)
         self._actors = make_actors(spec, name, runners, self._relay, outbox, self._reactor, self._send)
         self._failed_starts = 0
