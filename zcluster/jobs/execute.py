@@ -227,6 +227,7 @@ class JobTask:
         self._runner = target.runner
         self._runner_mark = runner_mark(target.runner)
         self._connect = partial(_connect, target.store)
+        self._key_notes = threads.KeyNotes(self._keys, self._connect)
         self._presence = _presence(target.directory) if target.directory else None
         self._recorder = output.start_recording()
         start_hooks, self._around = target.hooks or hooks.defined()
@@ -340,7 +341,8 @@ class JobTask:
         journal = Journal(self._keys, job_id, claim, self._connect)
         if journal.record.key and self._spec.overlap > 1:
             journal.shares_key = True
-            journal.may_be_held = retiring.may_have_retired(journal, self._presence)
+            if retiring.may_have_retired(journal, self._presence):
+                journal.key_notes = self._key_notes.reader(journal.record.key)
         return journal
 
     def _finish_output(self, run: Run) -> None:
@@ -371,7 +373,7 @@ class JobTask:
         """Return whether `_begin` will call the store, and so must not run on the event loop's thread."""
         record, spec = journal.record, self._spec
         is_old = abs(time.time_ns() - record.started) > FRESH_CLAIM
-        if record.generation or record.has_data or records.waits_for_threads(record) or journal.may_be_held:
+        if record.generation or record.has_data or records.waits_for_threads(record) or journal.key_notes:
             return True
         return is_old or not record.arguments or spec.rate is not None or not spec.rerun or self._presence is None
 

@@ -14,7 +14,7 @@ import zcluster
 from tests.generated.workflows.simulation import KEYS, Life
 from tests.unit.coordination.memory import Store
 from zcluster.jobs.model import records, request
-from zcluster.jobs.workflow import retiring
+from zcluster.jobs.workflow import retiring, threads
 
 pytestmark = pytest.mark.medium
 
@@ -108,6 +108,15 @@ def test_nothing_else_holds_a_job(reason, monkeypatch):
         line.abandon(overlap=1 if reason == "first alone" else 2)
         run = line.following({"key": "ada/x", "no key": ""}.get(reason, "ada"), 1 if reason == "next alone" else 2)
         assert line.seconds_held(run) == 0
+
+
+def test_a_listing_serves_only_the_runs_that_came_before_it():
+    line, key = Line(), KEYS.holds("ada") + "note"
+    notes = threads.KeyNotes(KEYS, lambda: line.client)
+    first, second = notes.reader("bob"), notes.reader("ada")
+    assert first() == {}
+    line.client.kv.put(key, b"")
+    assert (second(), notes.reader("ada")()) == ({}, {key: b""})
 
 
 def test_the_hold_ends_with_the_calls():

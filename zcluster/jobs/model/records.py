@@ -718,6 +718,7 @@ class QueueKeys:
         self.stored_schedules = prefix + "stored-schedule/"
         self.signals = prefix + "signal/"
         self.uniques = f"zcluster/job-unique/{queue}/"
+        self.all_holds = f"zcluster/job-hold/{queue}/"
         self.paused = prefix + "paused"
         self.gave_way = prefix + "gave-way"
         self.summary = prefix + "summary"
@@ -729,7 +730,7 @@ class QueueKeys:
 
     def holds(self, key: str) -> str:
         """Return the prefix of the notes that hold the jobs with this `key`; see `workflow.threads`."""
-        return f"zcluster/job-hold/{self.queue}/{blake2b(key.encode(), digest_size=16).hexdigest()}/"
+        return f"{self.all_holds}{blake2b(key.encode(), digest_size=16).hexdigest()}/"
 
     def signal(self, ref: str, name: str) -> str:
         return f"{self.signals}{ref}/{name}"

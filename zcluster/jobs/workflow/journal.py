@@ -145,7 +145,7 @@ class Journal:
         has_late_try: a try has timed out on its thread.
         has_noted_steps: this run has stored a note that holds the next one; see `threads`.
         shares_key: the job has both `overlap` and a `key`, so its abandoned calls can hold the next such job.
-        may_be_held: an earlier job of that key may have left a call in a retired process.
+        key_notes: reads the notes of that key. None if no earlier job can have left a call in a retired process.
         has_failed: this run is over, and has ended with an exception of the job's function.
         was_stopped: the job runner has cancelled this run, an overlapping coroutine.
         after_landing: is set if this run has left steps behind, and is called when one of them ends; see `threads`.
@@ -173,7 +173,7 @@ class Journal:
     has_late_try = False
     has_noted_steps = False
     shares_key = False
-    may_be_held = False
+    key_notes: Callable[[], dict[str, bytes]] | None = None
     has_failed = False
     was_stopped = False
     waits_after_failure = False

@@ -40,6 +40,8 @@ from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner
 
 PROCESSES_MAX: Final = 16
+COMMON_MARK: Final = PROCESSES_MAX + 1
+"""All retired processes hold this mark too."""
 STAY_S: Final = 3600
 SETTLE_S: Final = 0.25
 SETTLE_POLL_S: Final = 0.005
@@ -66,7 +68,7 @@ def may_have_retired(journal: Journal, presence: Presence | None) -> bool:
     """Return False if no process that shares this job's store is retired. That spares the job a read."""
     if presence is None or journal.record.routing is not None:  # marks say nothing of other hosts
         return True
-    return any(map(presence.is_set, range(1, PROCESSES_MAX + 1)))
+    return presence.is_set(COMMON_MARK)
 
 
 def after_run(journal: Journal, presence: Presence | None, *, shares_loop: bool) -> None:
@@ -98,8 +100,9 @@ def _maybe_retire(journal: Journal, presence: Presence | None, *, shares_loop: b
                     PROCESSES_MAX,
                 )
                 return
-            presence.set(mark)
-            _marks.append((presence, mark))
+            for held in (mark, COMMON_MARK):
+                presence.set(held)
+                _marks.append((presence, held))
         causes.append(journal)
 
 

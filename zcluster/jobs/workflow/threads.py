@@ -54,7 +54,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType
@@ -78,6 +78,8 @@ from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor, Future
+
+    from zcluster.api import Client
 
 PATIENCE_S: Final = 30.0
 POLL_S: Final = 0.05
@@ -326,6 +328,29 @@ class _QueueNote(_Note):
             call.add_done_callback(lambda _: self._maybe_delete())
 
 
+class KeyNotes:
+    """Reads the notes of a queue's keys. One listing serves all runs that were claimed before it began."""
+
+    def __init__(self, keys: records.QueueKeys, connect: Callable[[], Client]) -> None:
+        self._keys = keys
+        self._connect = connect
+        self._reading = threading.Lock()
+        self._begun = self._finished = 0  # the numbers of the latest listings
+        self._notes: dict[str, bytes] = {}
+
+    def reader(self, key: str) -> Callable[[], dict[str, bytes]]:
+        """Return a blocking function that gives the notes of a key, as they are now or later."""
+        return partial(self._read, self._keys.holds(key), self._begun)
+
+    def _read(self, prefix: str, outdated: int) -> dict[str, bytes]:
+        with self._reading:
+            if self._finished <= outdated:
+                self._begun += 1
+                self._notes = patiently(lambda: self._connect().kv.list(self._keys.all_holds))
+                self._finished = self._begun
+            return {key: value for key, value in self._notes.items() if key.startswith(prefix)}
+
+
 def wait_before_run(journal: Journal) -> Suspended | None:
     """Return the outcome of a run that must wait for an earlier run's step, or else note which steps go on.
 
@@ -333,8 +358,8 @@ def wait_before_run(journal: Journal) -> Suspended | None:
     """
     record, must_wait = journal.record, records.waits_for_threads(journal.record)
     stored = patiently(lambda: journal.connect().kv.list(journal.data.threads)) if record.has_data or must_wait else {}
-    if journal.may_be_held:
-        stored |= patiently(lambda: journal.connect().kv.list(journal.keys.holds(record.key)))
+    if journal.key_notes is not None:
+        stored |= journal.key_notes()
     now, starts = time.time_ns(), []
     for key, value in stored.items():
         if key.endswith(LEASE) or not _goes_on(key, (note := records.decode_note(value)).owner, key + LEASE in stored):
