@@ -32,7 +32,7 @@ class _KeptEnvironment(Environment):
     def unchanged(self) -> bool:
         return True
 
-    all_unchanged = unchanged
+    all_unchanged = details_unchanged = unchanged
 
 
 class UntrackedProgram(Program):

@@ -38,7 +38,8 @@ def test_they_are_prepared_once_and_keep_their_names(tmp_path):
 
 def test_each_change_between_two_submits_arrives(tmp_path):
     text = """
-        import copy
+        import copy, logging
+        def is_disabled(name): return logging.getLogger(name).disabled
         FIRST, SECOND, table = object(), object(), list(range(5000))
         def is_first(marker): return marker is FIRST
         def apply(function): return function()
@@ -55,6 +56,7 @@ def test_each_change_between_two_submits_arrives(tmp_path):
                 for inner in int, last, lambda: n: check(partial(apply, inner))
             for table[-1] in 5, 6: check(partial(apply, last))
             assert [run(partial(is_first, one)) for one in (FIRST, FIRST, SECOND)] == [True, True, False]
+            for logging.getLogger("app").disabled in False, True: check(partial(is_disabled, "app"))
             saved = model.scale
             expected = run(saved, 1)
             model.scale = 5

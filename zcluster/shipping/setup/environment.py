@@ -58,6 +58,10 @@ class Environment:
         """Return whether the whole environment still equals this snapshot."""
         return self._logging.all_unchanged() and self.unchanged()
 
+    def details_unchanged(self) -> bool:
+        """Compare what `unchanged` skips."""
+        return self._logging.description == logs.describe()
+
     def unchanged(self) -> bool:
         """Do the fast check of each submit, which skips some details of logging: there may be hundreds of loggers."""
         try:
