@@ -26,11 +26,13 @@ def test_forked_nodes_stop_and_rejoin(engine):
 
 
 @pytest.mark.parametrize("seed", [55, 97])
-def test_restarted_raft_leader_mixes_no_histories(seed):
+def test_restarted_raft_leader_mixes_no_histories(seed, monkeypatch):
     """The leader has applied nothing yet, and its entries have lower terms than those that its followers have."""
-    fork = Fork(seed, "raft", engine_class("raft"))
-    fork.play()
-    assert fork.world.trace.events
+    Fork(seed, "raft", engine_class("raft")).play()
+    compare = histories.Histories._compare
+    monkeypatch.setattr(histories.Histories, "_compare", lambda *given, leads: compare(*given, leads=False))
+    with pytest.raises(AssertionError):
+        Fork(seed, "raft", engine_class("raft")).play()
 
 
 @pytest.mark.parametrize(
@@ -53,6 +55,13 @@ def test_stopped_node_keeps_its_history_without_a_checkpoint(monkeypatch):
     monkeypatch.setattr(loop, "store_divergence", lambda *_: None)
     with pytest.raises(Violation, match="kept history"):
         play("raft", 8)
+
+
+def test_checkpoint_that_a_new_proposer_has_passed_over_is_not_adopted_later(monkeypatch):
+    case = Case(seed=355, core_class=engine_class("paxos"))
+    assert not run_case(case).property
+    monkeypatch.setattr(loop, "set_foreign_checkpoints_aside", lambda *_: None)
+    assert "after a fork" in run_case(case).detail
 
 
 def test_alarm_in_a_world_with_one_history_is_a_violation(monkeypatch):

@@ -98,6 +98,7 @@ class Histories:
         self._applied = applied
         self.logged: History | None = None
         self._committed = applied.history  # of the entries that were known to be committed at the start
+        self._received: set[History] = set()  # of the checkpoints on the disk that are ahead of this replica
         self._may_lead: set[Process] = set()  # in quarantine, all messages of these count
         self._may_reply: set[Process] = set()
 
@@ -153,9 +154,19 @@ class Histories:
         """Return whether a peer's checkpoint may replace the state, which may be the last copy of this history."""
         return self._is_trusted((sender, incarnation)) and not first_difference(self.own, history_of(meta))
 
-    def has_leader(self) -> None:
-        """Note that this replica leads or follows. Once it has applied its history again, that ends a quarantine."""
-        if self.divergence is not None and not self.must_stop and self._applied.index >= self._committed.last:
+    def received(self, meta: SnapshotMeta) -> None:
+        """Note that a peer's checkpoint is on the disk. The next start would adopt it, even if it is not installed."""
+        self._received.add(history_of(meta))
+
+    def end_turn(self, *, has_leader: bool) -> None:
+        """Look whether a received checkpoint contradicts this replica by now, and whether a quarantine is over."""
+        if self._received:
+            own = self.own
+            foreign = {history for history in self._received if first_difference(own, history)}
+            self._received = {history for history in self._received - foreign if history.last > own.last}
+            self.needs_storing |= bool(foreign)
+        is_quarantined = self.divergence is not None and not self.must_stop
+        if is_quarantined and has_leader and self._applied.index >= self._committed.last:
             self.divergence = None
             self.needs_storing = True
 

@@ -158,8 +158,19 @@ def test_replaced_log_is_no_longer_claimed():
 def test_checkpoint_of_another_history_is_not_installed():
     replica, core, _ = make(applied=checkpoint("-abcd"))
     replica.install(2, 1, InstallSnapshot(TERM, checkpoint("-ab-xyz")), EchoMachine(), 0)
+    effects(replica)
     assert not core.told and replica.histories.needs_storing
     assert replica.histories.admits_checkpoint(2, 1, checkpoint("-abcd-x"))
+
+
+def test_checkpoint_that_the_core_passes_over_goes_once_the_log_contradicts_it():
+    replica, core, _ = make(applied=checkpoint("-ab"))
+    replica.install(2, 1, InstallSnapshot(TERM, checkpoint("-abcde")), EchoMachine(), 0)
+    effects(replica)
+    assert not replica.histories.needs_storing
+    core.readys.append(Ready(seq=0, committed=log("-ab-")[3:]))
+    effects(replica)
+    assert replica.histories.needs_storing
 
 
 @pytest.mark.parametrize(
@@ -185,10 +196,12 @@ def test_stopped_replica_compares_again_before_its_log_changes(sent, expected):
 def test_quarantine_ends_under_a_leader_once_the_history_is_applied_again():
     histories, applied = quarantined()
     for entry in log("-abcd"):
-        histories.has_leader()
+        histories.end_turn(has_leader=True)
         assert histories.divergence is not None
         applied.apply(entry)
-    histories.has_leader()
+    histories.end_turn(has_leader=False)
+    assert histories.divergence is not None
+    histories.end_turn(has_leader=True)
     assert histories.divergence is None and histories.needs_storing
 
 
