@@ -46,7 +46,8 @@ def test_storms_hold(engine):
 def test_failing_storm_is_shrunk_and_replayed(monkeypatch):
     monkeypatch.setattr(_Recovery, "_note_checkpoint", lambda *_: None)
     outcomes = (run_case(Case(seed=seed, storm=True)) for seed in range(1, 20))
-    failed = next(outcome for outcome in outcomes if outcome.property)
+    # Twelve runs remove only large parts, so the storm must fail before its last quarter is played.
+    failed = next(outcome for outcome in outcomes if outcome.property and not outcome.schedule[60].at)
     smaller, found = shrink(Case(seed=failed.seed, storm=True), failed, runs_max=12)
     assert found.property == failed.property
     assert len(found.schedule) < len(failed.schedule)

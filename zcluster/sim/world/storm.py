@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from zcluster.base import wire
-from zcluster.base.types import MS, PAXOS, Index, Nanoseconds
+from zcluster.base.types import MS, NEVER, PAXOS, Index, Nanoseconds
 from zcluster.consensus.api import ADD_LEARNER, ConfigChange
 from zcluster.errors import Busy
 from zcluster.sim.world import START, Violation
@@ -316,6 +316,8 @@ class Storm(Faults):
         No election can succeed until the repair is over. So this is fair only after the healing, when the leader stays.
         """
         cluster, draw = self._cluster, self._random
+        if any(life.replica.core.is_leader and life.loop.stuck_since < NEVER for life in cluster.lives()):
+            return  # a slow sync from before the healing may yet make it hand over
         followers = [node for node in cluster.present() if node.id != cluster.leader()]
         damaged, *suspects = draw.sample(followers, len(followers))
         if self._operator.has_acted or not self._is_whole() or not self._may_harm(damaged):
