@@ -384,6 +384,7 @@ class Cluster(Access):
             self.control.call("restart", targets=[name], timeout_s=timeout, timeout=timeout + 10)
             if name in self.nodes:
                 self.wait_restarted(name)
+                wait_ready(self, name)  # it may stop again for its history
                 if read_status(self, measured=False).quorum:
                     self.wait_leader(30)
                     wait_store_of(self, name, RESTART_S)

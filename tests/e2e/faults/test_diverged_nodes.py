@@ -11,7 +11,7 @@ from tests.e2e.cli.commands import z, z_json
 from tests.e2e.judging import both_engines, state, wait_applied
 from tests.polling import until
 from zcluster.admin import lifecycle
-from zcluster.errors import Degraded
+from zcluster.errors import Degraded, Timeout
 
 
 def put_back(copy, cluster):
@@ -104,6 +104,8 @@ def test_status_explains_that_no_history_has_a_quorum_and_recover_keeps_either(c
 @both_engines
 def test_stopped_node_is_compared_at_each_start_and_rejoins_after_the_undo(cluster, tmp_path):
     start_until_n3_stops(cluster, "n3")
+    with pytest.raises((Degraded, Timeout), match="its history differs"):
+        cluster.restart("n3")
     cluster.down(0)
     assert "its history differs" in z("up", code=4).stderr
     assert keys() == ["common", "new"]
