@@ -15,6 +15,14 @@ def purge(alias):
         return str(error)
 
 
+def purge_tenant(name):
+    from django.db import connection
+
+    connection.close()
+    connection.settings_dict["NAME"] = name
+    return purge("default")
+
+
 def run(jobs, *aliases):
     jobs.run(purge)
     return [jobs.client.jobs.enqueue(purge, alias).result(60) for alias in aliases]
@@ -29,3 +37,4 @@ def check_protection(jobs):
     assert "'memory'" in in_memory and '"TEST": {"NAME"' in in_memory
     assert "'careless'" in undeclared and "`databases`" in undeclared
     assert jobs.client.submit(purge, "careless").result(60) == undeclared
+    assert "no test database" in jobs.client.submit(purge_tenant, "default.db").result(60)

@@ -54,7 +54,12 @@ def permissions(*, is_one_test: bool = False) -> dict[str, bool]:
         return {}
     passed = {alias: _passes_guard(alias) for alias in connections}
     primaries = {alias: given.get("TEST", {}).get("MIRROR") or alias for alias, given in connections.settings.items()}
-    allowed = {alias: True for alias in passed if passed.get(primaries[alias])}
+    names = {alias: given["NAME"] for alias, given in connections.settings.items()}
+    allowed = {
+        alias: True
+        for alias, primary in primaries.items()
+        if passed.get(primary) and (passed[alias] or names[alias] == names[primary])
+    }
     return {alias: False for alias in passed if not passed[alias]} | allowed
 
 
@@ -97,7 +102,7 @@ def _is_in_memory(settings: dict[str, Any]) -> bool:
 
 
 def _is_real(settings: dict[str, Any]) -> bool:
-    return str(settings["NAME"]) != str(settings.get("TEST", {}).get("NAME"))
+    return "NAME" in settings and str(settings["NAME"]) != str(settings.get("TEST", {}).get("NAME"))
 
 
 def _names_aliases(places: Places) -> bool:
@@ -108,9 +113,12 @@ def write(places: Places) -> None:
     """Apply the result of `read` in a runner, and end the connections that Django's set-up has opened."""
     if not places:
         return
+    from django.conf import settings
     from django.db import connections
     from django.db.backends.base.base import BaseDatabaseWrapper
 
+    if not _received and settings.configured:  # later, the test's own settings may arrive with its modules
+        _real_names.update(str(given["NAME"]) for given in settings.DATABASES.values() if _is_real(given))
     if not _received:
         BaseDatabaseWrapper.connect = _guarded(BaseDatabaseWrapper.connect)
         BaseDatabaseWrapper.cursor = _guarded(BaseDatabaseWrapper.cursor)
@@ -140,6 +148,14 @@ def _is_refused(alias: str) -> bool:
     return not rule[1] if rule else alias in connections and in_test_environment()
 
 
+def _leads_elsewhere(settings: dict[str, Any]) -> bool:
+    """Return whether protected work has pointed a connection at another database than one of the test's."""
+    if _received.get(_OTHERS) != ({}, False):
+        return False
+    allowed = (place for place, is_allowed in _received.values() if is_allowed)
+    return not any(all(place[part] == settings[part] for part in ("NAME", "HOST", "PORT")) for place in allowed)
+
+
 def _remedy(settings: dict[str, Any]) -> str:
     if _is_in_memory(settings):
         return 'It is in the memory of the test\'s process; give it a file in DATABASES: "TEST": {"NAME": "test.db"}'
@@ -153,7 +169,8 @@ def _list_if_real(alias: str, settings: dict[str, Any]) -> None:
     """Add a database to the test's file, once. A runner's own output would not show in a passing test."""
     file = _received.get(_OTHERS, ({}, None))[0].get("file")
     line = f"{str(settings['NAME'])!r} (alias {alias!r})\n"
-    if file and (file, line) not in _listed and _is_real(settings) and not _is_in_memory(settings):
+    is_real = str(settings["NAME"]) in _real_names if _real_names else _is_real(settings)
+    if file and (file, line) not in _listed and is_real and not _is_in_memory(settings):
         with suppress(OSError), open(file, "a", encoding="utf-8") as listing:  # the test may have ended
             listing.write(line)
         _listed.add((file, line))
@@ -164,6 +181,11 @@ def _guarded(method: Callable[[Any], Any]) -> Callable[[Any], Any]:
         alias, settings = connection.alias, connection.settings_dict
         if _is_refused(alias):
             raise AssertionError(f"work under this test may not use the database {alias!r}. {_remedy(settings)}")
+        if _leads_elsewhere(settings):
+            raise AssertionError(
+                f"work under this test has pointed the alias {alias!r} at {str(settings['NAME'])!r}, which is no test "
+                "database. To allow that, pass protect_databases=False"
+            )
         if alias not in _received:
             _list_if_real(alias, settings)
         return method(connection)
