@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from zcluster.tasks.worker.fork_server import ForkServer
 
 import_module("zcluster.shipping.setup.environment")  # it keeps the real `os.environ`, which a test may replace later
+import_module("zcluster.shipping.pickling.special_types")  # it keeps the real type of locks, which gevent replaces
 
 P = ParamSpec("P")
 T = TypeVar("T")

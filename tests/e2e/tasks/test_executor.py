@@ -411,3 +411,14 @@ def test_options_of_an_executor_use_its_workers(cluster: LocalCluster) -> None:
         with pytest.raises(RuntimeError, match="after shutdown"):
             limited.submit(abs, 1)
         assert executor.submit(abs, -1).result(TIMEOUT_S) == 1
+
+
+def test_a_global_lock_arrives_if_gevent_patches_after_the_import():
+    text = """if True:
+        import threading, gevent.monkey
+        from zcluster import Executor
+        lock = threading.Lock()
+        gevent.monkey.patch_all()
+        with Executor(1) as pool: assert pool.submit(lambda: lock.acquire()).result()
+    """
+    subprocess.run([sys.executable, "-c", text], timeout=120, check=True)

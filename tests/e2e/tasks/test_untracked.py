@@ -210,3 +210,34 @@ def test_bad_arguments_fail_the_creation():
         Executor(1, track_changes="no")
     with pytest.raises(Unpicklable, match="initializer"):
         Executor(1, None, print, (threading.local(),), track_changes=False)
+
+
+def test_a_decorated_function_keeps_its_state_without_wraps(notices):
+    assert not notices("""
+        import threading
+        models = {}
+        def with_models(function):
+            lock, table = threading.Lock(), models
+            def wrapper():
+                with lock: return function(table)
+            return wrapper
+        @with_models
+        def predict(table): return table.get("model")
+        def load(): models["model"] = 1
+        with open_pool() as pool:
+            call(load)
+            assert call(predict) == 1
+    """)
+
+
+def test_later_globals_keep_the_identity_of_an_older_object_without_attributes(notices):
+    assert not notices("""
+        class Empty: pass
+        MISSING, settings = Empty(), Empty()
+        with open_pool() as pool:
+            def is_missing(value=MISSING): return value is MISSING
+            later = [MISSING, settings]
+            assert call(is_missing) and call(lambda: later[0] is MISSING)
+            settings.rate = 2
+            assert call(lambda: later[1].rate) == 2
+    """)

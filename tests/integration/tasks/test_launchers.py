@@ -140,3 +140,15 @@ def test_lost_set_up_of_an_installed_module_gives_notices_and_no_warning(tmp_pat
 def test_no_module_of_python_or_zcluster_is_a_script(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "__main__", importlib.import_module(name))
     assert not current().body
+
+
+def test_an_installed_module_sends_a_big_imported_table_that_its_library_has_filled(tmp_path: Path) -> None:
+    more = f"""
+from linter import checks
+def main():
+    for number in range(3): linter.register_check(str(number) * 2**20)
+    assert run(lambda: len(checks)) == 4
+if {GUARD}: main()
+"""
+    done = run_installed(tmp_path, "lint.py", "False", more)
+    assert done.returncode == 0, done.stderr

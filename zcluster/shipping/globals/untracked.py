@@ -33,7 +33,8 @@ from zcluster.shipping.globals.variables import (
 from zcluster.shipping.pickling.modules import globals_of
 from zcluster.shipping.pickling.pickler import Pickler
 from zcluster.shipping.pickling.plain import TooBig
-from zcluster.shipping.pickling.value_types import ABSENT, is_frozen
+from zcluster.shipping.pickling.rebuild import cell_content
+from zcluster.shipping.pickling.value_types import ABSENT, is_frozen, is_plain_instance, own_attributes
 from zcluster.text.notices import notify
 
 _ASSIGNED: Final = (
@@ -56,6 +57,7 @@ class UntrackedVariables(Variables):
         self._older_code: set[int] = set()
         self._read: set[GlobalName] = set()  # by the globals that have been recorded
         self._unsent: dict[GlobalName, Variable] = {}  # what runners get until a task names a big or later global
+        self._markers: dict[int, GlobalName] = {}  # the older objects without attributes, by `id`
         self._told: set[GlobalName] = set()
         self._selected: dict[GlobalName, Variable] = {}
 
@@ -71,10 +73,12 @@ class UntrackedVariables(Variables):
                 self.older[name] = variable
                 self._older_code.update(map(id, variable.code))
                 self._aliases.forget(name)
+                if _is_marker(variable.value):
+                    self._markers[id(variable.value)] = name
                 if self.inheritance is None and variable.value is not ABSENT and not is_light(variable.value):
                     self._unsent[name] = Variable(variable.value, 0)
                     self._leave_out(name, self._unsent[name])
-                if not is_frozen(variable.value) or _is_closure(variable.value):
+                if not is_frozen(variable.value) or _is_closure(name, variable.value):
                     self.names.pop(id(variable.value), None)  # later pickles must have its present content
         self.exports.own = {
             key: name
@@ -106,6 +110,12 @@ class UntrackedVariables(Variables):
         return surveyor
 
     # -- at a submit --------------------------------------------------------------------------------------------------
+    def name_or_export(self, value: Any) -> GlobalName | None:
+        name = self._markers.get(id(value))
+        if name is not None and _is_marker(value) and globals_of(name.module).get(name.variable) is value:
+            return name
+        return super().name_or_export(value)
+
     def _note(self, name: GlobalName, value: Any) -> None:
         if name in self.older:
             if not self._is_defined_again(name, value):
@@ -185,5 +195,16 @@ class UntrackedVariables(Variables):
         return variable
 
 
-def _is_closure(value: Any) -> bool:
-    return type(value) is types.FunctionType and bool(value.__closure__) and "<locals>" in value.__qualname__
+def _is_marker(value: Any) -> bool:
+    return is_plain_instance(value) and not own_attributes(value)
+
+
+def _is_closure(name: GlobalName, value: Any) -> bool:
+    """Return whether a global is a closure, but not a decorator's wrapper of the definition that has its name."""
+    if type(value) is not types.FunctionType or not value.__closure__ or "<locals>" not in value.__qualname__:
+        return False
+    held = [value]
+    for function in held:
+        for cell in function.__closure__ or ():
+            held += [one for one in cell_content(cell) if type(one) is types.FunctionType and one not in held]
+    return all(function.__qualname__ != name.variable for function in held)

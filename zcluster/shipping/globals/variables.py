@@ -469,7 +469,7 @@ class Variables:
         if not is_data and id(value) not in self.exports.own:
             return b""
         source = script.current()
-        may_be_changed = name.variable in source.changed or not source.body
+        may_be_changed = name.variable in source.changed or not source.body or script.is_installed(source.file)
         bytes_max = None if may_be_changed else MODERATE_BYTES_MAX
         may_race = has_other_threads()
         try:
