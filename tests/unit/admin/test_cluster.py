@@ -48,6 +48,7 @@ def leaves(cluster: Cluster, node: str) -> None:
 @pytest.mark.medium
 def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "wait", lambda *_, **__: None)
+    monkeypatch.setattr("zcluster.admin.readiness.wait_ready", lambda *_: None)
     monkeypatch.setattr("zcluster.admin.cluster.read_status", lambda *_, **__: a_status(quorum=False))
     monkeypatch.setattr(dead.control, "take_over_from_older_release", lambda field: None)
     up = {name: Seen("up", 1, 1) for name in dead.nodes}

@@ -188,6 +188,7 @@ class FakeCluster:
             cluster_id="c",
             shares_data=False,
             path=directory,
+            data_directory=lambda node: directory / "data" / node,
             nodes=tuple(self.nodes.values()),
             settings=SimpleNamespace(
                 group="", workers=1, nodes=3, preferred_leader="", engine="raft", balance="round_robin"

@@ -110,7 +110,7 @@ def _warn_of_shrinking(app: App, cluster: Cluster, count: int) -> None:
     removed = names[count:]
     for name in removed:
         warn_of_kept_files(app, cluster.spec, name)
-    down = [name for name in names[:count] if cluster.identity(name) is None]
+    down = [node.name for node in cluster.describe().nodes if node.down is not None and node.name in names[:count]]
     if not down:
         return
     spare = count - len(down) - service_quorum_size(count, cluster.spec.settings.accept_quorum)

@@ -67,6 +67,9 @@ class Path(PurePosixPath):
     def unlink(self, missing_ok=False):
         kernel.paths.pop(str(self), None)
 
+    def absolute(self):
+        return self
+
 
 class Spec(ClusterSpec, frozen=True):
     @property
