@@ -30,7 +30,7 @@ def test_advice_names_the_cluster() -> None:
     with zcluster.LocalCluster(nodes=1, worker_memory_bytes=200 << 20) as cluster, cluster.connect() as client:
         option = rf"zcluster -c \S*{cluster.directory.name}"
         jobs = client.jobs.enqueue_many(produce, [(False,), (True,)])
-        assert f"{cluster.directory.name} jobs deploy" in jobs[0].info().waiting_for
+        assert cluster.directory.name not in jobs[0].info().waiting_for, "programs compare jobs across a restore"
         with client.jobs.run(produce):
             for call in (
                 lambda: client.jobs.enqueue(produce, False, LARGE),
@@ -45,5 +45,3 @@ def test_advice_names_the_cluster() -> None:
             ):
                 with pytest.raises(zcluster.Error, match=option):
                     call()
-            client.jobs.pause()
-            assert f"{cluster.directory.name} jobs resume" in client.jobs.enqueue(produce, False).info().waiting_for

@@ -45,7 +45,7 @@ SAMPLE_JOBS: Final = 100
 """The jobs that are read to learn the functions of a large queue without a job runner."""
 HELD: Final = "it waits for an abandoned step, which still runs on a thread"
 SIGNALS_NAMED_MAX: Final = 3
-DEPLOY: Final = "jobs deploy MODULE"
+DEPLOY: Final = "zcluster jobs deploy MODULE"
 OVERDUE: Final = 2 * SECOND
 """A schedule counts as held up once a run is this late."""
 GAVE_WAY_RECENTLY: Final = 3_600 * SECOND
@@ -134,12 +134,7 @@ def has_compensations(keys: QueueKeys, job_id: str, record: JobRecord) -> Steps[
 
 
 def waiting_for(
-    queue: str,
-    record: JobRecord,
-    runners: Runners,
-    is_paused: bool = False,
-    start: ModuleStart | None = None,
-    command: str = "zcluster",
+    queue: str, record: JobRecord, runners: Runners, is_paused: bool = False, start: ModuleStart | None = None
 ) -> str:
     """Return a sentence that says why a job waits. `start`: the result of `start_of` for its function."""
     if record.state != "waiting":
@@ -147,12 +142,11 @@ def waiting_for(
     deployed = _deployed(runners, with_adopters=record.adoptable)
     wait = record.wait
     if start is not None and record.function not in deployed:
-        return start.reason(command)
+        return start.reason()
     if not deployed:
-        return f"queue {queue!r} has no job runner; start one: {command} {DEPLOY}"
+        return f"queue {queue!r} has no job runner; start one: {DEPLOY}"
     if record.function not in deployed:
-        advice = f"deploy its module: {command} {DEPLOY}"
-        return f"no job runner of queue {queue!r} has the function {record.function}; {advice}"
+        return f"no job runner of queue {queue!r} has the function {record.function}; deploy its module: {DEPLOY}"
     is_delayed = record.due > time.time_ns()
     until = _until(record.due) if is_delayed else ""
     if wait is not None and wait.pending and (is_delayed or not record.due):
@@ -174,7 +168,7 @@ def waiting_for(
     if is_delayed:
         return f"it is delayed{until}"
     if is_paused:
-        return f"queue {queue!r} is paused; resume it: {command} jobs resume {queue}"
+        return f"queue {queue!r} is paused; resume it: zcluster jobs resume {queue}"
     if record.undoing is not None:
         return f"it waits to run its compensations, and is then {record.undoing.state}"
     if record.error and not record.error_type:

@@ -7,13 +7,11 @@ import math
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from zcluster import config
 from zcluster.base.types import SECOND
 from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.shield import run_users_code
@@ -211,13 +209,12 @@ def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
         if (yield from read(QueueKeys(queue).paused)) is not None:
             paused.add(queue)
     infos = []
-    command = config.command(Path(directory)) if directory and pending else "zcluster"
     for queue, job_id, _, record in jobs:
         deciding_queue = queue
         if record.adoptable and homes.get(record.function) in paused:
             deciding_queue = homes[record.function]
         start = start_by_function.get(record.function)
-        reason = waiting_for(deciding_queue, record, runners.get(queue, {}), deciding_queue in paused, start, command)
+        reason = waiting_for(deciding_queue, record, runners.get(queue, {}), deciding_queue in paused, start)
         shown_record = record
         if record.function in hidden_functions:
             shown_record = replace(record, hidden=True)

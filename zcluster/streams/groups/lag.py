@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from zcluster.config import ClusterSpec, command
+from zcluster.config import ClusterSpec
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.coordination.trend import Reading
 from zcluster.platform.clock import monotonic
@@ -24,7 +24,6 @@ class Deployed(NamedTuple):
 
     consumers: Sequence[ConsumerReport] = ()
     starts: ModuleStarts = ModuleStarts()
-    command: str = "zcluster"
 
 
 def read(backend: StreamBackend, keys: Keys, host: ClusterSpec | None) -> Steps[Reading]:
@@ -41,7 +40,7 @@ def deployed_consumers(host: ClusterSpec | None) -> Deployed:
     reports: list[ConsumerReport] = []
     for deployment in deployments.read_valid(host.path):
         reports += deployments.declared_now(host.path, deployment).consumers
-    return Deployed(reports, module_starts.read(host.path), command(host.path))
+    return Deployed(reports, module_starts.read(host.path))
 
 
 def reading_of(group: GroupInfo, stream: StreamInfo, deployed: Deployed) -> Reading:
@@ -58,5 +57,5 @@ def _reason(group: GroupInfo, deployed: Deployed) -> str:
         return report.problem
     if not group.members:
         start = deployed.starts.of_consumer(group.stream, group.name)
-        return "it has no members" if start is None else start.reason(deployed.command)
+        return "it has no members" if start is None else start.reason()
     return "" if report is None else report.pace
