@@ -69,7 +69,7 @@ Accepted = dict[Index, tuple[Term, int | None]]
 
 
 class _Log(NamedTuple):
-    """What is compared between the nodes. `diverged_at`: the entry for which the node has stopped, or 0."""
+    """A log, for comparing nodes. `diverged_at`: the entry for which the node has stopped, or 0."""
 
     accepted: Accepted
     committed: History = history_of(None)

@@ -40,7 +40,7 @@ WRITER: Final = b"fork"
 
 
 class _Data(NamedTuple):
-    """What `recover` would find on a disk."""
+    """The data that `recover` would find on a disk."""
 
     last_index: Index
     left_out: int
