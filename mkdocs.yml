@@ -33,6 +33,7 @@ nav: # in the order of docs/README.md
       - docs/troubleshooting.md
       - docs/limits.md
       - docs/upgrading.md
+      - CHANGELOG.md
       - docs/glossary.md
   - Reference:
       - docs/reference/performance.md
