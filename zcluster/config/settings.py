@@ -175,7 +175,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         description="Maximum keys of one lease, which are deleted in one step."
     )] = 10_000
     history_changes: Annotated[int, Rules(bounds=(16, 10_000_000), restarts=["replica"]), Meta(
-        description="Number of recent changes kept for watches; they also take at most `checkpoint_bytes`."
+        description="Number of recent changes kept for watches. Their size is limited too: to `checkpoint_bytes`, but "
+        "to no less than 1 MiB and no more than 32 MiB."
     )] = 100_000
     watchers_max: Annotated[int, Rules(bounds=(1, 1_000_000)), Meta(
         description="Maximum number of open watches, and separately of readers that wait for a stream's next record."
