@@ -2,7 +2,7 @@
 
 A client offers the key-value store (`kv`), tasks (`submit`, `map`) and the async form of both (`aio`). It opens its
 connections on first use and is safe for many threads. A forked child opens connections of its own, and a pickled client
-reconnects. It is composed of the systems that `connect` has chosen (`zcluster.adapters.systems`), and has no code for
+reconnects. It is composed of the systems that `connect` has chosen (`zcluster.connecting.systems`), and has no code for
 any one of them. Starting clusters is the job of `zcluster.admin`.
 """
 
@@ -18,12 +18,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
-from zcluster.adapters import adapter_for, check_stream_address, holds_streams, is_address, job_store
-from zcluster.adapters.shared import with_shared_data
-from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded, shielded_with_undo
 from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, STREAMS_VARIABLE, ClusterSpec, find_directory
+from zcluster.connecting import adapter_for, check_stream_address, holds_streams, is_address, job_store
+from zcluster.connecting.shared import with_shared_data
+from zcluster.connecting.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.errors import Closed, InvalidInput
 from zcluster.guest import leaving, modules
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
@@ -44,13 +44,13 @@ if TYPE_CHECKING:
     from zcluster.coordination.services_aio import AsyncRegistration, AsyncServices
     from zcluster.jobs.client.aio import AsyncJobs
     from zcluster.jobs.client.blocking import Jobs
+    from zcluster.machines.streams.records import StreamInfo
     from zcluster.mapreduce.result import MapReduceResult
     from zcluster.services.backend import ServiceBackend
     from zcluster.services.handle import ServiceHandle
     from zcluster.streams.aio import AsyncStream
     from zcluster.streams.backend import StreamBackend
     from zcluster.streams.blocking import Stream
-    from zcluster.streams.records import StreamInfo
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.pool import TaskPool

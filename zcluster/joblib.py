@@ -33,9 +33,9 @@ from joblib import cpu_count, parallel_config
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
 from zcluster import platform
-from zcluster.adapters import is_address
 from zcluster.api import connect
 from zcluster.config import ClusterSpec
+from zcluster.connecting import is_address
 from zcluster.errors import InvalidInput, NotSupported
 from zcluster.executor import Executor
 from zcluster.shipping import payload

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zcluster.adapters import holds_streams, is_address, job_store
-from zcluster.adapters.systems import Systems
 from zcluster.api import AsyncClient, Client, connect
 from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, find_directory
+from zcluster.connecting import holds_streams, is_address, job_store
+from zcluster.connecting.systems import Systems
 from zcluster.guest import modules
 from zcluster.text.addresses import hide_secrets
 from zcluster.transport import liveness

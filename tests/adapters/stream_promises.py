@@ -15,8 +15,8 @@ import zcluster
 from tests.adapters.promises import STREAMS, fresh, promise, together
 from tests.polling import until
 from zcluster.coordination.steps import run
+from zcluster.machines.streams.records import NewRecords
 from zcluster.objects import Replicated, reads, snapshot
-from zcluster.streams.records import NewRecords
 
 PATIENCE_S = 60
 

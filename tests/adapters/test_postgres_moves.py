@@ -25,10 +25,10 @@ from zcluster import config, moving
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.restoring.restore import check_backup, seed_from_backup
 from zcluster.coordination import Lock
+from zcluster.machines.streams.records import NewRecords
 from zcluster.moving import restoring
 from zcluster.objects import Replicated, snapshot
 from zcluster.streams.groups import letters
-from zcluster.streams.records import NewRecords
 
 MISSING = missing("postgres")
 pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))
@@ -309,8 +309,8 @@ def test_a_check_changes_nothing_and_names_a_missing_permission(old, backup, pos
 
 
 def test_times_are_put_in_order_after_the_clock_was_set_back(old, backup, postgres, stack, monkeypatch):
+    from zcluster.machines.streams.setbacks import Setback
     from zcluster.moving.contents import streams_of
-    from zcluster.streams.setbacks import Setback
 
     now_ms = time.time_ns() // 1_000_000
     old.stream("orders").append(b"0")

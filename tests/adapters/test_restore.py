@@ -23,9 +23,9 @@ from tests.e2e.gateway.calling import needs_gateway
 from tests.polling import until
 from zcluster import moving
 from zcluster.coordination import Dict, Lock
+from zcluster.machines.streams.records import NewRecords
 from zcluster.objects import Replicated, snapshot
 from zcluster.streams.groups import letters
-from zcluster.streams.records import NewRecords
 
 MISSING = missing("etcd") or missing("nats")
 pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))

@@ -15,16 +15,16 @@ from zcluster.base.types import MS
 from zcluster.config import Settings
 from zcluster.consensus import engine_class
 from zcluster.consensus.api import CoreSettings
+from zcluster.machines.streams import operations
+from zcluster.machines.streams.blocks import decode_records, encode_payload
+from zcluster.machines.streams.operations import Fetch, Fetched
+from zcluster.machines.streams.records import NewRecords
 from zcluster.sim.world import World
 from zcluster.sim.world.cluster import Cluster
 from zcluster.sim.world.generation import spec_of
 from zcluster.sim.world.network import Network
 from zcluster.sim.world.process import Life, Options
 from zcluster.storage.files import FileDirectory
-from zcluster.streams import operations
-from zcluster.streams.blocks import decode_records, encode_payload
-from zcluster.streams.operations import Fetch, Fetched
-from zcluster.streams.records import NewRecords
 
 STREAM = "s"
 SETTINGS: dict[str, Any] = {

@@ -17,7 +17,6 @@ from tests.fuzz.mutations import effort, messages, numbers
 from tests.unit.node.no_files import NoFiles
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, meta
-from zcluster.actors.hosting.router import Actors
 from zcluster.base import wire
 from zcluster.config import CLIENT, WORKER, ClusterSpec, NodeSpec, make_settings
 from zcluster.machines.host import ClusterMachine
@@ -25,6 +24,7 @@ from zcluster.node.connections import SnapshotReceiver
 from zcluster.node.snapshot_transfer import Piece
 from zcluster.storage.checkpoint import CheckpointFile, CheckpointWriter
 from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_hosting.router import Actors
 from zcluster.tasks.router.loop import Router
 from zcluster.transport.links import ClientSocket, Envelope
 from zcluster.transport.liveness import start_ticks

@@ -12,6 +12,7 @@ if sys.argv[1] == "snapshot":
     keep()
 first, second = map(importlib.import_module, sys.argv[2:])
 assert first is second and first.__spec__.name == first.__name__
+assert eval(sys.argv[3], {"zcluster": sys.modules["zcluster"]}) is first  # as after an import statement
 """
 
 
@@ -21,6 +22,10 @@ assert first is second and first.__spec__.name == first.__name__
         "files zcluster.tasks.shipping.pickling.plain zcluster.shipping.pickling.plain",
         "files zcluster.admin.restore zcluster.admin.restoring.restore",
         "files zcluster.cli.status zcluster.cli.observe.status",
+        "files zcluster.streams.records zcluster.machines.streams.records",
+        "files zcluster.adapters.systems zcluster.connecting.systems",
+        "files zcluster.actors.hosting.files zcluster.tasks.actor_hosting.files",
+        "snapshot zcluster.connecting.shared zcluster.adapters.shared",
         "snapshot zcluster.tasks.shipping.script zcluster.shipping.script",
         "snapshot zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",
     ],

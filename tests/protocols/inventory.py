@@ -49,9 +49,9 @@ PROTOCOLS = (
     Protocol(
         "tasks",
         protocol.PROTOCOL,
-        "raise PROTOCOL in zcluster/tasks/protocol.py, and see RECIPE_PROTOCOL_MIN in zcluster/actors/hosting/kept.py",
+        "raise PROTOCOL in zcluster/tasks/protocol.py, and see RECIPE_PROTOCOL_MIN in tasks/actor_hosting/kept.py",
         pickled=_paths(
-            "actors adapters.shared adapters.systems api._reconnect apps executor joblib jobs.execute jobs.hooks "
+            "actors connecting.shared connecting.systems api._reconnect apps executor joblib jobs.execute jobs.hooks "
             "jobs.host jobs.model.transitions mapreduce services shipping streams.groups.member.Options tasks"
         ),
         whole=_paths(
@@ -65,7 +65,7 @@ PROTOCOLS = (
         "raise PROTOCOL in zcluster/actors/connection.py",
         pickled=_paths(
             "actors.cluster actors.handle actors.monitor actors.pickling actors.sources services.backend.Reading "
-            "adapters.systems api._reconnect services.cluster services.handle shipping.payload shipping.pickling"
+            "connecting.systems api._reconnect services.cluster services.handle shipping.payload shipping.pickling"
         ),
         whole=_paths("actors.connection services.records"),
     ),
@@ -119,7 +119,7 @@ LOCAL = _paths(
 """The places whose records and functions never leave their process."""
 
 PICKLING = _paths(
-    "actors adapters.shared adapters.systems api apps executor joblib jobs mapreduce services shipping "
+    "actors connecting.shared connecting.systems api apps executor joblib jobs mapreduce services shipping "
     "streams.groups.member tasks"
 )
 """The places that hand functions and classes of zcluster to a pickler."""

@@ -12,15 +12,15 @@ from zcluster.base.types import MS, PAXOS, RAFT
 from zcluster.consensus import engine_class
 from zcluster.machines import api
 from zcluster.machines.service import Journal
+from zcluster.machines.streams.service import Streams
+from zcluster.machines.streams.state import StreamState
 from zcluster.node.files.repairs import Repairs
 from zcluster.node.files.sweeper import Sweeper
 from zcluster.node.replica import Replica
+from zcluster.node.streams import fetches
 from zcluster.sim.run import Case, Run
 from zcluster.sim.world.faults import CLOCK, CRASH, DISK, GROUPS
 from zcluster.storage.files import FileDirectory
-from zcluster.streams import fetches
-from zcluster.streams.service import Streams
-from zcluster.streams.state import StreamState
 
 FIRST = 1
 SEEDS_MAX = 300

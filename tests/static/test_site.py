@@ -73,6 +73,16 @@ def test_every_package_and_loose_module_is_on_the_map_once() -> None:
     assert sorted(name for wing in wings for name in wing.core) == sorted(core)
 
 
+def test_the_contract_of_the_core_names_every_package() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    (contract,) = [each for each in contracts if each["name"] == "the core needs no other package"]
+    wings = import_from_bin("tables.layout").wings()
+    core = {f"zcluster.{name}" for wing in wings for name in wing.core}
+    on_demand = {f"zcluster.{name}" for name in ("__main__", "admin", "api", "bench", "cli", "connecting", "status")}
+    assert set(contract["source_modules"]) == core - on_demand
+    assert set(contract["forbidden_modules"]) == {f"zcluster.{name}" for wing in wings for name in wing.others}
+
+
 @pytest.mark.parametrize("page", [report.PAGE, report.README], ids=lambda page: page.name)
 def test_figures_are_those_of_the_stored_results(page: Path) -> None:
     text = page.read_text()

@@ -15,6 +15,9 @@ from zcluster.release import moved
 from zcluster.shipping import inputs, program
 
 PATHS = {
+    "zcluster.actors.hosting.files:ActorFiles": "zcluster.tasks.actor_hosting.files:ActorFiles",
+    "zcluster.adapters:ADAPTERS": "zcluster.connecting:ADAPTERS",
+    "zcluster.adapters.job_store:current": "zcluster.connecting.job_store:current",
     "zcluster.admin.executor:Executor": "zcluster:Executor",
     "zcluster.admin.backup:backup_address": "zcluster.moving:backup",
     "zcluster.bench.labels:Font": "zcluster.text.labels:Font",
@@ -22,10 +25,13 @@ PATHS = {
     "zcluster.cli.bench:bench": "zcluster.cli.bench.command:bench",
     "zcluster.cli.demo:demo": "zcluster.cli.demo.command:demo",
     "zcluster.engines:is_address": "zcluster.adapters:is_address",
+    "zcluster.engines.systems:System": "zcluster.connecting.systems:System",
     "zcluster.sim.history:Recorder": "zcluster.checker.history:Recorder",
     "zcluster.sim.history:RecordedStore": "zcluster.checker.history:RecordedStore",
     "zcluster.sim.own:Workload": "zcluster.sim.custom_machine:Workload",
     "zcluster.sim.verdict:check_history": "zcluster.checker.verdict:check_history",
+    "zcluster.streams.feature:FEATURE": "zcluster.node.streams.feature:FEATURE",
+    "zcluster.streams.records:Record": "zcluster.streams:Record",
     "zcluster.system.guests:is_guest": "zcluster.system.outsiders:is_outsider",
 }
 
@@ -60,6 +66,22 @@ def test_actors_of_an_earlier_release_know_the_modules_that_pickles_name():
         data = pickle.dumps(value)
         assert b"zcluster.tasks.shipping." in data, value
         assert pickle.loads(data) is value
+
+
+@pytest.mark.parametrize(
+    "released",
+    [
+        "zcluster.adapters.shared:_reconnect",
+        "zcluster.adapters.systems:Systems",
+        "zcluster.adapters.systems:running_cluster",
+        "zcluster.streams.records:Page",
+        "zcluster.streams.records:Record",
+        "zcluster.streams.records:StreamInfo",
+    ],
+)
+def test_workers_of_an_earlier_release_know_the_parts_of_a_client_and_of_a_page(released):
+    module, name = released.split(":")
+    assert pickle.dumps(pkgutil.resolve_name(released), protocol=0).startswith(f"c{module}\n{name}\n".encode())
 
 
 @pytest.mark.parametrize("name", ["ClusterSpec", "DueRestart", "NodeSpec", "Settings"])

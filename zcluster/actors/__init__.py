@@ -8,11 +8,11 @@ purpose: durability or replication of that state (see `zcluster.objects`). Actor
                future <--      <--Reply-------------------
                            '-- reads where the actor is --> its record <-- written by the router, which restarts it
 
-The router and a worker start and restart the process (`hosting`). They see no call.
+The router and a worker start and restart the process (`tasks.actor_hosting`). They see no call.
 
 An actor is a runner of its creator's program with one task that never ends, so killing or pausing a node hits its
 actors too. The router gives each actor to the worker that has the fewest. Unlike a task, an actor may have no client
-that could submit it again, so its class, arguments and record are files (`hosting.files`).
+that could submit it again, so its class, arguments and record are files (`tasks.actor_hosting.files`).
 
 Calls use one Unix socket for each pair of processes, which gives them their order and at most one run. Cycles are found
 among waits, not among calls, so a call back that is not waited for raises no alarm.
@@ -33,3 +33,7 @@ Guarantees:
   * A call blocks while too many of its process's calls to the actor are unanswered.
   * If waits for futures form a cycle, one call that has not started is refused with CallCycle.
 """
+
+from zcluster.release import moved
+
+moved.install()

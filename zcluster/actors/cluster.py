@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 from zcluster.actors import control, monitor
 from zcluster.actors.backend import ActorFuture, ActorInfo, ActorRef, DormantActor
 from zcluster.actors.future import CallFuture
-from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.records import ActorRecord
 from zcluster.actors.link import process_links
 from zcluster.actors.pickling import dump_arguments
 from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import ActorDied, NotRunning, NotSupported, WrongType
+from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.protocol import Options

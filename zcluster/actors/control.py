@@ -12,9 +12,6 @@ from typing import Final
 
 import msgspec
 
-from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.kept import KeptActors
-from zcluster.actors.hosting.records import CLEANUP_NS, DEAD, RESTARTING, RUNNING, ActorRecord
 from zcluster.base.types import SECOND
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, command
@@ -23,6 +20,9 @@ from zcluster.platform.clock import monotonic
 from zcluster.shipping.payload import load_exception
 from zcluster.system.ask import ask
 from zcluster.tasks import queries
+from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.kept import KeptActors
+from zcluster.tasks.actor_hosting.records import CLEANUP_NS, DEAD, RESTARTING, RUNNING, ActorRecord
 from zcluster.tasks.client.session import ROUTER_S
 
 POLL_S_MIN: Final = 0.0005

@@ -24,8 +24,6 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.actors import control, process
-from zcluster.actors.hosting.files import ActorFiles, Recipe
-from zcluster.actors.hosting.records import ActorRecord
 from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError, TooLarge, Unpicklable, WrongType
 from zcluster.shipping import payload
@@ -33,6 +31,8 @@ from zcluster.shipping.pickling.copies import copying
 from zcluster.shipping.pickling.futures import Futures, collecting
 from zcluster.shipping.pickling.modules import is_importable
 from zcluster.shipping.program import Program
+from zcluster.tasks.actor_hosting.files import ActorFiles, Recipe
+from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.hosting import ProcessId
 from zcluster.tasks.protocol import KEYWORDS, NAME_MAX, Assignment, Options, TaskId

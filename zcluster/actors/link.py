@@ -39,8 +39,6 @@ from zcluster.actors.connection import (
     process_channel,
 )
 from zcluster.actors.future import CallFuture
-from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.records import RUNNING, ActorRecord, socket_file_of
 from zcluster.actors.items import Inbox, Items
 from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.shield import shielded, start_thread
@@ -51,6 +49,8 @@ from zcluster.guest.unfaked import os
 from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
+from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.records import RUNNING, ActorRecord, socket_file_of
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.inputs import Ending, Inputs
 from zcluster.tasks.client.session import ROUTER_S

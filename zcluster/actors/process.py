@@ -1,4 +1,4 @@
-"""The one task of an actor's runner: construct the actor and run its calls. See `actors.hosting.worker`."""
+"""The one task of an actor's runner: construct the actor and run its calls. See `tasks.actor_hosting.worker`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from zcluster.actors.connection import Addresses
-from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.records import address_of, socket_file_of
 from zcluster.config import load_spec
 from zcluster.shipping.setup.environment import add_cluster_path
+from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.records import address_of, socket_file_of
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness
 

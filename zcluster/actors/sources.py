@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.records import RUNNING, ActorRecord
 from zcluster.guest.unfaked import read_bytes
 from zcluster.system.run_files import write_file
+from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.records import RUNNING, ActorRecord
 
 
 class Source(msgspec.Struct, array_like=True, frozen=True):

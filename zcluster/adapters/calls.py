@@ -13,8 +13,8 @@ from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from zcluster.adapters import job_store
 from zcluster.base.pickles import dump_with_code
+from zcluster.connecting import job_store
 from zcluster.errors import NotSupported, Unpicklable, WorkerDied
 from zcluster.shipping import calls, payload
 from zcluster.shipping.pickling.futures import collecting, is_future, providing, reduce_future

@@ -3,6 +3,8 @@
 The process is told to take no new work, so a busy queue cannot prolong the wait. If the command is interrupted, the
 process still finishes its work and exits, and the supervisor starts it again. An explicit `stop` or `restart` only
 warns, because it must also end a job that hangs.
+
+The code of jobs is imported only for a job runner, so that the core can restart without it.
 """
 
 from __future__ import annotations
@@ -11,19 +13,19 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from zcluster.admin.access import Access
 from zcluster.api import Client
-from zcluster.coordination.steps import run
 from zcluster.errors import Error
-from zcluster.jobs.calls import single_job
-from zcluster.jobs.model.records import JOB, QueueKeys
 from zcluster.platform.clock import monotonic
 from zcluster.system import deployments
 from zcluster.system.process import Identity, Process
 from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN, PROTOCOL
 from zcluster.tasks.running import FINISH, flags_of_running
+
+if TYPE_CHECKING:
+    from zcluster.jobs.calls import single_job
 
 POLL_S: Final = 0.1
 LOOK_S: Final = 3.0
@@ -139,6 +141,9 @@ def _wait_for_jobs(client: Client, runner: Process, functions: Collection[str], 
 
 def _running_here(client: Client, give_up: float = math.inf) -> list[single_job.StoredJob]:
     """Return the running jobs, without those of the other hosts that share the store."""
+    from zcluster.coordination.steps import run
+    from zcluster.jobs.calls import single_job
+
     jobs = run(client.kv, single_job.select("running", None, None, None), give_up)
     if not client.spec.shares_data:
         return jobs
@@ -147,6 +152,8 @@ def _running_here(client: Client, give_up: float = math.inf) -> list[single_job.
 
 
 def _is_under_way(client: Client, job: single_job.StoredJob) -> bool:
+    from zcluster.jobs.model.records import JOB, QueueKeys
+
     keys = QueueKeys(job.queue)
     if client.kv.get(keys.data(job.id, job.record).begun) is None:
         return False

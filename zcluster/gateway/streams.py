@@ -25,11 +25,11 @@ from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
 from zcluster.gateway.problems import invalid
 from zcluster.gateway.transactions import Plan
 from zcluster.gateway.values import Input, value_fields
+from zcluster.machines.streams.records import NO_STREAM, Page, Record
 from zcluster.platform.clock import monotonic
 from zcluster.streams.aio import AsyncStream
 from zcluster.streams.cluster import ClusterStreams
 from zcluster.streams.handle import WAIT_S
-from zcluster.streams.records import NO_STREAM, Page, Record
 
 RECORDS: Final = "application/vnd.zcluster.records+json"
 _RECORD_BYTES: Final = 200

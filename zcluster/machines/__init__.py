@@ -8,6 +8,7 @@ Read in this order:
     sessions   the exactly-once table
     snapshot   the format of checkpoints
     kv         the first service: the key-value store
+    streams    the second service: named sequences of records
     plain      a machine made from a plain object, for the simulator
 
 When to capture, where a checkpoint is stored and which replica may answer is decided in `node` and `storage`.

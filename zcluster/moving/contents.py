@@ -28,13 +28,13 @@ from zcluster.gateway import receipt_format
 from zcluster.jobs.calls.messages import key_in_new_store
 from zcluster.machines.kv.leases import OWN
 from zcluster.machines.kv.store import KvStore
+from zcluster.machines.streams.blocks import ENTRY, Blocks, Entry, Index, SegmentFile, decode_records
+from zcluster.machines.streams.records import Record
+from zcluster.machines.streams.service import Streams
+from zcluster.machines.streams.state import Head, StreamState
 from zcluster.node.backup import SeedState
 from zcluster.storage.backup_file import Manifest
-from zcluster.streams.blocks import ENTRY, Blocks, Entry, Index, SegmentFile, decode_records
 from zcluster.streams.groups import letters
-from zcluster.streams.records import Record
-from zcluster.streams.service import Streams
-from zcluster.streams.state import Head, StreamState
 
 PAGE_BYTES: Final = 256 << 10
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from zcluster.jobs.model import records
+from zcluster.machines.streams.records import RetentionChange
 from zcluster.moving.contents import Contents, SavedStream
 from zcluster.streams.groups import layout
-from zcluster.streams.records import RetentionChange
 from zcluster.text.formatting import plural
 
 AGE_S_MIN: Final = 0.1

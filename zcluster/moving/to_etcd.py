@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from zcluster.adapters import ADAPTERS, needs
+from zcluster.connecting import ADAPTERS, needs
 from zcluster.errors import Conflict, Error, InvalidInput, LimitReached, NotSupported
 from zcluster.moving import differences
 from zcluster.moving.contents import Contents, Progress

@@ -23,13 +23,13 @@ from zcluster.base.wire import OP_GET_META
 from zcluster.errors import Conflict, Error, FormatTooNew, NoPermission, NotSupported, StorageError
 from zcluster.gateway.tokens import PREFIX
 from zcluster.machines.kv.leases import OWN
+from zcluster.machines.streams.blocks import Entry
+from zcluster.machines.streams.setbacks import corrected
 from zcluster.moving import differences
 from zcluster.moving.contents import Progress, SavedStream, batches, streams_of
 from zcluster.node.backup import SeedState
 from zcluster.node.first_revision import first_revision
 from zcluster.storage.backup_file import FROM_POSTGRES, Manifest
-from zcluster.streams.blocks import Entry
-from zcluster.streams.setbacks import corrected
 from zcluster.text.formatting import plural
 
 BATCH_ROWS: Final = 5_000

@@ -12,7 +12,7 @@
       admin_requests    answers operators' requests
       requests          the requests of clients, and the queues in which they wait
       gathering         when a leader waits for more frames before it proposes an entry
-      duty              `LeaderDuty`: a leader's work for a service; `kv` holds the store's duties
+      duty              `LeaderDuty`: a leader's work for a service; `kv` and `streams` hold the duties
       snapshots         checkpoints and digests of a frozen state
       histories         ignores peers that have applied other entries, and says when to stop for that
       handover          when a leader gives its leadership away

@@ -1,8 +1,8 @@
 """The features of a replica: the services in its state machine, and their leader duties.
 
 Every cluster has the key-value store. To add a feature, write a package with a module that defines `FEATURE`, and add
-that module's name to `MODULES`. Modules are named rather than imported here, so that a feature's package may lie above
-`node` in the layers. Nodes, backups, restores and recovery all build their machines with `machine_for`.
+that module's name to `MODULES`. Modules are named rather than imported here, because each of them imports
+this one. Nodes, backups, restores and recovery all build their machines with `machine_for`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from zcluster.node.duty import LeaderDuty, S
 from zcluster.node.kv.duties import store_duties
 from zcluster.node.kv.quota import QuotaOf
 
-MODULES: Final[list[str]] = ["zcluster.streams.feature"]
+MODULES: Final[list[str]] = ["zcluster.node.streams.feature"]
 """The modules that define a `FEATURE`, one line each. Append only: the order is part of the state hash."""
 
 

@@ -19,12 +19,12 @@ from msgspec.structs import replace
 
 from zcluster.client.log import LOGGER
 from zcluster.errors import Compacted, Conflict, InvalidInput
+from zcluster.machines.streams.records import Record
 from zcluster.objects import interrupts, versions
 from zcluster.objects.definition import Definition
 from zcluster.objects.fold import Fold
 from zcluster.objects.formats import Call, Head, Repair, Upgrade, decode_record, encode_record
 from zcluster.objects.storage import Snapshot, Storage
-from zcluster.streams.records import Record
 
 
 class _Replay(versions.TrustedReplay):

@@ -22,13 +22,13 @@ from zcluster.client.lookup import random_number
 from zcluster.coordination.queue import path
 from zcluster.coordination.steps import run
 from zcluster.errors import Conflict, InvalidInput, LimitReached, TooLarge, Unknown
+from zcluster.machines.streams.records import Page, Record
 from zcluster.objects import interrupts
 from zcluster.objects.definition import Definition, attributes
 from zcluster.objects.formats import Head, Progress, dump_state
 from zcluster.streams.arguments import checked_name
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.handle import StreamClient
-from zcluster.streams.records import Page, Record
 from zcluster.transport import liveness
 
 CHUNK_BYTES: Final = 256 << 10

@@ -4,8 +4,8 @@ A pickle names each class and function by its module, so a move affects both dir
 
   * Reading. Stored pickles, such as the recipes of named actors, hold former names. After `install`, importing a former
     name gives the very module that the current name gives.
-  * Writing. An actor of an earlier release may still be running, and knows only the former names. A module whose
-    classes or functions may be sent to an actor ends with a call of `keep_pickled_names`.
+  * Writing. A worker or an actor of an earlier release may still be running, and knows only the former names. A
+    module whose classes or functions may be sent to one ends with a call of `keep_pickled_names`.
 """
 
 from __future__ import annotations
@@ -42,6 +42,13 @@ MOVES = {
         for folder, names in _GROUPED.items()
         for module in names.split()
     },
+    **{
+        f"zcluster.streams.{module}": f"zcluster.machines.streams.{module}"
+        for module in ("blocks", "operations", "records", "sections", "service", "setbacks", "state")
+    },
+    **{f"zcluster.streams.{module}": f"zcluster.node.streams.{module}" for module in ("feature", "fetches", "upkeep")},
+    **{f"zcluster.adapters.{module}": f"zcluster.connecting.{module}" for module in ("job_store", "shared", "systems")},
+    "zcluster.actors.hosting": "zcluster.tasks.actor_hosting",
     "zcluster.cli.bench_compare": "zcluster.cli.bench.compare",
     "zcluster.cli.bench_plan": "zcluster.cli.bench.plan",
     "zcluster.cli.bench_report": "zcluster.cli.bench.report",
@@ -81,8 +88,15 @@ def keep_pickled_names(module_name: str) -> None:
     assert former_name is not None, f"{module_name} is not in MOVES"
     module = sys.modules[module_name]
     # Pickling looks the former name up. Register it now, so that no import has to run in the middle of a call.
-    importlib.import_module(former_name.rpartition(".")[0])
+    package_name, _, attribute = former_name.rpartition(".")
+    try:
+        package = importlib.import_module(package_name)
+    except ModuleNotFoundError as error:
+        if error.name != package_name:
+            raise
+        return  # the core runs alone, so no process could import the former name
     sys.modules[former_name] = module
+    setattr(package, attribute, module)  # an import does this only for a name that is not registered yet
     for value in vars(module).values():
         _set_module(value, module_name, former_name)
 

@@ -35,7 +35,7 @@ _BYTES: Final = 8 * (4 + SLOTS)
 
 
 def path_of(socket_directory: str, actor_id: str) -> str:
-    """Return the path of a replica's gauge. Its name lets `actors.hosting.files.remove_sockets` remove it."""
+    """Return the path of a replica's gauge. Its name lets `tasks.actor_hosting.files.remove_sockets` remove it."""
     return f"{socket_directory}/actor-{actor_id}-gauge"
 
 

@@ -22,7 +22,6 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
-from zcluster.actors.hosting.records import replica_label
 from zcluster.apps.parts import Host, Part
 from zcluster.base.backoff import backoff
 from zcluster.base.types import SECOND
@@ -38,6 +37,7 @@ from zcluster.services.records import MethodCounts, ServiceFigures, ServiceRecor
 from zcluster.services.release import UNUSED, Usage, release_of
 from zcluster.services.scaling import Scaler
 from zcluster.shipping.payload import RemoteTraceback
+from zcluster.tasks.actor_hosting.records import replica_label
 
 if TYPE_CHECKING:
     from zcluster.services.definition import Service

@@ -26,8 +26,6 @@ from zcluster import tracing
 from zcluster.actors import server
 from zcluster.actors.connection import PROTOCOL, Hello, Message, Recall, Reply, Request
 from zcluster.actors.cycles import Node, Wait, actor_key
-from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.records import replica_label
 from zcluster.actors.pickling import dump_standalone, has_bytecode, load_arguments
 from zcluster.actors.process import become_actor
 from zcluster.actors.sender import Sender
@@ -54,6 +52,8 @@ from zcluster.services.validation import RejectedCall, Validation
 from zcluster.shipping import payload
 from zcluster.shipping.calls import Outcome, failed_call
 from zcluster.tasks import interrupt
+from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.records import replica_label
 from zcluster.tasks.protocol import ENDED, PYTHON, RAISED, RETURNED
 from zcluster.tasks.worker import startup
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 from zcluster.coordination.steps import run
 from zcluster.errors import Compacted, Timeout
+from zcluster.machines.streams.records import NO_STREAM, Page, StreamInfo
 from zcluster.platform.clock import monotonic
 from zcluster.status.open_problems import BEHIND_S
 from zcluster.status.records import GroupStatus
 from zcluster.streams.groups.info import GroupInfo, describe, explain_block
 from zcluster.streams.groups.layout import ROOT, group_states
-from zcluster.streams.records import NO_STREAM, Page, StreamInfo
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.jobs.model.info import FunctionInfo, JobInfo, QueueInfo, StepInfo, StoredScheduleInfo
     from zcluster.jobs.model.records import State
+    from zcluster.machines.streams.records import StreamInfo
     from zcluster.services.overview import ServiceInfo
     from zcluster.streams.groups.info import GroupInfo
-    from zcluster.streams.records import StreamInfo
 
 JOB_STATES: Final[tuple[State, ...]] = ("waiting", "running", "done", "failed", "cancelled")
 
@@ -185,10 +185,10 @@ def services(client: Client, timeout: float) -> list[ServiceInfo]:
 
 def actors(directory: Path, *, ended: bool = False) -> list[ActorStatus]:
     """Describe the actors of the cluster in `directory`, the oldest first. `ended`: also those that died recently."""
-    from zcluster.actors.hosting.files import ActorFiles
-    from zcluster.actors.hosting.records import DEAD
     from zcluster.system.outsiders import is_unseen_by
     from zcluster.system.process import read_usage
+    from zcluster.tasks.actor_hosting.files import ActorFiles
+    from zcluster.tasks.actor_hosting.records import DEAD
 
     now = time.time()
     pids_are_visible = not is_unseen_by(directory, "supervisor")  # not from another container

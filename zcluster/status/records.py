@@ -21,9 +21,9 @@ from zcluster.system.deployments import Deployment
 
 if TYPE_CHECKING:
     from zcluster.jobs.model.info import QueueInfo
+    from zcluster.machines.streams.records import StreamInfo
     from zcluster.services.records import LastError
     from zcluster.streams.groups.info import GroupInfo
-    from zcluster.streams.records import StreamInfo
 
 FORMAT: Final = 1
 HEALTHY: Final = "healthy"

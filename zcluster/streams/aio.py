@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.coordination.steps import run_async
 from zcluster.errors import NotSupported
+from zcluster.machines.streams.records import NO_STREAM, Page, Record, StreamInfo
 from zcluster.streams.arguments import Item, checked_retention
 from zcluster.streams.handle import BaseReader, BaseStream
-from zcluster.streams.records import NO_STREAM, Page, Record, StreamInfo
 
 if TYPE_CHECKING:
     from zcluster.streams.groups.aio import AsyncGroup

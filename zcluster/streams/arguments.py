@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from zcluster.client.kv.pipeline import Operations
 from zcluster.client.requests import text
 from zcluster.errors import InvalidInput, TooLarge, WrongType
-from zcluster.streams.operations import NAME_BYTES_MAX, NUMBER_MAX, PAYLOAD_BYTES_MAX
-from zcluster.streams.records import NewRecords, RetentionChange
+from zcluster.machines.streams.operations import NAME_BYTES_MAX, NUMBER_MAX, PAYLOAD_BYTES_MAX
+from zcluster.machines.streams.records import NewRecords, RetentionChange
 
 if TYPE_CHECKING:
     from zcluster.streams.backend import StreamBackend

@@ -20,7 +20,7 @@ from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Step, Steps
 from zcluster.errors import NotSupported, TooLarge
-from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
+from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
 
 P = ParamSpec("P")
 

@@ -12,9 +12,9 @@ from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.shield import reentered, shielded_with_undo
 from zcluster.coordination.steps import run
 from zcluster.errors import NotSupported
+from zcluster.machines.streams.records import NO_STREAM, Page, Record, StreamInfo
 from zcluster.streams.arguments import Item, checked_retention
 from zcluster.streams.handle import BaseReader, BaseStream
-from zcluster.streams.records import NO_STREAM, Page, Record, StreamInfo
 
 if TYPE_CHECKING:
     from zcluster.streams.groups.blocking import Group

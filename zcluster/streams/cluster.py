@@ -17,11 +17,10 @@ from zcluster.client.requests import OP_BYTES
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Steps
 from zcluster.errors import NotSupported, TooLarge
-from zcluster.streams import operations
-from zcluster.streams.backend import StreamBackend, call
-from zcluster.streams.blocks import decode_lone_values, decode_records, encode_payload
-from zcluster.streams.operations import PAYLOAD_BYTES_MAX, WAIT_MS_MAX, Fetch, Fetched
-from zcluster.streams.records import (
+from zcluster.machines.streams import operations
+from zcluster.machines.streams.blocks import decode_lone_values, decode_records, encode_payload
+from zcluster.machines.streams.operations import PAYLOAD_BYTES_MAX, WAIT_MS_MAX, Fetch, Fetched
+from zcluster.machines.streams.records import (
     NO_STREAM,
     NewRecords,
     Page,
@@ -30,6 +29,7 @@ from zcluster.streams.records import (
     compacted,
     milliseconds_of,
 )
+from zcluster.streams.backend import StreamBackend, call
 from zcluster.streams.tails import Tail, wait_at
 
 

@@ -13,6 +13,7 @@ from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Busy, Closed, Compacted, Error, NoQuorum, NotSupported, Timeout, Unknown
+from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, Record
 from zcluster.platform.clock import monotonic
 from zcluster.streams.arguments import (
     Item,
@@ -26,7 +27,6 @@ from zcluster.streams.arguments import (
     checked_transaction,
 )
 from zcluster.streams.backend import StreamBackend
-from zcluster.streams.records import NO_STREAM, NewRecords, Page, Record
 
 WAIT_S: Final = 2.0
 """The longest wait of one fetch of a reader, after which it notices that it has been closed."""

@@ -16,7 +16,7 @@ from zcluster.base.types import MS, Nanoseconds
 from zcluster.client.session import ClientSession
 from zcluster.client.standing import Receiver, StandingRequest, StandingRequests, StandingSource
 from zcluster.errors import Error
-from zcluster.streams.operations import STANDING_WAIT_MS, WAIT_MS_MAX, Fetch, Fetched
+from zcluster.machines.streams.operations import STANDING_WAIT_MS, WAIT_MS_MAX, Fetch, Fetched
 
 
 class Tail(NamedTuple):

@@ -177,7 +177,7 @@ class RequestHandlers:
 
         A worker's tasks and actors get the signal too. For nodes, the new state is saved for later supervisors.
         """
-        from zcluster.actors.hosting.files import ActorFiles
+        from zcluster.tasks.actor_hosting.files import ActorFiles
         from zcluster.tasks.running import signal_runner
 
         children = [c for c in self.fleet.resolve(targets) if c.process is not None]

@@ -31,7 +31,7 @@ from zcluster.system import process as system
 from zcluster.system.process import Process
 
 FORKED_MODULES: Final = {
-    "zcluster.node": ("zcluster.consensus.raft", "zcluster.streams.feature"),
+    "zcluster.node": ("zcluster.consensus.raft", "zcluster.node.streams.feature"),
     "zcluster.tasks.router": (),
     "zcluster.tasks.worker": (),
 }

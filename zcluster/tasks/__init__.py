@@ -31,7 +31,8 @@ Imports go from `client` to `worker` to `shipping`; the router imports none of t
     failures      failed runs as text, for logs and the dashboard
     interrupt     ending a running task for a timeout or a cancel
     forks         ending a process that a task has forked, when it leaves the task
-    hosting       the messages about actors, and the place for `zcluster.actors.hosting` in router and workers
+    hosting       the messages about actors, and the place for `actor_hosting` in router and workers
+    actor_hosting starts, restarts and ends the processes of actors
 
 One `client.submit(f, x)`, from the call to its result:
 

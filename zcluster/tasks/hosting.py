@@ -1,4 +1,4 @@
-"""The place for actors in the router and the workers. `zcluster.actors.hosting` fills it, and `__main__` joins the two.
+"""The place for actors in the router and the workers. `actor_hosting` fills it, and `__main__` joins the two.
 
 Each construction of an actor has a process of its own, an *incarnation*. Both messages carry the sender's whole state
 for one worker, so a lost or repeated message does no harm:

@@ -22,7 +22,7 @@ from tests.depth import SEED, deep
 from tests.e2e.actors.hosted import Box, Fragile, Ledger, Parent, Stubborn, Tidy, make_box
 from tests.polling import until
 from zcluster.actors import control
-from zcluster.actors.hosting.records import ActorRecord
+from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.transport.liveness import start_ticks
 
 WAIT_S = 60

@@ -16,8 +16,8 @@ from tests.polling import until
 from zcluster.archive.history import Moment
 from zcluster.archive.replay import replayed
 from zcluster.jobs.model.records import JOB
+from zcluster.machines.streams.service import Streams
 from zcluster.moving.contents import SavedStream
-from zcluster.streams.service import Streams
 
 KEYS = "keys/"
 JOBS = "zcluster/jobs/default/job/"

@@ -27,13 +27,13 @@ from tests.depth import PACE_S, SEED, deep
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import started_below
 from tests.polling import until
-from zcluster.actors.hosting.records import CLEANUP_NS
 from zcluster.admin import lifecycle
 from zcluster.api import Client
 from zcluster.base.types import SECOND
 from zcluster.services import records
 from zcluster.services.overview import ServiceInfo, describe_services
 from zcluster.tasks import interrupt
+from zcluster.tasks.actor_hosting.records import CLEANUP_NS
 
 WAIT_S = 120
 

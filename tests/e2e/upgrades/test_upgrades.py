@@ -17,10 +17,11 @@ from tests.e2e.releases import Installation, Release, listed_releases
 from tests.polling import until
 from tests.protocols import recording
 from tests.protocols.inventory import PROTOCOLS
-from zcluster.actors.hosting.files import Recipe
 from zcluster.admin import lifecycle
 from zcluster.api import Client
+from zcluster.release import moved
 from zcluster.system import process as system
+from zcluster.tasks.actor_hosting.files import Recipe
 from zcluster.tasks.protocol import PROTOCOL, PYTHON
 from zcluster.version import UNKNOWN, is_older
 
@@ -37,6 +38,13 @@ for call in (lambda: client.submit(lambda: 2), lambda: client.actor(collections.
         print(call().result(60))
     except zcluster.Conflict as error:
         print("refused" if "older version" in str(error) else error)
+"""
+TASK_WITH_CLIENT = """
+import zcluster
+client = zcluster.connect()
+records = list(client.stream("clicks").read())
+compare = client.submit(lambda client, given: list(client.stream("clicks").read()) == given, client, records)
+print(len(records) > 0 and compare.result(60))
 """
 MAPS_OF_RECORDS = """
 import collections, dataclasses, zcluster
@@ -82,6 +90,7 @@ def check_tasks_across_releases(installation: Installation, shares_tasks: bool) 
     assert installation.python("-c", TASK_AND_ACTOR).split() == ["2" if shares_tasks else "refused"] * 2
     if shares_tasks:
         assert installation.python("-c", MAPS_OF_RECORDS).split() == ["True"] * 3
+        assert installation.python("-c", TASK_WITH_CLIENT) == "True"
 
 
 def restart_across_task_protocols(installation: Installation, client: Client, release: Release) -> None:
@@ -140,7 +149,7 @@ def test_a_released_cluster_is_upgraded_in_place_while_it_runs(
 
 
 def current_name(name: str) -> str:
-    return name.replace("zcluster.tasks.shipping.", "zcluster.shipping.")
+    return moved._translate(name, moved.MOVES) or name
 
 
 @pytest.mark.deep(keep=[release.number for release in EARLIER[:3]])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from zcluster.actors.hosting.worker import Actors
+from zcluster.tasks.actor_hosting.worker import Actors
 from zcluster.tasks.worker import loop as worker
 
 worker.DRAIN_NS = 0  # type: ignore[misc]

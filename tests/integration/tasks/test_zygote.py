@@ -17,11 +17,11 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster import platform
-from zcluster.actors.hosting.worker import Actors
 from zcluster.base.types import MS
 from zcluster.platform import peers
 from zcluster.shipping.description import Startup
 from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_hosting.worker import Actors
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import runner_start, zygote

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from tests.polling import until
 from zcluster import config
-from zcluster.actors.hosting import router as actors
-from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.records import ActorRecord
 from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_hosting import router as actors
+from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.hosting import Placement, ProcessId
 from zcluster.transport.liveness import start_ticks
 

@@ -13,6 +13,7 @@ from zcluster.archive.target import open_target
 from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Configuration, Entry, SnapshotMeta
 from zcluster.config import Settings
+from zcluster.machines.streams.operations import APPEND, LIMITS
 from zcluster.node.backup import apply_whole
 from zcluster.node.features import machine_for
 from zcluster.node.replica import Applied
@@ -20,7 +21,6 @@ from zcluster.storage.backup_file import Manifest, stream_backup
 from zcluster.storage.checkpoint import CheckpointReader, CheckpointWriter
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import reader_of
-from zcluster.streams.operations import APPEND, LIMITS
 
 START_MS = 1_700_000_000_000
 HISTORY = f"{'c1' * 16}/20270105-140300-00000001"

@@ -24,7 +24,7 @@ from zcluster.archive.verification import check_beside_retention, verify
 from zcluster.base.wire import OP_DELETE, OP_PUT
 from zcluster.errors import DamagedBackup, FormatTooNew, InvalidInput
 from zcluster.gateway import tokens
-from zcluster.streams.operations import CONFIGURE, TRIM
+from zcluster.machines.streams.operations import CONFIGURE, TRIM
 
 PUT = [OP_PUT, "key", b"value"]
 

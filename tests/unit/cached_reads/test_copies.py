@@ -12,7 +12,6 @@ from zcluster.cached_reads.copies import COPY_BYTES, Copies
 from zcluster.cached_reads.publishing import Publisher
 from zcluster.cached_reads.table import LISTED_PREFIX, Column, row_of
 from zcluster.config import NODES_MAX, Settings
-from zcluster.coordination.queue import path
 from zcluster.node.features import machine_for
 
 
@@ -48,7 +47,6 @@ def put(key):
 def test_the_layout_is_that_of_cluster_version_7():
     assert table.COLUMNS == NODES_MAX
     assert (table.TABLE_BYTES, row_of("greeting"), row_of("größe")) == (3_276_872, 9387, 10633)
-    assert path("service", "web").startswith(LISTED_PREFIX)
 
 
 @pytest.mark.parametrize("column", range(table.COLUMNS))

@@ -11,10 +11,10 @@ import pytest
 
 from tests.reference_page import assert_documented
 from tests.unit.cli.conftest import FakeCluster, Run
-from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.records import ActorRecord
 from zcluster.cli.observe.status import footer
 from zcluster.status import overview
+from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.hosting import ProcessId
 
 CLEAR = "\x1b[2J"

@@ -8,7 +8,6 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status
 from zcluster import events
-from zcluster.metrics.collect import _of_tasks
 from zcluster.status.replies import RouterReply
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table
@@ -79,6 +78,8 @@ def test_the_events_file_is_escaped_and_takes_any_path() -> None:
 
 
 def test_metric_labels_are_escaped_and_stay_distinct() -> None:
+    from zcluster.metrics.collect import _of_tasks  # the other tests run on the core alone
+
     functions = [{"function": name, "runs": 1, "seconds": 1.0} for name in (TEXT, escape(TEXT))]
     metrics = {"returned": 0, "failed": 0, "runs": {"bounds_ms": [], "counts": [0], "sum_ns": 0}}
     answer = {"queued": 0, "running": 0, "clients": 0, "metrics": metrics, "functions": functions}

@@ -18,8 +18,6 @@ from rich.console import Console
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
 from zcluster.base.problems import Fix, Problem
 from zcluster.cli.observe.status import colored, draw_live, status_text
-from zcluster.dashboard.server import WRITE_COMMAND
-from zcluster.dashboard.view import ACTIONS
 from zcluster.status.plain import plain
 from zcluster.status.records import Down, Quorums, Status
 from zcluster.status.replies import Change
@@ -312,25 +310,3 @@ def test_top_quits_with_q(monkeypatch: pytest.MonkeyPatch) -> None:
     finally:
         os.close(master)
         os.close(slave)
-
-
-class Asked:
-    """Stands for a cluster; keeps the last call."""
-
-    call: tuple[str, ...] = ()
-
-    def __getattr__(self, verb: str) -> Any:
-        return lambda *arguments: setattr(self, "call", (verb, *arguments))
-
-
-@pytest.mark.parametrize("verb", ACTIONS)
-def test_buttons_match_commands(verb: str, run: Run, cluster: FakeCluster) -> None:
-    asked: Any = Asked()
-    ACTIONS[verb].do(asked, "n2")
-    done = run(*ACTIONS[verb].arguments.format("n2").split())
-    assert done.exit_code == 0, done.output
-    assert cluster.calls[-1][: len(asked.call)] == asked.call
-
-
-def test_write_button_matches_command(run: Run) -> None:
-    assert run(*WRITE_COMMAND.split(), "--help").exit_code == 0

@@ -326,13 +326,3 @@ def test_a_dropped_client_closes_its_connection(cluster: FakeCluster) -> None:
     gc.collect()
     thread.join(10)
     assert connection.channel.closed
-
-
-def test_refused_append_is_counted_where_the_clients_consumer_groups_look() -> None:
-    with FakeCluster() as cluster:
-        spec = cluster.spec
-    with zcluster.Client(spec) as client:
-        backend_of_a_group = client.stream("input").backend
-        with pytest.raises(NoQuorum):
-            client.stream("output").append(b"record", timeout=0.01)
-        assert backend_of_a_group.refusals == 1

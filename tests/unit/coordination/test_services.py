@@ -11,8 +11,10 @@ import pytest
 from tests.polling import until
 from tests.unit.coordination.memory import RegisteringClient as Client
 from tests.unit.coordination.memory import Store
+from zcluster.cached_reads.table import LISTED_PREFIX
 from zcluster.coordination import registry
 from zcluster.coordination.instances import Instance, read_keys
+from zcluster.coordination.queue import path
 from zcluster.coordination.services import Registration, Services
 from zcluster.errors import NoQuorum
 
@@ -211,3 +213,7 @@ def test_dropped_registration_ends_with_its_cluster(tmp_path, monkeypatch: pytes
     monkeypatch.setattr(client.kv.backend, "run_all", refuse)
     del client
     until(lambda: not registry._by_name and not registry._followers)
+
+
+def test_registrations_lie_below_the_prefix_whose_listings_are_cached() -> None:
+    assert path("service", "web").startswith(LISTED_PREFIX)

@@ -11,11 +11,11 @@ from weakref import WeakSet
 from tests.unit.coordination import memory
 from zcluster.base import wire
 from zcluster.errors import Conflict
-from zcluster.streams import operations
+from zcluster.machines.streams import operations
+from zcluster.machines.streams.records import NO_STREAM, Page, Record, StreamInfo, compacted
 from zcluster.streams.aio import AsyncStream
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.blocking import Stream
-from zcluster.streams.records import NO_STREAM, Page, Record, StreamInfo, compacted
 
 BEGINNING = datetime(2030, 1, 1, tzinfo=UTC)
 """The record at offset N has the time N seconds after this."""

@@ -14,11 +14,11 @@ from tests.depth import SEED, deep
 from tests.unit.groups import memory
 from tests.unit.groups.consuming import WATCHDOG_S, Clock, drain, offsets
 from zcluster.errors import Compacted, LeaseExpired, LimitReached, NoQuorum, NotSupported, Timeout, Unknown
-from zcluster.streams import operations
+from zcluster.machines.streams import operations
+from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.groups import admin, blame, letters, member, partition
 from zcluster.streams.groups.blame import Cause
 from zcluster.streams.groups.layout import Keys
-from zcluster.streams.records import NewRecords
 
 pytestmark = pytest.mark.medium
 

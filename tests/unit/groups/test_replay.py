@@ -13,9 +13,9 @@ from tests.polling import Polling, until
 from tests.unit.groups import memory
 from zcluster.coordination.steps import run
 from zcluster.errors import Compacted, Conflict, InvalidInput, NotSupported, Timeout, Unknown
+from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.groups import letters, member, origins, partition, replay
 from zcluster.streams.groups.origins import Origin
-from zcluster.streams.records import NewRecords
 
 VALUES = [b"%d" % number for number in range(6)]
 

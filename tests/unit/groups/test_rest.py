@@ -12,8 +12,8 @@ import pytest
 from tests.polling import until
 from tests.unit.groups import memory
 from zcluster.errors import Closed, Compacted, Timeout
+from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.groups import absence, dead_letters, letters, member
-from zcluster.streams.records import NewRecords
 
 WATCHDOG_S = 30
 

@@ -17,10 +17,10 @@ from tests.unit.groups import memory
 from zcluster.client.kv import lease
 from zcluster.coordination.steps import Sleep, run
 from zcluster.errors import Conflict, Error, NoQuorum, Timeout, Unknown
+from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.groups import admin, blame
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import SLOW_S, Member, Options
-from zcluster.streams.records import NewRecords
 
 pytestmark = pytest.mark.medium
 

@@ -13,6 +13,7 @@ from tests.crash.stream_cluster import STREAM, StreamCluster, fetch_body
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER
 from zcluster.errors import Corrupt, DamagedBackup
+from zcluster.machines.streams import operations
 from zcluster.node.backup import SeedState, from_backup, manifest_of, open_for_backup, rebuild, seed_nodes
 from zcluster.node.files.checks import SCRUB_EVERY
 from zcluster.node.files.effects import FileRead
@@ -23,7 +24,6 @@ from zcluster.node.snapshots import Checkpoints
 from zcluster.storage.backup_file import open_backup, stream_backup, write_backup
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.files import FileDirectory
-from zcluster.streams import operations
 
 both_engines = pytest.mark.parametrize("engine", ["raft", "paxos"])
 BACKUP = Path("/backup.zb")

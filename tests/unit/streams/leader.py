@@ -15,9 +15,9 @@ from zcluster.errors import NotSupported
 from zcluster.machines.api import next_log_time
 from zcluster.node.features import machine_for
 from zcluster.node.requests import Reply
+from zcluster.node.streams.feature import FEATURE
 from zcluster.streams import Stream
 from zcluster.streams.cluster import ClusterStreams
-from zcluster.streams.feature import FEATURE
 
 START_MS = 1_800_000_000_000
 PLACES = count()

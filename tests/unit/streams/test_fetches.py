@@ -9,8 +9,8 @@ from zcluster.base import wire
 from zcluster.base.types import NEVER
 from zcluster.errors import Busy, Closed, Compacted
 from zcluster.machines.kv.state import REPLY_BYTES_MAX
-from zcluster.streams.fetches import PAGE_BYTES, TURN_BYTES_MAX
-from zcluster.streams.operations import LIST, Fetch
+from zcluster.machines.streams.operations import LIST, Fetch
+from zcluster.node.streams.fetches import PAGE_BYTES, TURN_BYTES_MAX
 
 
 def fetch(leader: Leader, name: str, stream_id: int, offset: int, wait_ms: int = 1000) -> int:

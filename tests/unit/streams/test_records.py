@@ -25,9 +25,11 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.machines.host import ClusterMachine
-from zcluster.streams import Record, StreamInfo, fetches, operations
-from zcluster.streams.blocks import decode_lone_values, encode_payload
-from zcluster.streams.records import NewRecords, time_of
+from zcluster.machines.streams import operations
+from zcluster.machines.streams.blocks import decode_lone_values, encode_payload
+from zcluster.machines.streams.records import NewRecords, time_of
+from zcluster.node.streams import fetches
+from zcluster.streams import Record, StreamInfo
 
 pytestmark = pytest.mark.medium
 

@@ -6,8 +6,8 @@ import pytest
 
 from tests.unit.streams.leader import Leader
 from zcluster.errors import Compacted
-from zcluster.streams.records import time_of
-from zcluster.streams.setbacks import SETBACKS_MAX
+from zcluster.machines.streams.records import time_of
+from zcluster.machines.streams.setbacks import SETBACKS_MAX
 
 YEAR_S = 365 * 86_400
 both_ways = pytest.mark.parametrize("error_s", [YEAR_S, -YEAR_S], ids=["ahead", "behind"])

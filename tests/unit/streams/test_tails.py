@@ -7,7 +7,7 @@ import pytest
 from tests.unit.client.session_driver import Driver
 from zcluster.base import wire
 from zcluster.base.types import MS
-from zcluster.streams.operations import STANDING_WAIT_MS, WAIT_MS_MAX, Fetched
+from zcluster.machines.streams.operations import STANDING_WAIT_MS, WAIT_MS_MAX, Fetched
 from zcluster.streams.tails import Tail, wait_at
 
 TAIL = Tail("orders", 7, 3)

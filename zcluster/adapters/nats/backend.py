@@ -14,9 +14,9 @@ from zcluster.client.requests import timeout_ns
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Steps
 from zcluster.errors import NotSupported
+from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
 from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend, call
-from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
 from zcluster.transport import liveness
 
 T = TypeVar("T")

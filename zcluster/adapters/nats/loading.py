@@ -9,7 +9,7 @@ from typing import Final
 from zcluster.adapters.nats import messages
 from zcluster.adapters.nats.streams import JetStream
 from zcluster.errors import Conflict, LimitReached, TooLarge, Unknown
-from zcluster.streams.records import Record
+from zcluster.machines.streams.records import Record
 
 FRAMING_BYTES: Final = 34
 """The overhead of a message in JetStream's files, beyond its subject, headers and data."""

@@ -23,7 +23,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from zcluster.streams.records import NO_STREAM, Record, RetentionChange, StreamInfo, milliseconds_of, time_of
+from zcluster.machines.streams.records import NO_STREAM, Record, RetentionChange, StreamInfo, milliseconds_of, time_of
 
 ALL_SUBJECTS: Final = "zcluster.streams.>"
 NANOSECONDS: Final = 1_000_000_000

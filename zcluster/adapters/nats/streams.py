@@ -32,8 +32,7 @@ from zcluster.errors import (
     TooLarge,
     Unknown,
 )
-from zcluster.platform.clock import monotonic
-from zcluster.streams.records import (
+from zcluster.machines.streams.records import (
     NO_STREAM,
     Page,
     Record,
@@ -42,6 +41,7 @@ from zcluster.streams.records import (
     compacted,
     milliseconds_of,
 )
+from zcluster.platform.clock import monotonic
 
 R = TypeVar("R", bound=Reply)
 

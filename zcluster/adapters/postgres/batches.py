@@ -27,10 +27,10 @@ from zcluster.machines.kv.state import QUOTA_SINCE, StateLimits, StoreState, rev
 from zcluster.machines.kv.transactions import Transactions
 from zcluster.machines.kv.values import ValueOperations
 from zcluster.machines.service import Handlers, Journal, run_operation
-from zcluster.streams import operations as streams
-from zcluster.streams.blocks import stored_size
-from zcluster.streams.records import NO_STREAM
-from zcluster.streams.service import append_conflict
+from zcluster.machines.streams import operations as streams
+from zcluster.machines.streams.blocks import stored_size
+from zcluster.machines.streams.records import NO_STREAM
+from zcluster.machines.streams.service import append_conflict
 
 SETTINGS: Final = Settings(
     key_bytes_max=65_536, value_bytes_max=16 << 20, record_bytes_max=16 << 20, transaction_ops_max=wire.OPS_MAX

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.adapters.postgres.connection import LOCK_TIMEOUT, Connection, Unavailable
 from zcluster.errors import Busy, NotRunning, StorageError, Timeout
-from zcluster.streams.blocks import Entry
-from zcluster.streams.state import Head
+from zcluster.machines.streams.blocks import Entry
+from zcluster.machines.streams.state import Head
 
 PAGE_KEYS: Final = 500
 PAGE_BYTES: Final = 1 << 20

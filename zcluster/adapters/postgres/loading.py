@@ -13,7 +13,7 @@ from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.adapters.postgres.connection import Connection, Unavailable, blobs, numbers
 from zcluster.adapters.postgres.dumping import StoredKey, StoredStream, begin
 from zcluster.errors import Unknown
-from zcluster.streams.blocks import Entry, stored_size
+from zcluster.machines.streams.blocks import Entry, stored_size
 
 _KEYS: Final = b"""
     insert into keys (start, digest, rest, value, revision, created, touched, ttl_ms, expires_ms)

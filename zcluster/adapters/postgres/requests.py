@@ -12,12 +12,12 @@ from zcluster.adapters.postgres.session import Session, State
 from zcluster.base import wire
 from zcluster.base.types import NO_REPLICA
 from zcluster.client.requests import Op, Ops
-from zcluster.streams import operations as streams
-from zcluster.streams.blocks import Blocks
-from zcluster.streams.fetches import PAGE_BYTES, is_gone, page_of
-from zcluster.streams.records import NO_STREAM
-from zcluster.streams.service import trim_refusal
-from zcluster.streams.state import Head
+from zcluster.machines.streams import operations as streams
+from zcluster.machines.streams.blocks import Blocks
+from zcluster.machines.streams.records import NO_STREAM
+from zcluster.machines.streams.service import trim_refusal
+from zcluster.machines.streams.state import Head
+from zcluster.node.streams.fetches import PAGE_BYTES, is_gone, page_of
 
 LONE_READS: Final = (wire.OP_LIST, wire.OP_SCAN, streams.INFO.code, streams.LIST.code)
 

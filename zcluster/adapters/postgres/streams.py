@@ -12,9 +12,9 @@ from zcluster.adapters.postgres.requests import read_page
 from zcluster.client.shield import ThreadWakeup
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Steps
+from zcluster.machines.streams.operations import Fetch, Fetched
 from zcluster.streams.backend import StreamBackend, call
 from zcluster.streams.cluster import ClusterStreams
-from zcluster.streams.operations import Fetch, Fetched
 from zcluster.streams.tails import Tail
 
 

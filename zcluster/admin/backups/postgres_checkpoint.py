@@ -35,15 +35,15 @@ from zcluster.machines.kv.state import revision_bytes
 from zcluster.machines.service import Capture
 from zcluster.machines.sessions import Sessions
 from zcluster.machines.snapshot import MachineSnapshot
+from zcluster.machines.streams import sections as stream_sections
+from zcluster.machines.streams.blocks import decode_payload
+from zcluster.machines.streams.service import GROUPS_MAX, Streams
+from zcluster.machines.streams.state import StreamState
 from zcluster.node.backup import FIRST_EPOCH
+from zcluster.node.streams.upkeep import limits_of
 from zcluster.storage.backup_file import FROM_POSTGRES, Manifest, file_reader
 from zcluster.storage.checkpoint import CheckpointReader, CheckpointWriter
 from zcluster.storage.disk import PosixDisk, storage_error
-from zcluster.streams import sections as stream_sections
-from zcluster.streams.blocks import decode_payload
-from zcluster.streams.service import GROUPS_MAX, Streams
-from zcluster.streams.state import StreamState
-from zcluster.streams.upkeep import limits_of
 
 INDEX: Final = 1
 PROGRESS_KEYS: Final = 5_000

@@ -51,13 +51,13 @@ from zcluster.config import ClusterSpec, NodeSpec, Settings, from_stored, make_s
 from zcluster.errors import Conflict, DamagedBackup, Error, InvalidInput, StorageError
 from zcluster.machines.kv.store import KvStore
 from zcluster.machines.snapshot import summarize
+from zcluster.machines.streams.service import Streams
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
 from zcluster.node.memory import default_quota
 from zcluster.platform.clock import monotonic
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import LOST_AND_FOUND, PosixDisk
-from zcluster.streams.service import Streams
 from zcluster.system import deployments, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.shared_data import OWN_DATA, Addresses, write_addresses

@@ -127,7 +127,7 @@ def restore(
       zcluster restore ARCHIVE --keys users/      # into the running cluster
       zcluster -c postgresql://db/shop restore monday.zb
     """
-    from zcluster.adapters import is_address
+    from zcluster.connecting import is_address
 
     given = {name: value for name, value in flags.items() if value is not None}
     if only_check and (prefix is not None or not is_address(app.name)):

@@ -7,10 +7,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, cast
 from urllib.parse import parse_qsl, urlencode
 
-from zcluster.adapters import ADAPTERS, check_stream_address, holds_streams
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client, connect
 from zcluster.cli.shared.app import App
+from zcluster.connecting import ADAPTERS, check_stream_address, holds_streams
 from zcluster.errors import Error, InvalidInput, NotRunning
 from zcluster.moving import mark
 from zcluster.system import libpq_variables

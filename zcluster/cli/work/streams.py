@@ -37,10 +37,10 @@ from zcluster.text.formatting import count_text, plain_table, plural, shorten, s
 
 if TYPE_CHECKING:
     from zcluster.api import Client
+    from zcluster.machines.streams.records import Record, StreamInfo
     from zcluster.status.records import StreamStatus
     from zcluster.streams.blocking import Reader, Stream
     from zcluster.streams.groups.info import GroupInfo
-    from zcluster.streams.records import Record, StreamInfo
 
 Position = int | datetime | Literal["start", "end"]
 

@@ -12,8 +12,8 @@ as `zcluster.base.wire` defines them, `(code, *arguments)`, and returns results 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Generator
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops
@@ -23,17 +23,39 @@ from zcluster.errors import NotSupported
 if TYPE_CHECKING:
     from asyncio import Future
 
-    from zcluster.adapters.postgres.outbox import Outbox
     from zcluster.base.types import Nanoseconds
     from zcluster.cached_reads.copies import Copy, ReadOp
     from zcluster.client.kv.watch import AsyncWatch, Feed, Watch
     from zcluster.client.session import ClientSession
+
+T = TypeVar("T")
 
 _NO_LEADER = "only a zcluster cluster answers this request"
 
 
 async def _true() -> bool:
     return True
+
+
+class Outbox(Protocol):
+    """Takes jobs in an application's own SQL transaction. The generators are steps (`coordination.steps`).
+
+    `execute` runs a statement over the application's `connection`.
+    """
+
+    def is_used(self) -> bool:
+        """Return whether this client has enqueued over a connection."""
+
+    def add(self, connection: object, execute: Callable[..., Any], values: list[bytes]) -> Generator[Any, Any, None]:
+        """Insert a row for each value."""
+
+    def read(
+        self, connection: object, execute: Callable[..., Any], steps: Generator[Any, Any, T]
+    ) -> Generator[Any, Any, T]:
+        """Carry out steps that only get and list keys."""
+
+    def collect(self) -> Generator[Any, Any, tuple[bool, bool]]:
+        """Turn some rows into keys. Return whether there were any, and whether more may be left."""
 
 
 class BaseBackend(ABC):

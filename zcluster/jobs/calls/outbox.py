@@ -48,7 +48,7 @@ from zcluster.jobs.model.request import NewJob, Options
 from zcluster.jobs.model.transitions import Write, add_write
 
 if TYPE_CHECKING:
-    from zcluster.adapters.postgres.outbox import Outbox
+    from zcluster.client.kv.backend import Outbox
 
 T = TypeVar("T")
 LOGGER: Final = logging.getLogger("zcluster.jobs")

@@ -24,14 +24,14 @@ from zcluster.base import wire
 from zcluster.base.types import MS, Index
 from zcluster.client.question import Question
 from zcluster.errors import NotSupported
+from zcluster.machines.streams.blocks import decode_records
+from zcluster.machines.streams.operations import Fetch, Fetched
+from zcluster.machines.streams.records import milliseconds_of
 from zcluster.sim.checkers import stream_model as ops
 from zcluster.sim.checkers.promises import PASSING, Call, Op, Promises
 from zcluster.sim.checkers.stream_model import ModelRecord, ModelStream
 from zcluster.sim.workloads.clients import Ask, SimulatedClient, Work
 from zcluster.sim.world import Violation, World
-from zcluster.streams.blocks import decode_records
-from zcluster.streams.operations import Fetch, Fetched
-from zcluster.streams.records import milliseconds_of
 
 NAMES: Final = ("s0", "s0", "s0", "s1", "s1", "s2")
 PAUSES_MS: Final = (0, 10, 50, 200, 1000)

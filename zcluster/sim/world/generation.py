@@ -18,6 +18,7 @@ from zcluster.consensus.api import CoreSettings
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import limits_of
+from zcluster.machines.streams.service import Streams
 from zcluster.node.backup import SeedState, seed_nodes
 from zcluster.sim.checkers.applied import FrameModel
 from zcluster.sim.checkers.paxos import PaxosCheckers
@@ -29,7 +30,6 @@ from zcluster.sim.world.network import Network
 from zcluster.sim.world.operator import Operator
 from zcluster.sim.world.process import AMPLE_BYTES, Options
 from zcluster.sim.world.storm import Storm
-from zcluster.streams.service import Streams
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass

@@ -35,6 +35,7 @@ from zcluster.config import ENGINES, ClusterSpec, NodeSpec, Settings, with_fitti
 from zcluster.errors import StorageError
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import limits_of
+from zcluster.machines.streams.service import Streams
 from zcluster.node.backup import BARRIER, Rebuilt, SeedState, from_backup, manifest_of, open_for_backup, rebuild
 from zcluster.node.first_revision import EPOCH_MS, first_revision
 from zcluster.sim.checkers.applied import Applied, KeyValueModel
@@ -46,7 +47,6 @@ from zcluster.sim.world.generation import Generation
 from zcluster.sim.world.process import Node
 from zcluster.storage.backup_file import open_backup, write_backup
 from zcluster.storage.files import FileDirectory
-from zcluster.streams.service import Streams
 
 if TYPE_CHECKING:
     from zcluster.storage.recover import RecoveredStore

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Compacted, Error
+from zcluster.machines.streams.records import StreamInfo
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.layout import GroupState, Keys, split
-from zcluster.streams.records import StreamInfo
 from zcluster.text.formatting import plural
 
 ABSENT_S: Final = 3.0

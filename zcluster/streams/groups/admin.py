@@ -18,6 +18,7 @@ from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import Compacted, Conflict, Error, InvalidInput
+from zcluster.machines.streams.records import StreamInfo, compacted
 from zcluster.platform import Life
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import origins
@@ -37,7 +38,6 @@ from zcluster.streams.groups.layout import (
     stream_prefix,
 )
 from zcluster.streams.groups.warnings import MEMBER_LOST, describe_doubt
-from zcluster.streams.records import StreamInfo, compacted
 
 SeekTarget = int | datetime | Literal["start", "end"]
 DELETED_AT_ONCE: Final = 100

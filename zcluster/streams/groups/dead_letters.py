@@ -9,13 +9,13 @@ from typing import Any, Final
 from zcluster.client.log import LOGGER
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Conflict, LimitReached, NotSupported
+from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.groups import letters, origins
 from zcluster.streams.groups.blame import Host
 from zcluster.streams.groups.held import HeldPartitions
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.partition import Partition
 from zcluster.streams.handle import StreamClient
-from zcluster.streams.records import NewRecords
 
 LETTERS_S: Final = 5.0
 """The interval at which a member looks for dead letters that another one has parked."""

@@ -17,6 +17,7 @@ from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Closed, InvalidInput, Timeout, WrongType
+from zcluster.machines.streams.records import Record
 from zcluster.streams.arguments import checked_name, checked_number, checked_start
 from zcluster.streams.groups.admin import SeekTarget
 from zcluster.streams.groups.attempt import Attempt
@@ -28,7 +29,6 @@ from zcluster.streams.groups.replay import Replayed, Replayer
 from zcluster.streams.groups.replaying import ReplayingMember
 from zcluster.streams.groups.warnings import NOT_NAMED, NOT_REACHED
 from zcluster.streams.handle import BaseStream
-from zcluster.streams.records import Record
 from zcluster.text.notices import notify_once
 from zcluster.transport import liveness
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from zcluster.machines.streams.records import StreamInfo
 from zcluster.streams.groups.layout import GroupState, Position
 from zcluster.streams.groups.partition import DIED
-from zcluster.streams.records import StreamInfo
 
 
 class PartitionInfo(NamedTuple):

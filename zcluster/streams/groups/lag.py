@@ -8,13 +8,13 @@ from typing import NamedTuple
 from zcluster.config import ClusterSpec
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.coordination.trend import Reading
+from zcluster.machines.streams.records import StreamInfo
 from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.absence import explain_absence
 from zcluster.streams.groups.info import GroupInfo, describe, explain_block
 from zcluster.streams.groups.layout import Keys
-from zcluster.streams.records import StreamInfo
 from zcluster.system import deployments, module_starts
 from zcluster.system.deployments import ConsumerReport
 from zcluster.system.module_starts import ModuleStarts

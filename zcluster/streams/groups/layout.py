@@ -30,8 +30,8 @@ import msgspec
 
 from zcluster.base.checksum import crc32
 from zcluster.errors import InvalidInput
-from zcluster.streams.operations import NAME_BYTES_MAX
-from zcluster.streams.records import Record
+from zcluster.machines.streams.operations import NAME_BYTES_MAX
+from zcluster.machines.streams.records import Record
 
 T = TypeVar("T")
 ROOT: Final = "zcluster/streams/"

@@ -3,7 +3,7 @@
 A stream with `until_consumed` frees its space only once the bad record is committed, and the commit needs space for the
 dead letter. So the commit parks the letter in keys, and a member appends it when there is room:
 
-    zcluster/dead-letters/STREAM/TIME-RANDOM-ORIGIN/PART     the pieces of the letter's payload (see `streams.blocks`)
+    zcluster/dead-letters/STREAM/TIME-RANDOM-ORIGIN/PART     the pieces of its payload (`machines.streams.blocks`)
 
 STREAM is the stream of dead letters. The keys belong to no group, so they outlast the deletion of the one that failed.
 ORIGIN names that group (see `origins`); earlier releases leave it out.
@@ -18,11 +18,11 @@ from urllib.parse import quote, unquote
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import Conflict, LimitReached
+from zcluster.machines.streams.blocks import decode_payload, encode_payload
+from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.backend import StreamBackend
-from zcluster.streams.blocks import decode_payload, encode_payload
 from zcluster.streams.groups import origins
 from zcluster.streams.groups.origins import Origin
-from zcluster.streams.records import NewRecords
 
 ROOT: Final = "zcluster/dead-letters/"
 

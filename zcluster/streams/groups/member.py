@@ -42,6 +42,7 @@ from zcluster.errors import (
     Timeout,
     Unknown,
 )
+from zcluster.machines.streams.records import Record, compacted
 from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin, letters, restores
@@ -57,7 +58,6 @@ from zcluster.streams.groups.partition import Partition, backoff_s, pause_s
 from zcluster.streams.groups.unconfirmed import UnconfirmedCommits
 from zcluster.streams.groups.warnings import NOT_COMMITTED, SINGLE_RECORDS, list_warnings
 from zcluster.streams.handle import StreamClient
-from zcluster.streams.records import Record, compacted
 from zcluster.text.notices import notify_once
 
 REFRESH_S: Final = 0.5

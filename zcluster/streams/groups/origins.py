@@ -18,9 +18,9 @@ import msgspec
 
 from zcluster.coordination.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import InvalidInput
+from zcluster.machines.streams.records import NewRecords, StreamInfo
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.layout import encode
-from zcluster.streams.records import NewRecords, StreamInfo
 
 ROOT: Final = "zcluster/dead-letter-origins/"
 PRUNED_AT_ONCE: Final = 100

@@ -18,8 +18,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from zcluster.base.backoff import backoff
+from zcluster.machines.streams.records import Page, Record
 from zcluster.streams.groups.layout import Holder, Position, Witness, encode
-from zcluster.streams.records import Page, Record
 
 BACKOFF_S: Final = 0.05
 BACKOFF_S_MAX: Final = 5.0

@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Compacted, Conflict, InvalidInput
+from zcluster.machines.streams.records import NewRecords, Record
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin, origins
 from zcluster.streams.groups.layout import GroupState, Keys, Replay, encode
 from zcluster.streams.groups.origins import Origin, Origins, Run
 from zcluster.streams.handle import StreamClient
-from zcluster.streams.records import NewRecords, Record
 
 MOVED_BYTES_MAX: Final = 256 << 10
 """The size of the letters in one transaction, unless a single one is larger."""

@@ -10,10 +10,10 @@ from contextlib import suppress
 
 from zcluster.coordination.steps import Steps
 from zcluster.errors import Compacted
+from zcluster.machines.streams.records import Page, milliseconds_of, time_of
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.layout import GroupState, Keys, Witness
 from zcluster.streams.groups.partition import Partition
-from zcluster.streams.records import Page, milliseconds_of, time_of
 
 
 def newest_ms(backend: StreamBackend, page: Page) -> int:

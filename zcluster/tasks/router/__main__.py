@@ -7,9 +7,9 @@ if __name__ == "__main__":
 
 import sys
 
-from zcluster.actors.hosting.router import Actors
 from zcluster.system import log_streams
 from zcluster.system.entry import check_arguments, show_name
+from zcluster.tasks.actor_hosting.router import Actors
 from zcluster.tasks.router.loop import main
 
 if __name__ == "__main__":

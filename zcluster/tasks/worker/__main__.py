@@ -7,8 +7,8 @@ if __name__ == "__main__":
 
 import sys
 
-from zcluster.actors.hosting.worker import Actors
 from zcluster.system.entry import check_arguments
+from zcluster.tasks.actor_hosting.worker import Actors
 from zcluster.tasks.worker.loop import main
 
 if __name__ == "__main__":

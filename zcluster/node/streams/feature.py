@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from zcluster.config import Settings
+from zcluster.machines.streams.service import Streams
 from zcluster.node.duty import LeaderDuty
 from zcluster.node.features import Feature
-from zcluster.streams.fetches import Fetches
-from zcluster.streams.service import Streams
-from zcluster.streams.upkeep import Upkeep, limits_of
+from zcluster.node.streams.fetches import Fetches
+from zcluster.node.streams.upkeep import Upkeep, limits_of
 
 
 def _duties(service: Streams, settings: Settings) -> list[LeaderDuty[Streams]]:

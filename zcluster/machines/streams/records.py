@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, TypedDict
 import msgspec
 
 from zcluster.errors import Compacted
+from zcluster.release.moved import keep_pickled_names
 
 NO_STREAM: Final = 0
 """The id of a stream that does not exist."""
@@ -117,3 +118,6 @@ def compacted(name: str, start: int | datetime | None, first: int, end: int, *, 
     return Compacted(
         text=f"{problem}; {offsets}. Read from offset {first} to get all that it has", first=first, end=end
     )
+
+
+keep_pickled_names(__name__)

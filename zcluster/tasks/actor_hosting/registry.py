@@ -21,10 +21,10 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster.actors.hosting import records as a
-from zcluster.actors.hosting.records import ActorRecord
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.tasks import hosting
+from zcluster.tasks.actor_hosting import records as a
+from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.hosting import Hosted, Placement, ProcessId
 from zcluster.tasks.protocol import NO_PROCESS
 

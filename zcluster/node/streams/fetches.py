@@ -22,14 +22,14 @@ from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import Settings
 from zcluster.errors import Busy, InvalidInput
 from zcluster.machines.kv.limits import LIMITS_SINCE, how_to_raise
+from zcluster.machines.streams.blocks import Blocks, SegmentFile
+from zcluster.machines.streams.operations import VERSION, Fetch, Fetched
+from zcluster.machines.streams.records import NO_STREAM
+from zcluster.machines.streams.service import Streams
+from zcluster.machines.streams.setbacks import corrected
+from zcluster.machines.streams.state import Head, Segment, StreamState
 from zcluster.node.duty import LeaderDuty, ReplicaView, Stage, Work
 from zcluster.node.requests import Parked, Reply, Waiter
-from zcluster.streams.blocks import Blocks, SegmentFile
-from zcluster.streams.operations import VERSION, Fetch, Fetched
-from zcluster.streams.records import NO_STREAM
-from zcluster.streams.service import Streams
-from zcluster.streams.setbacks import corrected
-from zcluster.streams.state import Head, Segment, StreamState
 
 PAGE_BYTES: Final = 1 << 20
 TURN_BYTES_MAX: Final = 16 << 20

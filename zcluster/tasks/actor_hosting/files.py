@@ -20,10 +20,10 @@ from typing import Final
 
 import msgspec
 
-from zcluster.actors.hosting.records import ActorRecord
 from zcluster.base.permissions import share
 from zcluster.config import write_durably
 from zcluster.guest.unfaked import os, read_bytes, write_bytes
+from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
 
 UNCLAIMED_S: Final = 600.0

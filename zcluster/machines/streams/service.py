@@ -17,13 +17,23 @@ import msgspec
 from zcluster.base.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT, encode
 from zcluster.machines.kv.limits import how_to_raise
 from zcluster.machines.service import Capture, Handler, Handlers, Section, Service
-from zcluster.streams import operations
-from zcluster.streams.blocks import stored_size
-from zcluster.streams.operations import Append, AppendAfter, Configure, Fields, Hold, Limits, Named, Release, Trim
-from zcluster.streams.records import NO_STREAM
-from zcluster.streams.sections import Totals, checked, read_sections, write_sections
-from zcluster.streams.setbacks import Setbacks, after_step
-from zcluster.streams.state import Head, StreamState
+from zcluster.machines.streams import operations
+from zcluster.machines.streams.blocks import stored_size
+from zcluster.machines.streams.operations import (
+    Append,
+    AppendAfter,
+    Configure,
+    Fields,
+    Hold,
+    Limits,
+    Named,
+    Release,
+    Trim,
+)
+from zcluster.machines.streams.records import NO_STREAM
+from zcluster.machines.streams.sections import Totals, checked, read_sections, write_sections
+from zcluster.machines.streams.setbacks import Setbacks, after_step
+from zcluster.machines.streams.state import Head, StreamState
 
 TAILS_PER_SEGMENT: Final = 4
 """When all tails together have the size of this many stream segments, the largest one is sealed."""

@@ -14,7 +14,7 @@
 
 A `System` opens backends, and refuses the parts that it lacks. The client decides when to open and close them. Locks,
 jobs, consumer groups and map-reduce are built on those backends, so a system knows nothing of them. The systems of the
-adapters are in `external`, which a program that uses only a cluster never imports.
+adapters are in `adapters.external`, which a program that uses only a cluster never imports.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
-from zcluster.adapters import ADAPTERS
 from zcluster.config import ClusterSpec, command, load_spec
+from zcluster.connecting import ADAPTERS
 from zcluster.errors import InvalidInput, NotRunning, NotSupported
+from zcluster.release.moved import keep_pickled_names
 from zcluster.system import fence, outsiders
 from zcluster.system.node_failures import why_nodes_failed
 from zcluster.system.process import living
@@ -250,3 +251,6 @@ def is_running(spec: ClusterSpec) -> bool:
     """Return whether the run files of the cluster name a live replica process."""
     identities = (read_run_file(spec.path, node.name) for node in spec.nodes)
     return any(identity is not None and living(identity) is not None for identity in identities)
+
+
+keep_pickled_names(__name__)

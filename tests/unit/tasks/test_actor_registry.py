@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from zcluster.actors.hosting import records as a
-from zcluster.actors.hosting.records import ActorRecord
-from zcluster.actors.hosting.registry import BACKOFF_NS, BACKOFF_NS_MAX, STEADY_NS, Registry
 from zcluster.base.types import NEVER
 from zcluster.tasks import hosting
+from zcluster.tasks.actor_hosting import records as a
+from zcluster.tasks.actor_hosting.records import ActorRecord
+from zcluster.tasks.actor_hosting.registry import BACKOFF_NS, BACKOFF_NS_MAX, STEADY_NS, Registry
 from zcluster.tasks.hosting import Hosted, Placement, ProcessId
 from zcluster.tasks.protocol import NO_PROCESS
 

@@ -18,15 +18,15 @@ from typing import Final
 import msgspec
 
 from zcluster import platform
-from zcluster.actors.hosting import records as a
-from zcluster.actors.hosting.files import ActorFiles, remove_sockets
-from zcluster.actors.hosting.kept import KeptActors
-from zcluster.actors.hosting.kept_writer import KeptWriter
-from zcluster.actors.hosting.records import ActorRecord
-from zcluster.actors.hosting.registry import Registry
 from zcluster.base.types import MS, SECOND, Nanoseconds
 from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_hosting import records as a
+from zcluster.tasks.actor_hosting.files import ActorFiles, remove_sockets
+from zcluster.tasks.actor_hosting.kept import KeptActors
+from zcluster.tasks.actor_hosting.kept_writer import KeptWriter
+from zcluster.tasks.actor_hosting.records import ActorRecord
+from zcluster.tasks.actor_hosting.registry import Registry
 from zcluster.tasks.hosting import ProcessId
 from zcluster.tasks.router.backend import Backend, WorkerPeer
 from zcluster.transport import marks

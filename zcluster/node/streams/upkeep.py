@@ -14,10 +14,10 @@ from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Index, Nanoseconds
 from zcluster.config import Settings
 from zcluster.machines.api import next_log_time
+from zcluster.machines.streams.operations import EXPIRE, LIMITS, VERSION, Limits
+from zcluster.machines.streams.service import Streams
 from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Stage, Work
 from zcluster.node.requests import Waiter
-from zcluster.streams.operations import EXPIRE, LIMITS, VERSION, Limits
-from zcluster.streams.service import Streams
 
 AGE_CHECK: Final[Nanoseconds] = 500 * MS
 """The interval at which a leader looks for records that have passed their `max_age`."""

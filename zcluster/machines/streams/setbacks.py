@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zcluster.streams.operations import Fields, Number
+from zcluster.machines.streams.operations import Fields, Number
 
 SETBACKS_MAX: Final = 32
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.cli.conftest import a_status
-from tests.unit.status.queues import queue
+from tests.unit.jobs.queue_info import queue
 from zcluster.admin import operations
 from zcluster.admin.report import NOT_READ, Stored
 from zcluster.cli.observe.events import sentence
@@ -18,6 +18,7 @@ from zcluster.cli.observe.status import status_text
 from zcluster.coordination.steps import Steps
 from zcluster.dashboard.view import Language, describe
 from zcluster.errors import Compacted, Timeout
+from zcluster.machines.streams.records import Page, Record, StreamInfo, time_of
 from zcluster.status.archive import ArchiveStatus
 from zcluster.status.groups import read_groups
 from zcluster.status.judge import judge
@@ -26,7 +27,6 @@ from zcluster.status.records import ConsumerStatus, GroupStatus, Status, Supervi
 from zcluster.status.replies import NodeReply, RouterReply
 from zcluster.status.shared_data import SharedData
 from zcluster.streams.groups.layout import ROOT, Keys, Position, Replay, Settings, encode
-from zcluster.streams.records import Page, Record, StreamInfo, time_of
 
 QUEUE = replace(queue(), counts={"waiting": 0, "running": 0, "failed": 0})
 FAILED = replace(QUEUE, counts=QUEUE.counts | {"failed": 2}, functions={"shop:bill": {"failed": 2}, "shop:ok": {}})

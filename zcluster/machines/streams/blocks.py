@@ -26,7 +26,7 @@ import msgspec
 from zcluster.base.owned_files import ReadAt
 from zcluster.base.wire import DecodeError, encode
 from zcluster.errors import StorageError
-from zcluster.streams.records import NewRecords, Record, time_of
+from zcluster.machines.streams.records import NewRecords, Record, time_of
 
 ENTRY: Final = struct.Struct("<QQII")
 BLOCKS_PER_SLICE_MAX: Final = 4_096

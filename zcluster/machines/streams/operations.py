@@ -28,7 +28,7 @@ import msgspec
 
 from zcluster.base.operations import Operation, declare
 from zcluster.base.wire import FRAME_BYTES_MAX
-from zcluster.streams.records import StreamInfo
+from zcluster.machines.streams.records import StreamInfo
 
 VERSION: Final = 5
 """The cluster version that introduces streams."""

@@ -17,6 +17,7 @@ from zcluster.admin.deploying.apps import describe_apps
 from zcluster.cli.observe.status import status_text
 from zcluster.cli.work.apps import _lines
 from zcluster.dashboard import view
+from zcluster.machines.streams.records import StreamInfo
 from zcluster.metrics.collect import _of_apps, families
 from zcluster.services import records
 from zcluster.services.overview import ServiceInfo
@@ -25,7 +26,6 @@ from zcluster.status.judge import explain_deployments, explain_open
 from zcluster.status.records import Status, StreamStatus
 from zcluster.status.replies import JobRunner
 from zcluster.streams.groups.info import Blocked, GroupInfo
-from zcluster.streams.records import StreamInfo
 from zcluster.system import deployments
 
 SERVICE = ServiceInfo(

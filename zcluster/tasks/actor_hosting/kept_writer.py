@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from functools import partial
 
-from zcluster.actors.hosting.kept import KeptActors
-from zcluster.actors.hosting.records import ActorRecord
 from zcluster.node.disk_thread import DiskThread
+from zcluster.tasks.actor_hosting.kept import KeptActors
+from zcluster.tasks.actor_hosting.records import ActorRecord
 
 
 class KeptWriter:

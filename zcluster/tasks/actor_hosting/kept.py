@@ -19,8 +19,8 @@ from typing import Final
 import msgspec
 
 from zcluster import config
-from zcluster.actors.hosting.files import ActorFiles, link_or_copy, make_directory
-from zcluster.actors.hosting.records import DEAD, RESTARTING, STARTING, ActorRecord
+from zcluster.tasks.actor_hosting.files import ActorFiles, link_or_copy, make_directory
+from zcluster.tasks.actor_hosting.records import DEAD, RESTARTING, STARTING, ActorRecord
 from zcluster.tasks.protocol import PROTOCOL, PYTHON
 
 RECIPE_PROTOCOL_MIN: Final = 5

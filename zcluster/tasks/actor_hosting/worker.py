@@ -19,13 +19,13 @@ from typing import Final
 
 import msgspec
 
-from zcluster.actors.hosting import records as a
-from zcluster.actors.hosting.files import ActorFiles
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.config import ClusterSpec
 from zcluster.platform.clock import monotonic_ns
 from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_hosting import records as a
+from zcluster.tasks.actor_hosting.files import ActorFiles
 from zcluster.tasks.hosting import Hosted, Placement
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker.custody import Task

@@ -20,9 +20,9 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from zcluster.base.owned_files import FileSet, OwnedFile
-from zcluster.streams.blocks import ENTRY, Blocks
-from zcluster.streams.operations import Fields, Name, Number
-from zcluster.streams.setbacks import Setbacks, corrected
+from zcluster.machines.streams.blocks import ENTRY, Blocks
+from zcluster.machines.streams.operations import Fields, Name, Number
+from zcluster.machines.streams.setbacks import Setbacks, corrected
 
 SPAN_PARTS: Final = 16
 """A span has about this fraction of a full segment's bytes at most, and covers about this fraction of `max_age`."""

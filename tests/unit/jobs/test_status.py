@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.unit.cli.conftest import a_status
-from tests.unit.status.queues import queue
+from tests.unit.jobs.queue_info import queue
 from zcluster.base.problems import text
 from zcluster.jobs.model.info import QueueInfo
 from zcluster.status.judge import explain_deployments

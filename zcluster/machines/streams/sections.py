@@ -16,9 +16,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from zcluster.machines.service import CHUNK_BYTES, Section
-from zcluster.streams.operations import Fields, Limits, Name, Number
-from zcluster.streams.setbacks import Setbacks
-from zcluster.streams.state import Head, Segment, StreamState
+from zcluster.machines.streams.operations import Fields, Limits, Name, Number
+from zcluster.machines.streams.setbacks import Setbacks
+from zcluster.machines.streams.state import Head, Segment, StreamState
 
 TOTALS: Final = 0
 HEAD: Final = 1
