@@ -11,6 +11,7 @@ raising      exceptions that leave no reference cycles
 awaiting     users' exceptions in asyncio futures
 backoff      the pause before another attempt
 problems     the codes of problems and fixes, and their sentences
+exit_codes   the exit codes of a cluster's processes
 media_types  the HTTP headers Accept and Content-Type, and charsets
 histogram    durations in fixed buckets
 owned_files  descriptions of the files that a replicated service owns

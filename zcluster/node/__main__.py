@@ -1,8 +1,6 @@
 """`python -m zcluster.node CLUSTER_DIRECTORY NODE [--create]`: one replica process.
 
-Exit codes: 0 stopped cleanly; 71 out of memory; 73 the disk is full; 74 the disk failed; 78 the data directory is
-refused (missing, another cluster's, newer, damaged beyond local repair, of another history). But for the first the
-reason is also in `run/<node>.error`, where there is room for it.
+`base.exit_codes` lists its exit codes.
 """
 
 from __future__ import annotations
@@ -21,6 +19,7 @@ from pathlib import Path
 
 from zcluster import platform
 from zcluster.base import wire
+from zcluster.base.exit_codes import EXIT_CANNOT_WRITE, EXIT_DATA_REFUSED, EXIT_DISK_FAILED
 from zcluster.base.problems import DISK_FULL
 from zcluster.base.types import Nanoseconds
 from zcluster.config import ClusterSpec, load_spec
@@ -43,9 +42,6 @@ from zcluster.transport.limits import raise_open_files
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import exit_with_owner, start_ticks
 
-EXIT_FULL = 73
-EXIT_DISK = 74
-EXIT_REFUSED = 78
 SWITCH_INTERVAL_S = 0.0001  # the log writer's thread must get the interpreter back at once
 
 
@@ -74,11 +70,11 @@ def main(arguments: list[str]) -> int:
         except OSError:
             pass
         if full:
-            return EXIT_FULL
+            return EXIT_CANNOT_WRITE
         if isinstance(error, Diverged):
-            return EXIT_REFUSED
+            return EXIT_DATA_REFUSED
         # A refusal has a class of its own; no other one means that the disk did not do what it was told.
-        return EXIT_DISK if serving or type(error) is StorageError else EXIT_REFUSED
+        return EXIT_DISK_FAILED if serving or type(error) is StorageError else EXIT_DATA_REFUSED
     return 0
 
 

@@ -13,10 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
+from zcluster.base.exit_codes import EXIT_MEMORY
 from zcluster.base.problems import OUT_OF_MEMORY
 from zcluster.system import log_streams
 
-EXIT_MEMORY: Final = 71
 PROBE_BYTES: Final = 16 << 20
 """A process that cannot map this much more cannot start a thread either."""
 

@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from zcluster import __version__
+from zcluster.base.exit_codes import EXIT_REFUSED
 from zcluster.base.types import MS, SECOND
 from zcluster.config import FRESH, ClusterSpec, gateway_url
 from zcluster.errors import Error, InvalidInput
@@ -27,7 +28,6 @@ from zcluster.supervisor.archiving import FINISH_ARGUMENT, Finish, with_variable
 from zcluster.supervisor.interpreters import describe_python
 from zcluster.supervisor.oom import MemorySamples
 from zcluster.supervisor.restart import (
-    EXIT_DATA_REFUSED,
     FULL_AGAIN_MS,
     IMPORT_AGAIN_MS,
     OOM_FORGOTTEN_MS,
@@ -502,7 +502,7 @@ class Fleet:
             self._archive_finish.record_exit(code)
         elif self.is_surplus(child):
             del self.children[child.name]
-        if child.kind == "worker" and code == EXIT_DATA_REFUSED:
+        if child.kind == "worker" and code == EXIT_REFUSED:
             self._renew_router(now)
         child.is_exit_requested |= asks_again(child.kind, code)
         if child.is_exit_requested:

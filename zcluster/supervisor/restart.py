@@ -18,14 +18,15 @@ import signal
 from typing import Final, NamedTuple
 
 from zcluster.base.backoff import backoff
+from zcluster.base.exit_codes import (
+    EXIT_CANNOT_WRITE,
+    EXIT_DATA_REFUSED,
+    EXIT_DISK_FAILED,
+    EXIT_MEMORY,
+    EXIT_MODULE_CHANGED,
+)
 from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Failure
 from zcluster.system.deployments import JOBS, RETIRE
-
-EXIT_MEMORY: Final = 71
-EXIT_CANNOT_WRITE: Final = 73
-EXIT_DISK_FAILED: Final = 74
-EXIT_DATA_REFUSED: Final = 78
-EXIT_MODULE_CHANGED: Final = 75
 
 NO_ROOM: Final = ("No space left on device", "Disk quota exceeded")
 """How the system says that a disk is full."""

@@ -17,6 +17,7 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster import platform
+from zcluster.base.exit_codes import EXIT_SHORTAGE
 from zcluster.base.types import MS
 from zcluster.platform import peers
 from zcluster.shipping.description import Startup
@@ -253,7 +254,7 @@ def test_runner_without_its_thread_tells_its_worker(monkeypatch: pytest.MonkeyPa
     with worker, end:
         with pytest.raises(SystemExit):
             runner_start.die_with_parent(os.getppid(), end.fileno())
-        assert rp.decode_notice(worker.recv(100)[1:]) == rp.Exited(rp.EXIT_SHORTAGE + errno.EAGAIN)
+        assert rp.decode_notice(worker.recv(100)[1:]) == rp.Exited(EXIT_SHORTAGE + errno.EAGAIN)
 
 
 def test_worker_whose_python_is_gone_says_how_to_renew_it(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:

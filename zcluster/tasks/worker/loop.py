@@ -4,8 +4,7 @@ The loop owns the sockets and decides what happens next; the other modules of th
 dies, the loop reports the task that it was running and gives the other tasks to a new runner. A new router gets a
 report of all held tasks, and the unacknowledged results again.
 
-Exit codes: 0 after SIGTERM or `running.FINISH`; 73 if the running-task record cannot be created (a full disk, for
-example); 78 if the router refuses the worker.
+It exits with 0 after SIGTERM or `running.FINISH`; `base.exit_codes` lists its other codes.
 """
 
 from __future__ import annotations
@@ -24,6 +23,7 @@ from typing import Final, NoReturn, cast
 import msgspec
 import zmq
 
+from zcluster.base.exit_codes import EXIT_CANNOT_WRITE, EXIT_REFUSED
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import WORKER, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
@@ -55,8 +55,6 @@ from zcluster.transport.sockets import (
     send_multipart,
 )
 
-EXIT_CANNOT_WRITE: Final = 73
-EXIT_REFUSED: Final = 78
 PROGRESS_POLL_NS: Final = 2 * MS
 """Interval between reads of the batch progress, so that one slow task does not delay the results before it."""
 DRAIN_NS: Final = 2_000 * MS

@@ -52,9 +52,6 @@ MESSAGE_MAX: Final = INLINE_MAX + 4096
 _RECEIVE_FLAGS: Final = platform.RECEIVE_FLAGS
 _FD_BYTES: Final = socket.CMSG_SPACE(2 * array.array("i").itemsize)
 
-EXIT_SHORTAGE: Final = 200
-"""Plus an error number of `SHORTAGES`: the code in `Exited` for a runner that the system has kept from starting."""
-
 Buffers = list[Any] | None
 
 

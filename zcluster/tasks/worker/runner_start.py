@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from zcluster import platform
+from zcluster.base.exit_codes import EXIT_SHORTAGE
 from zcluster.platform import peers
 from zcluster.release.starting import same_release
 from zcluster.tasks.worker import runner
@@ -44,7 +45,7 @@ class RunnerStart(msgspec.Struct, frozen=True):
 def report_shortage(connection: int, error_number: int) -> None:
     """Tell a worker that its runner cannot start. Do so before the runner's pipes close, which says no reason."""
     with suppress(OSError), peers.message_socket(os.dup(connection)) as end:
-        end.send(rp.NOTICE + rp.encode(rp.Exited(rp.EXIT_SHORTAGE + error_number)))
+        end.send(rp.NOTICE + rp.encode(rp.Exited(EXIT_SHORTAGE + error_number)))
 
 
 def die_with_parent(parent: int, connection: int | None = None) -> None:
@@ -54,7 +55,7 @@ def die_with_parent(parent: int, connection: int | None = None) -> None:
     except BlockingIOError:  # portable mode needs a thread for it
         if connection is not None:
             report_shortage(connection, errno.EAGAIN)
-        os._exit(rp.EXIT_SHORTAGE + errno.EAGAIN)
+        os._exit(EXIT_SHORTAGE + errno.EAGAIN)
     if os.getppid() != parent:
         os._exit(0)
 

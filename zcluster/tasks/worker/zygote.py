@@ -46,6 +46,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from zcluster import platform
+from zcluster.base.exit_codes import EXIT_IDLE, EXIT_SHORTAGE, EXIT_THREADS
 from zcluster.config import ClusterSpec, ipc_endpoint
 from zcluster.platform import peers
 from zcluster.platform.clock import monotonic
@@ -70,7 +71,7 @@ class Request(msgspec.Struct, array_like=True, frozen=True):
     environment: dict[str, str]  # variables that name the cluster
     socket_directory: str  # empty if there are no direct answers
     oom_score_adj: int = 0
-    knows_shortages: bool = False  # see `runner_protocol.EXIT_SHORTAGE`
+    knows_shortages: bool = False  # see EXIT_SHORTAGE
 
 
 class Descriptors(NamedTuple):
@@ -285,8 +286,8 @@ class Zygote:
         self._reactor.unwatch(template.pidfd)
         os.close(template.pidfd)
         code = reap_child(template.pid)
-        if code - rp.EXIT_SHORTAGE in SHORTAGES:
-            self._refuse_all(key, code - rp.EXIT_SHORTAGE)
+        if code - EXIT_SHORTAGE in SHORTAGES:
+            self._refuse_all(key, code - EXIT_SHORTAGE)
             return
         unread = select.poll()
         unread.register(template.template_end, select.POLLIN)
@@ -303,12 +304,6 @@ class Zygote:
 
 
 # -- templates ---------------------------------------------------------------------------------------------------------
-EXIT_THREADS: Final = 70
-"""Exit code of a template that has imported a module that leaves threads running. It has sent the module's name."""
-EXIT_IDLE: Final = 71
-"""Exit code of an idle template. Requests that have arrived meanwhile go to the next template."""
-
-
 class Forker(ABC):
     """Forks runners, and reports their exits to their workers.
 

@@ -29,6 +29,7 @@ from tests.unit.tasks.simulation import memory, sockets, stubs
 from tests.unit.tasks.simulation.kernel import US, Pollable, kernel
 from tests.unit.tasks.simulation.sockets import Poller, Socket, ZmqSocket, look_up
 from zcluster import platform
+from zcluster.base.exit_codes import EXIT_SHORTAGE
 from zcluster.base.types import MS, NEVER, SECOND
 from zcluster.config import ClusterSpec
 from zcluster.platform import clock, peers
@@ -166,7 +167,7 @@ def request_runner(connection, request, descriptors):
 
     def main():
         if is_refused:
-            code = rp.EXIT_SHORTAGE + errno.EAGAIN
+            code = EXIT_SHORTAGE + errno.EAGAIN
             end.peer.put(rp.NOTICE + rp.encode(rp.Exited(code)))
             return code
         files = descriptors.cache, descriptors.progress, descriptors.record
