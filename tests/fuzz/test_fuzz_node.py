@@ -81,7 +81,7 @@ class World:
         before = invariants.summarize(self.core)
         for _ in range(20):
             if self.now >= self.replica.next_deadline():
-                self.replica.deadline(self.now)
+                self.replica.run_timers(self.now)
             out = self.replica.turn(self.now, self.now // MS)
             self.replies += out.replies
             for _, message in out.messages:

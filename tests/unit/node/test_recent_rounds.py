@@ -37,7 +37,7 @@ class Group:
         self.leader = self.replicas[1]
         for peer in members.voters[1:]:
             self.leader.meet_peer(peer, wire.VERSION, shares_clock=peer not in other_clocks)
-        self.leader.deadline(self.now)
+        self.leader.run_timers(self.now)
         self.deliver()
         assert self.leader.core.is_leader
 
@@ -62,7 +62,7 @@ class Group:
 
     def heartbeat(self, without=(), takes=0):
         self.now += CoreSettings().heartbeat_interval
-        self.leader.deadline(self.now)
+        self.leader.run_timers(self.now)
         self.now += takes
         self.deliver(without)
 
@@ -113,7 +113,7 @@ def test_steady_reader_never_waits_and_costs_few_rounds(group):
         group.deliver()
     assert heartbeats == 10
     group.now += 3 * CONFIRMED_FOR
-    group.leader.deadline(group.now)
+    group.leader.run_timers(group.now)
     group.turn(1)
     assert not group.sent, "the reader has gone"
 

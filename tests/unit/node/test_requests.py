@@ -103,15 +103,15 @@ def test_newest_proposal_at_index_wins() -> None:
 
 def test_window_counts_current_term_only() -> None:
     proposals = Proposals()
-    assert proposals.in_flight(3, 0) < IN_FLIGHT_MAX
+    assert proposals.ahead_by(3, 0) < IN_FLIGHT_MAX
     for index in range(1, IN_FLIGHT_MAX + 1):
-        assert proposals.in_flight(3, 0) < IN_FLIGHT_MAX
+        assert proposals.ahead_by(3, 0) < IN_FLIGHT_MAX
         proposals.add_frames(index, 3, PAYLOAD, WHO)
-    assert proposals.in_flight(3, 0) == IN_FLIGHT_MAX
-    assert proposals.in_flight(3, 1) == IN_FLIGHT_MAX - 1
-    assert proposals.in_flight(4, 0) == 0, "what an older leadership proposed may have been cut off"
+    assert proposals.ahead_by(3, 0) == IN_FLIGHT_MAX
+    assert proposals.ahead_by(3, 1) == IN_FLIGHT_MAX - 1
+    assert proposals.ahead_by(4, 0) == 0, "what an older leadership proposed may have been cut off"
     proposals.add_change(IN_FLIGHT_MAX + 1, 3, MembershipRequest(ADD_LEARNER, 4), WHO[0])
-    assert proposals.in_flight(3, 1) == IN_FLIGHT_MAX - 1, "a change of the members is not in the way of frames"
+    assert proposals.ahead_by(3, 1) == IN_FLIGHT_MAX - 1, "a change of the members is not in the way of frames"
 
 
 def test_what_a_checkpoint_covers_is_forgotten() -> None:
