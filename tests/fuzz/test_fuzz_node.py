@@ -25,6 +25,7 @@ from zcluster.errors import FormatTooNew
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.store import REPLY_BYTES_MAX
 from zcluster.node.applier import APPLY_DELAY
+from zcluster.node.invariants import check_invariants
 from zcluster.node.kv.duties import store_duties
 from zcluster.node.replica import Replica
 from zcluster.node.snapshots import CheckpointPolicy
@@ -83,6 +84,7 @@ class World:
             if self.now >= self.replica.next_deadline():
                 self.replica.run_timers(self.now)
             out = self.replica.turn(self.now, self.now // MS)
+            check_invariants(self.replica)
             self.replies += out.replies
             for _, message in out.messages:
                 assert len(wire.encode(message)) < 1 << 20

@@ -16,6 +16,7 @@
       snapshots         checkpoints and digests of a frozen state
       histories         ignores peers that have applied other entries, and says when to stop for that
       handover          when a leader gives its leadership away
+      invariants        the checks that tests and the simulator run after every turn
     server              the real world: sockets, threads and the clock
       poller            sleeps between turns
       watchdog          runs the loop while a sync of the disk takes long

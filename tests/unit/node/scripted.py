@@ -10,6 +10,7 @@ from zcluster.base.types import KIND_FRAMES, NEVER, Configuration, Entry, Snapsh
 from zcluster.consensus.api import ConfigChange, Ready, Status
 from zcluster.errors import NotLeader
 from zcluster.machines.api import Snapshot
+from zcluster.node.invariants import check_invariants
 from zcluster.node.replica import Effects, Replica
 from zcluster.node.snapshots import CheckpointPolicy
 
@@ -84,7 +85,7 @@ class ScriptedCore:
             raise NotLeader(self.leader, self.term)
         if self.refuse is not None:
             raise self.refuse
-        self.last_index += 1
+        self.last_index = max(self.last_index, self.commit_index) + 1
         self.told.append(("propose", self.last_index, wire.decode_payload(data).frames))
         return self.last_index, self.term
 
@@ -93,7 +94,7 @@ class ScriptedCore:
             raise NotLeader(self.leader, self.term)
         if self.refuse is not None:
             raise self.refuse
-        self.last_index += 1
+        self.last_index = max(self.last_index, self.commit_index) + 1
         self.told.append((change.action, change.replica))
         return self.last_index
 
@@ -136,7 +137,14 @@ class ScriptedCore:
         return NEVER
 
     def ready(self, *, may_apply: bool = True) -> Ready | None:
-        return self.readys.pop(0) if self.readys else None
+        if not self.readys:
+            return None
+        ready = self.readys.pop(0)
+        if ready.write is not None and ready.write.snapshot is not None:
+            self.commit_index = max(self.commit_index, ready.write.snapshot.index)
+        if ready.committed:
+            self.commit_index = max(self.commit_index, ready.committed[-1].index)
+        return ready
 
     def status(self) -> Status:
         return Status("leader", self.term, self.leader, self.commit_index, self.log_end, 1, Configuration((1,)), {})
@@ -153,6 +161,7 @@ def make(
     limits: CheckpointPolicy | None = None, digest_interval: int = 0, applied: SnapshotMeta = META0
 ) -> tuple[Replica, ScriptedCore, EchoMachine]:
     core, machine = ScriptedCore(), EchoMachine()
+    core.commit_index = applied.index
     limits = limits or CheckpointPolicy(checkpoint_bytes=1 << 30, checkpoint_interval=0)
     replica = Replica(
         core,
@@ -172,6 +181,7 @@ def make(
 def effects(replica: Replica, now: int = 0, wall_ms: int = 100) -> dict[str, Any]:
     """What one turn gives, without the empty fields."""
     out = replica.turn(now, wall_ms)
+    check_invariants(replica)
     return {name: value for name in Effects.__slots__ if name[0] != "_" and (value := getattr(out, name))}
 
 

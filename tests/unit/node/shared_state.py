@@ -9,6 +9,7 @@ from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, MS, Entry
 from zcluster.consensus.api import Ready, Status
 from zcluster.machines.host import ClusterMachine
+from zcluster.node.invariants import check_invariants
 from zcluster.node.kv.duties import WATCHES_SINCE, store_duties
 from zcluster.node.replica import Replica
 from zcluster.node.snapshots import CheckpointPolicy
@@ -87,6 +88,7 @@ class Leader:
     def turn(self) -> list[tuple[bytes, int, int, Any]]:
         """Returns: (client, request, kind, content) of each answer."""
         replies = self.replica.turn(self.now, 100).replies
+        check_invariants(self.replica)
         return [(client, *wire.HEAD.unpack(head)[::-1], wire.decode(body)) for client, head, body in replies]
 
     def run_until(self, now: int) -> int:

@@ -23,7 +23,7 @@ class Duty(LeaderDuty):
     stage = Stage.LAST
 
     def __init__(self):
-        super().__init__(SimpleNamespace(name="kv"))
+        super().__init__(SimpleNamespace(name="kv", files=SimpleNamespace(changed=False)))
         self.turns, self.due, self.has_waiters = [], NEVER, False
 
     def next_deadline(self):
@@ -42,7 +42,9 @@ class Duty(LeaderDuty):
 def leader(duty, applied=META0):
     core, policy = ScriptedCore(), CheckpointPolicy(checkpoint_bytes=1 << 30, checkpoint_interval=0)
     options = {"cluster_id": "c", "applied": applied, "now": 0, "verify_death": lambda *_: False}
-    replica = Replica(core, EchoMachine(), policy, duties=[duty], quick_for=QUICK_FOR, **options)
+    machine = EchoMachine()
+    machine.services[duty.service.name] = duty.service
+    replica = Replica(core, machine, policy, duties=[duty], quick_for=QUICK_FOR, **options)
     effects(replica)
     return replica, core
 

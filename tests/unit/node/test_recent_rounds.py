@@ -12,6 +12,7 @@ from zcluster.base.types import CONFIRMED_FOR, MS, SECOND, Configuration, Snapsh
 from zcluster.config import make_settings
 from zcluster.consensus.api import REMOVE, ConfigChange, CoreSettings, Heartbeat, Recovered
 from zcluster.errors import InvalidInput
+from zcluster.node.invariants import check_invariants
 from zcluster.node.replica import Replica
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.node.start import engine_class
@@ -44,6 +45,7 @@ class Group:
     def turn(self, own):
         replica = self.replicas[own]
         out = replica.turn(self.now, 1)
+        check_invariants(replica)
         self.sent += [(own, to, message) for to, message in out.messages]
         self.replies += [body for _, head, body in out.replies if head == wire.pack_head(wire.RESULT, 1)]
         if out.writes:

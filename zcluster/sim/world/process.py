@@ -36,6 +36,7 @@ from zcluster.node.effects import Effects
 from zcluster.node.files.effects import UNWRITTEN_BYTES_MAX
 from zcluster.node.files.fetch import FileReply, FileRequest
 from zcluster.node.files.keeper import NodeFiles
+from zcluster.node.invariants import check_invariants
 from zcluster.node.loop import Inputs, Loop, Request
 from zcluster.node.replica import Replica
 from zcluster.sim.checkers.recovery import LogModel
@@ -386,6 +387,7 @@ class Driver:
         """Run the checkers, and let the process sleep until its next deadline."""
         node = life.node
         self.checkers.stepped(node.id, core_of(life))
+        check_invariants(life.replica)
         if life.is_blocked:
             return
         life.due = life.loop.next_deadline(is_syncing=life.is_syncing)
