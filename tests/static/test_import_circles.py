@@ -40,6 +40,8 @@ def imports_among_children(graph, package):
         child_of.update(dict.fromkeys([child, *graph.find_descendants(child)], child))
     edges = {child: set() for child in child_of.values()}
     for module, child in child_of.items():
+        if module.endswith(".__main__"):  # an entry point puts a process together, and no module imports it
+            continue
         imported = graph.find_modules_directly_imported_by(module) & child_of.keys()
         edges[child] |= {child_of[name] for name in imported} - {child}
     return edges
