@@ -5,6 +5,8 @@ slowed. The delay is 5 ms in `slow_modes`, and 50 ms in `slow_disk`.
 
 `buffered` saves only the wait for the sync. Where a sync takes less time than the processes of a put compute, as on a
 fast disk with few cores, the modes differ little. Concurrent callers share each sync, which shrinks the gap further.
+
+`power_cut` counts the acknowledged writes that one cut loses, as `zcluster bench kv --power-cut` does.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ from pathlib import Path
 
 from benchmarks.loads import own_cluster
 from benchmarks.scorecard import ONE_NODE, OWN, Experiment, Figures, Target, measure_one
-from benchmarks.store import LOAD_S, own_load
+from benchmarks.store import LOAD_S, WORK, own_load
+from zcluster.bench.loops import Load
+from zcluster.bench.power_cut import cut_under_load
 
 MODES = {f"{OWN}-{mode.partition(':')[0]}": mode for mode in ("fsync", "interval:10ms", "buffered", "none")}
 NODES = {OWN: "3 nodes", ONE_NODE: "1 node"}
@@ -25,6 +29,7 @@ CALLERS = {1: "one caller", 64: "64 callers"}
 RATE, P99 = "puts per second, {}, {}", "p99 of puts, {}, {}, ms"
 SHARING_CALLERS = 16
 SHARED_RATE = RATE.format(NODES[OWN], f"{SHARING_CALLERS} callers")
+ACKNOWLEDGED, LOST = "writes acknowledged before a power cut", "of those, the writes that it loses"
 SLOW_SYNC_MS, STALLING_SYNC_MS = 5, 50
 SLOW_SYNCS = """
 import functools, os, time
@@ -55,6 +60,13 @@ def shared_puts(system: str, scale: float) -> Figures:
         return {SHARED_RATE: own_load(client, False, SHARING_CALLERS, max(scale, 0.5) * LOAD_S).throughput_per_s}
 
 
+def power_cut(system: str, scale: float) -> Figures:
+    load = Load(callers=SHARING_CALLERS, warmup_s=LOAD_S)
+    with own_cluster(OWN, durability=MODES[system]) as (cluster, _):
+        loss = cut_under_load(cluster, load, WORK, scale * LOAD_S, lambda _: None)
+    return {ACKNOWLEDGED: loss.acknowledged, LOST: loss.lost}
+
+
 def on_slow_disk(measure: Callable[[str, float], Figures], delay_ms: int, system: str, scale: float) -> Figures:
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "sitecustomize.py").write_text(SLOW_SYNCS.format(delay_ms=delay_ms), encoding="utf-8")
@@ -66,6 +78,7 @@ _BOUNDED = [P99.format(nodes, CALLERS[1]) for nodes in NODES.values()]
 EXPERIMENTS = {
     "modes": Experiment(shared_puts, list(MODES)),
     "slow_modes": Experiment(partial(on_slow_disk, shared_puts, SLOW_SYNC_MS), list(MODES)),
+    "power_cut": Experiment(power_cut, list(MODES)),
     "disk": Experiment(puts, list(MODES)),
     "slow_disk": Experiment(
         partial(on_slow_disk, puts, STALLING_SYNC_MS),

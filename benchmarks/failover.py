@@ -1,24 +1,32 @@
-"""The time without service after SIGKILL of the leader, beside etcd.
+"""The time without service after the leader gets SIGKILL or SIGSTOP, beside etcd.
 
-64 callers write in a closed loop. The time runs from the kill to the first acknowledgement of a write that a further
+64 callers write in a closed loop. The time runs from the signal to the first acknowledgement of a write that a further
 client sends after it (`zcluster.bench.failover`). A single node has no other to take over, and waits until its
 supervisor has started it again.
+
+A stopped leader is only silent, like one on a machine that has failed. So each system waits for its default election
+timeout. zcluster's client must find the new leader by itself, while etcd's writes go only to the survivors.
 """
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import signal
 import time
+from collections.abc import Callable
 from functools import partial
+
+import psutil
 
 from benchmarks import loads
 from benchmarks.peers import etcd
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, PAXOS, Experiment, Figures, beside, limits, measure_one
-from zcluster.bench.failover import BEFORE_S, kill_under_load
-from zcluster.bench.loops import Load
-from zcluster.bench.workload import KvWork
+from zcluster.bench.failover import AFTER_S, BEFORE_S, PROBE_KEY, RECOVERY_S_MAX, kill_under_load
+from zcluster.bench.loops import Load, drive
+from zcluster.bench.scratch import PRIVATE_PREFIX
+from zcluster.bench.workload import KvWork, kv_operation
 
 CALLERS = 64
 ETCD_AFTER_S = 4.0
@@ -27,6 +35,7 @@ ETCD_PROBE_TIMEOUT_S = 0.1
 """etcd drops a put that it has forwarded to a dead leader. So its load and its probe soon send another."""
 
 OUTAGE = "time without service when the leader is killed, ms"
+HUNG_OUTAGE = "time without service when the leader hangs, ms"
 
 
 def own_outage_ms(system: str) -> float | None:
@@ -38,30 +47,68 @@ def own_outage_ms(system: str) -> float | None:
     return outage.ms if outage.has_ended and outage.was_leader else None
 
 
-def etcd_outage_ms() -> float | None:
+def stop(pid: int) -> None:
+    """Send SIGSTOP, and wait for its effect. Until then, the process could still acknowledge a write."""
+    process = psutil.Process(pid)
+    process.suspend()
+    while process.status() != psutil.STATUS_STOPPED:
+        time.sleep(0.001)
+
+
+def own_hung_outage_ms(system: str) -> float:
+    def time_stop() -> float:
+        pid = cluster.wait_leader().pid
+        signalled = time.monotonic()
+        try:
+            stop(pid)
+            probe.kv.put(PROBE_KEY, b"", timeout=RECOVERY_S_MAX)
+            return (time.monotonic() - signalled) * 1000
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+    async def load_and_stop() -> float:
+        load = Load(callers=CALLERS, duration_s=BEFORE_S + AFTER_S, warmup_s=0.0)
+        running = asyncio.create_task(drive("kv", load, kv_operation(client.aio.kv, KvWork(), PRIVATE_PREFIX), {}))
+        await asyncio.sleep(BEFORE_S)
+        outage_ms = await asyncio.to_thread(time_stop)
+        loads.checked(await running)
+        return outage_ms
+
+    with loads.own_cluster(system) as (cluster, client), cluster.connect() as probe:
+        probe.kv.put(PROBE_KEY, b"")  # opens the connection and the session
+        return asyncio.run(load_and_stop())
+
+
+def etcd_outage_ms(strike: Callable[[etcd.Member], None]) -> float | None:
     with etcd.EtcdCluster() as cluster:
         seconds = BEFORE_S + ETCD_AFTER_S
         load = cluster.start_load(callers=CALLERS, timeout=ETCD_REQUEST_TIMEOUT, duration=f"{seconds}s", warmup="0s")
         time.sleep(BEFORE_S)
-        outage_ms = _time_kill(cluster)
+        outage_ms = _time_strike(cluster, strike)
         etcd.finish_load(load)
     return outage_ms
 
 
-def _time_kill(cluster: etcd.EtcdCluster) -> float | None:
-    """Kill etcd's leader, and write to the survivors in turn. Return None if none answers while the load runs."""
+def _time_strike(cluster: etcd.EtcdCluster, strike: Callable[[etcd.Member], None]) -> float | None:
+    """Strike etcd's leader, and write to the survivors in turn. Return None if none answers while the load runs."""
     leader = cluster.leader()
     survivors = itertools.cycle([member for member in cluster.members if member is not leader])
-    killed = time.monotonic()
-    leader.kill()
-    while time.monotonic() < killed + ETCD_AFTER_S:
+    signalled = time.monotonic()
+    strike(leader)
+    while time.monotonic() < signalled + ETCD_AFTER_S:
         if next(survivors).put(ETCD_PROBE_TIMEOUT_S):
-            return (time.monotonic() - killed) * 1000
+            return (time.monotonic() - signalled) * 1000
     return None
 
 
 def kill(system: str, scale: float) -> Figures:
-    return {OUTAGE: etcd_outage_ms() if system == ETCD else own_outage_ms(system)}
+    return {OUTAGE: etcd_outage_ms(etcd.Member.kill) if system == ETCD else own_outage_ms(system)}
+
+
+def hang(system: str, scale: float) -> Figures:
+    if system == ETCD:
+        return {HUNG_OUTAGE: etcd_outage_ms(lambda leader: stop(leader.process.pid))}
+    return {HUNG_OUTAGE: own_hung_outage_ms(system)}
 
 
 EXPERIMENTS = {
@@ -69,7 +116,8 @@ EXPERIMENTS = {
         kill,
         (PAXOS, OWN, ETCD, ONE_NODE),
         targets=[*limits({OUTAGE: 150}), beside(OUTAGE, OWN, 1.5, PAXOS)],
-    )
+    ),
+    "hang": Experiment(hang, (PAXOS, OWN, ETCD)),
 }
 
 if __name__ == "__main__":

@@ -118,6 +118,16 @@ def seconds_of(work: Callable[[], object]) -> float:
     return time.perf_counter() - began
 
 
+def run_script(source: str) -> tuple[float, bytes]:
+    """Return the script's duration in seconds, and its output."""
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "program.py")
+        path.write_text(source)
+        began = time.perf_counter()
+        output = subprocess.check_output([sys.executable, path])
+        return time.perf_counter() - began, output
+
+
 def round_trip_us(call: Callable[[int], object], count: int) -> float:
     """Return the median time of a call that returns its argument. The first third of the calls is a warm-up."""
     trips_ns = []

@@ -1,6 +1,7 @@
 """Programs on `zcluster.Pool` and on `multiprocessing.Pool`, each with two workers, measured as in `programs`.
 
 Both pools are warm and fork. Only `ten_pools` times a whole program, beside standard pools that spawn.
+`ordinary` has the loads of the page, which are short and pass no `chunksize`.
 """
 
 from __future__ import annotations
@@ -8,7 +9,8 @@ from __future__ import annotations
 from functools import partial
 from statistics import median
 
-from benchmarks.programs import REPEATS, WARM_MAIN, Load, run_script
+from benchmarks.loads import run_script
+from benchmarks.programs import REPEATS, WARM_MAIN, Load
 from benchmarks.scorecard import OWN, Experiment, Figures, beside, measure_one
 
 STANDARD = "multiprocessing.Pool"
@@ -51,6 +53,26 @@ LOADS = {
     "global_dict": Load("apply_async that reads a global dict of 100,000 entries, ms", RANKS, 1.0),
 }
 
+COMPUTING = """
+def compute(steps): return sum(range(steps))
+def run(pool): return pool.map(compute, [200_000] * 64)
+"""
+RECORDS = """
+def rate(user): return {**user, "score": user["id"] / 7}
+def run(pool): return pool.map(rate, [{"id": number, "name": f"user {number}"} for number in range(30_000)])
+"""
+COMPUTING_MAP = "map of 64 calls that compute, ms"
+RECORDS_MAP = "map of 30,000 dicts, ms"
+TINY_IMAP = "imap of 2,000 tiny calls, ms"
+APPLY_LOOP = "200 calls of apply in a row, ms"
+ORDINARY = {
+    COMPUTING_MAP: COMPUTING,
+    RECORDS_MAP: RECORDS,
+    TINY_IMAP: RETURNING.format("list(pool.imap(double, range(2_000)))"),
+    APPLY_LOOP: RETURNING.format("[pool.apply(double, [number]) for number in range(200)]"),
+}
+ORDINARY_REPEATS = 3
+
 
 def pool_source(system: str, start_method: str) -> dict[str, str]:
     """Return the modules that a script imports, and the expression for its pool."""
@@ -59,9 +81,17 @@ def pool_source(system: str, start_method: str) -> dict[str, str]:
     return {"imports": f"multiprocessing.pool, {module}", "pool": pool}
 
 
+def warm_ms(source: str, system: str, repeats: float) -> float:
+    main = WARM_MAIN.format(repeats=max(1, round(repeats)), thread=THREAD, **pool_source(system, "fork"))
+    return 1000 * float(run_script(source + main)[1])
+
+
 def warm(load: Load, system: str, scale: float) -> Figures:
-    main = WARM_MAIN.format(repeats=max(1, round(REPEATS * scale)), thread=THREAD, **pool_source(system, "fork"))
-    return {load.title: 1000 * float(run_script(load.source + main)[1])}
+    return {load.title: warm_ms(load.source, system, REPEATS * scale)}
+
+
+def ordinary(system: str, scale: float) -> Figures:
+    return {title: warm_ms(source, system, ORDINARY_REPEATS * scale) for title, source in ORDINARY.items()}
 
 
 def ten_pools(system: str, scale: float) -> Figures:
@@ -71,9 +101,13 @@ def ten_pools(system: str, scale: float) -> Figures:
 
 
 EXPERIMENTS = {
-    name: Experiment(partial(warm, load), (OWN, STANDARD), targets=[beside(load.title, STANDARD, load.target)])
-    for name, load in LOADS.items()
-} | {"ten_pools": Experiment(ten_pools, (OWN, STANDARD), targets=[beside(TEN, STANDARD, 1.8)])}
+    **{
+        name: Experiment(partial(warm, load), (OWN, STANDARD), targets=[beside(load.title, STANDARD, load.target)])
+        for name, load in LOADS.items()
+    },
+    "ordinary": Experiment(ordinary, (OWN, STANDARD)),
+    "ten_pools": Experiment(ten_pools, (OWN, STANDARD), targets=[beside(TEN, STANDARD, 1.8)]),
+}
 
 if __name__ == "__main__":
     measure_one(EXPERIMENTS)

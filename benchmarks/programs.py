@@ -7,15 +7,11 @@ whole program, from the start of Python to its exit, beside a pool that spawns.
 
 from __future__ import annotations
 
-import subprocess
-import sys
-import time
 from functools import partial
-from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from benchmarks.loads import run_script
 from benchmarks.scorecard import OWN, Experiment, Figures, beside, measure_one
 from benchmarks.tasks import POOL
 
@@ -129,16 +125,6 @@ def pool_source(system: str, start_method: str, options: str = "") -> dict[str, 
         return {"imports": "zcluster", "pool": f"zcluster.Executor(2, {options})"}
     pool = f"concurrent.futures.ProcessPoolExecutor(2, multiprocessing.get_context({start_method!r}))"
     return {"imports": "concurrent.futures, multiprocessing", "pool": pool}
-
-
-def run_script(source: str) -> tuple[float, bytes]:
-    """Return the script's duration in seconds, and its output."""
-    with TemporaryDirectory() as directory:
-        path = Path(directory, "program.py")
-        path.write_text(source)
-        began = time.perf_counter()
-        output = subprocess.check_output([sys.executable, path])
-        return time.perf_counter() - began, output
 
 
 def warm(load: Load, system: str, scale: float) -> Figures:

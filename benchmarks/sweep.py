@@ -1,4 +1,7 @@
-"""The README's plot, drawn by the command that the README names. The engines take turns at each of its steps."""
+"""The README's plot, drawn by the command that the README names. The engines take turns at each of its steps.
+
+Its load is that of the README's row of 1,000 callers: the defaults of `zcluster bench` are those of `store`.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,8 @@ from tempfile import TemporaryDirectory
 from benchmarks import loads
 from benchmarks.scorecard import Experiment, Figures, measure_one
 
-NAME = "sweep.plot"
-COMMAND = "bench sweep --engine raft,paxos --value-size 64K --keys 100"
+NAME = "sweep.puts"
+COMMAND = "bench sweep --engine raft,paxos --callers-max 32768 --duration 1s"
 
 
 def plot(system: str, scale: float) -> Figures:
@@ -19,7 +22,7 @@ def plot(system: str, scale: float) -> Figures:
 
 
 # The system is not named like a variant of zcluster, so no baseline draws over its picture.
-EXPERIMENTS = {"plot": Experiment(plot, ("engines",), rounds=1)}
+EXPERIMENTS = {"puts": Experiment(plot, ("engines",), rounds=1)}
 
 if __name__ == "__main__":
     measure_one(EXPERIMENTS)

@@ -14,11 +14,12 @@ from collections.abc import Callable
 from concurrent.futures import Executor, ProcessPoolExecutor, wait
 
 import zcluster
-from benchmarks.loads import MB, WORKERS, seconds_of
+from benchmarks.loads import MB, WORKERS, run_script, seconds_of
 from benchmarks.scorecard import OWN, Experiment, Figures, Target, beside, measure_one
 from zcluster.bench.workload import noop
 
 POOL = "ProcessPoolExecutor"
+SPAWNING_POOL = f"{POOL}-spawn"
 POOL_CHUNKS = (512, 2048, 8192)
 
 START = "from the start of a pool until its first result, ms"
@@ -33,6 +34,16 @@ ARRAY_BACK = "an array of 40 MB as argument and result, ms"
 WITHOUT_TABLE = "a task of a module, submitted and gathered, µs"
 WITH_TABLE = "the same, reading the module's constant table of 30,000 words, µs"
 GROWING = "round trip of a task that reads a module's list, which grows from 900 to 1,000 numbers, µs"
+
+START_SCRIPT = """
+if __name__ == "__main__":
+    import multiprocessing, time
+    from {module} import {name}
+    began = time.perf_counter()
+    with {name}({arguments}) as pool:
+        assert pool.submit(abs, -1).result() == 1
+        print(time.perf_counter() - began)
+"""
 
 table: dict[int, str] = {}
 """A global that tasks read: it travels once, and is checked for changes at every submit."""
@@ -55,14 +66,16 @@ def warm_pool(system: str) -> Executor:
 
 
 def start(system: str, scale: float) -> Figures:
-    """Time the start of a pool and one task. The program's own import of the pool's class is not included."""
-    from zcluster import Executor as OwnExecutor
+    """Time the start of a pool and one task. The program's own import of the pool's class is not included.
 
-    began = time.perf_counter()
-    pool = OwnExecutor(WORKERS) if system == OWN else ProcessPoolExecutor(WORKERS, multiprocessing.get_context("fork"))
-    with pool:
-        pool.submit(abs, -1).result()
-        return {START: (time.perf_counter() - began) * 1000}
+    It is a script of its own, because a spawned worker would import this module and all that it imports.
+    """
+    if system == OWN:
+        source = START_SCRIPT.format(module="zcluster", name="Executor", arguments=WORKERS)
+    else:
+        context = f"multiprocessing.get_context({'spawn' if system == SPAWNING_POOL else 'fork'!r})"
+        source = START_SCRIPT.format(module="concurrent.futures", name=POOL, arguments=f"{WORKERS}, {context}")
+    return {START: 1000 * float(run_script(source)[1])}
 
 
 def submits(system: str, scale: float) -> Figures:
@@ -181,7 +194,7 @@ def growing_data(system: str, scale: float) -> Figures:
 
 SYSTEMS = (OWN, POOL)
 EXPERIMENTS = {
-    "start": Experiment(start, SYSTEMS),
+    "start": Experiment(start, (POOL, OWN, SPAWNING_POOL)),
     "submits": Experiment(
         submits,
         SYSTEMS,
