@@ -21,10 +21,11 @@ from benchmarks.ratios import speedup_text
 from benchmarks.runner import LOGS, OutOfTime, Progress, Runner
 from benchmarks.scorecard import Experiment, Measured, Results, Run, cell_with_spread, middle
 from zcluster.bench.other_work import OtherWork, busy_warning
+from zcluster.version import RELEASE
 
 SO_FAR = LOGS / "results.json"
 """What the page's run has measured so far."""
-MINUTES = 38
+MINUTES = 44
 MAIN = "targets"
 NO_PAGE = "--only, --baseline, --systems, --rounds and --quick print their figures, and leave the page as it is."
 LOAD_GENERATOR = ("loops.py", "processes.py", "recorder.py", "series.py")
@@ -69,8 +70,7 @@ def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
 def of_page(experiments: dict[str, Experiment]) -> dict[str, Experiment]:
     """Return the experiments of the page with the systems that it shows, and last that of the README's plot."""
     found = {}
-    for name, comparisons in tables.comparisons_by_experiment().items():
-        shown = {system for each in comparisons for system in (each.figure.system, each.reference)}
+    for name, shown in tables.systems_by_experiment().items():
         found[name] = experiments[name]._replace(systems=[each for each in experiments[name].systems if each in shown])
     return found | {sweep.NAME: experiments[sweep.NAME]}
 
@@ -99,17 +99,28 @@ def git(*arguments: str) -> str:
         return ""
 
 
+def source_tree() -> str:
+    return git("rev-parse", "--verify", "--quiet", "HEAD:zcluster")[:12]
+
+
+def differs_from(tree: str) -> bool:
+    """Return whether zcluster/ has uncommitted changes, or is not this tree."""
+    return bool(git("status", "--porcelain", "zcluster")) or source_tree() != tree
+
+
 def describe_run(quick: bool) -> Run:
-    known = facts()
+    known, tree = facts(), source_tree()
     return Run(
         started=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime()),
         commit=git("rev-parse", "--short=8", "HEAD") or "unknown",
-        is_modified=bool(git("status", "--porcelain", "zcluster")),
+        is_modified=differs_from(tree),
         machine=f"{known['cores']} cores of {known['cpu']}, Linux {known['kernel']}, {known['file_system']}",
         sync_us=round(sync_us()),
         python=python_build.describe(),
         peers=peers.versions(),
         quick=quick,
+        release=RELEASE,
+        source_tree=tree,
     )
 
 
@@ -143,7 +154,7 @@ def say_outcome(progress: Progress, earlier: Measured) -> None:
     say_table([["", *(heading for heading, _, _ in columns)], *rows])
     for each in progress.comparisons:
         if speedup := each.speedup({progress.name: outcome}):
-            text = speedup_text(speedup).replace("*", "")
+            text = speedup_text(speedup)
             say(f"  > {each.figure.title}: speedup of {each.figure.system} over {each.reference}: {text}")
     for target in experiment.targets:
         reached = scorecard.score(target, earlier | outcome.measured)
@@ -181,15 +192,15 @@ def run_chosen(runner: Runner, chosen: dict[str, Progress], baseline: str | None
 
 
 def run_page(runner: Runner, page: dict[str, Progress], results: Results, other_work: OtherWork) -> None:
-    """Measure until every speedup is decided or the time is over. `results` are saved after each round."""
+    """Measure until the time is over. `results` are saved after each round."""
     with suppress(OutOfTime):
         for progress in runner.schedule(page):
             runner.add_round(progress)
             results.run.minutes = round(runner.elapsed_s / 60, 1)
             results.run.other_cores = other_work.cores() or 0.0
+            results.run.is_modified |= differs_from(results.run.source_tree)
             report.write_files({SO_FAR: report.encode(results)})
-            undecided = f"{len(progress.undecided_widths())} of {len(progress.comparisons)} undecided"
-            say(f"[{runner.clock}] {progress.name}: round {progress.rounds}, {progress.round_s:.1f} s, {undecided}")
+            say(f"[{runner.clock}] {progress.name}: round {progress.rounds}, {progress.round_s:.1f} s")
     report.publish(results)
     for name, progress in page.items():
         if progress.rounds:

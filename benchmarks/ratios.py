@@ -6,10 +6,7 @@ import math
 from typing import NamedTuple
 
 from benchmarks.scorecard import Outcomes, more_is_better
-from zcluster.bench.intervals import Ratio, factor_text, geometric_mean, interval_text, paired_ratio
-
-WIDTH_MAX = 1 / 3
-"""A speedup is undecided while its interval is wider than this share of it."""
+from zcluster.bench.intervals import Ratio, geometric_mean, paired_ratio, verdict
 
 
 class Figure(NamedTuple):
@@ -23,6 +20,11 @@ class Figure(NamedTuple):
         if self.experiment not in outcomes:
             return []
         return outcomes[self.experiment].measured.get(self.title, {}).get(self.system, [])
+
+    def was_tried(self, outcomes: Outcomes) -> bool:
+        """Return whether the run has a round or a failure for this figure. If not, the pages leave it out."""
+        has_failed = self.experiment in outcomes and self.system in outcomes[self.experiment].failures
+        return has_failed or bool(self.rounds(outcomes))
 
     def mean(self, outcomes: Outcomes) -> float:
         """Return the geometric mean of the rounds that have a value, or 0 if none has."""
@@ -39,6 +41,9 @@ class Comparison(NamedTuple):
     def other(self) -> Figure:
         return self.figure._replace(system=self.reference)
 
+    def was_tried(self, outcomes: Outcomes) -> bool:
+        return self.figure.was_tried(outcomes) and self.other.was_tried(outcomes)
+
     def speedup(self, outcomes: Outcomes) -> Ratio | None:
         """Return how many times as fast the figure's system is. Only rounds in which both have a value count."""
         rounds = zip(self.figure.rounds(outcomes), self.other.rounds(outcomes), strict=False)
@@ -49,21 +54,17 @@ class Comparison(NamedTuple):
         return paired_ratio(other, own) if more_is_better(self.figure.title) else paired_ratio(own, other)
 
 
-def width(ratio: Ratio | None) -> float:
-    """Return the width of the interval, as a share of the value."""
-    if ratio is None or ratio.interval is None:
-        return math.inf
-    return (ratio.interval[1] - ratio.interval[0]) / ratio.value
+def two_digits(factor: float) -> str:
+    """Round a positive number to two significant digits."""
+    rounded = float(f"{factor:.2g}")
+    return f"{rounded:,.{max(0, 1 - math.floor(math.log10(rounded)))}f}"
 
 
-def is_decided(ratio: Ratio | None) -> bool:
-    return width(ratio) <= WIDTH_MAX
-
-
-def speedup_text(ratio: Ratio | None) -> str:
+def speedup_text(ratio: Ratio | None, emphasis: str = "") -> str:
+    """Format the estimate and its interval. Unless it is undecided, the estimate stands between two `emphasis`."""
     if ratio is None:
         return "not measured"
-    if ratio.interval is None:
-        return "undecided"
-    value = f"**{factor_text(ratio.value)}**" if is_decided(ratio) else "undecided"
-    return f"{value} ({interval_text(ratio)})"
+    interval = " to ".join(map(two_digits, ratio.interval)) if ratio.interval else "one round"
+    if verdict(ratio) == "undecided":
+        return f"{two_digits(ratio.value)} ({interval}), undecided"
+    return f"{emphasis}{two_digits(ratio.value)}{emphasis} ({interval})"

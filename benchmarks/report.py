@@ -16,9 +16,10 @@ import msgspec
 
 from benchmarks import chart, sweep
 from benchmarks.isolation import ROOT, uninterrupted
-from benchmarks.ratios import Comparison
+from benchmarks.ratios import Figure, speedup_text
 from benchmarks.scorecard import Outcomes, Results, Run
-from benchmarks.tables import HEADLINES, TABLES, Cells, figure_text
+from benchmarks.tables import BOLD, HEADLINES, NOTES, TABLES, Cells, figure_text
+from zcluster.bench.intervals import CONFIDENCE
 
 RESULTS = ROOT / "benchmarks" / "results.json"
 PAGE = ROOT / "docs" / "reference" / "performance.md"
@@ -67,6 +68,8 @@ def publish(results: Results) -> None:
 # -- blocks -----------------------------------------------------------------------------------------------------------
 def conditions(run: Run) -> str:
     commit = f"commit `{run.commit}`{' with uncommitted changes' if run.is_modified else ''}"
+    if run.source_tree:
+        commit = f"zcluster {run.release} at {commit} (source tree `{run.source_tree}`)"
     return (
         f"**The run:** {run.started}, {run.minutes:.0f} minutes, {commit}, {run.machine}, Python {run.python}. "
         f"A sync took {run.sync_us:,.0f} µs. Other programs used {run.other_cores:.2f} cores.\n\n"
@@ -80,15 +83,19 @@ def markdown(cells: Cells, notes: Sequence[str]) -> str:
     return "\n".join([*lines, "", f"*{' '.join(notes)}*"])
 
 
-def caption(comparisons: Sequence[Comparison], outcomes: Outcomes) -> Iterator[str]:
+def caption(of_table: Sequence[Figure], outcomes: Outcomes) -> Iterator[str]:
     """Name the experiments of a table and their rounds, and say what is missing from them."""
-    figures = dict.fromkeys(figure for each in comparisons for figure in (each.figure, each.other))
+    figures = [figure for figure in dict.fromkeys(of_table) if figure.was_tried(outcomes)]
+    if not figures:
+        yield "The run has not measured this."
+        return
     names = dict.fromkeys(figure.experiment for figure in figures)
     counts = [len(figure.rounds(outcomes)) for figure in figures]
     fewest = f"{min(counts)} to " if min(counts) < max(counts) else ""
     yield f"`{' '.join(names)}`, {fewest}{max(counts)} round{'s' * (max(counts) != 1)}."
+    yield from (NOTES[name] for name in names if name in NOTES)
     for name, system in dict.fromkeys((figure.experiment, figure.system) for figure in figures):
-        if name in outcomes and system in outcomes[name].failures:
+        if system in outcomes[name].failures:
             yield f"Experiment {name} failed for {system}."
     for figure in figures:
         if lacking := sum(not value for value in figure.rounds(outcomes)):
@@ -101,16 +108,20 @@ def plot_of(outcomes: Outcomes) -> str:
 
 def summary(run: Run, outcomes: Outcomes) -> str:
     """Return the README's table and its plot."""
-    cells = [["", "zcluster", "peers"]]
+    cells = [["", "zcluster", "peers", f"speedup ({CONFIDENCE:.0%} interval)"]]
     for row in HEADLINES:
-        peers = (f"{name} {figure_text(each.other, outcomes, 2)}" for name, each in row.comparisons().items())
-        cells.append([row.label, figure_text(row.figure, outcomes, 2), "; ".join(peers)])
+        if tried := row.tried(outcomes):
+            peers = (f"{name} {figure_text(each.other, outcomes, 2)}" for name, each in tried.items())
+            speedups = (
+                speedup_text(each.speedup(outcomes), BOLD).replace(" to ", "\N{EN DASH}") for each in tried.values()
+            )
+            cells.append([row.label, figure_text(row.figure, outcomes, 2), "<br>".join(peers), "<br>".join(speedups)])
     cores = run.machine.partition(", ")[0].replace("(R)", "")
-    link = "[Performance](docs/reference/performance.md) has the intervals, and where peers are ahead."
-    text = markdown(cells, [f"On {cores}, with every write synced to disk.", link])
+    link = "[Performance](docs/reference/performance.md) has more."
+    text = markdown(cells, [f"On {cores}, with every write synced.", link])
     if plot_of(outcomes):
         path = f"docs/reference/{PLOT.name}"
-        text += f"\n\n`zcluster {sweep.COMMAND} --svg {PLOT.name}` drew this:\n\n"
+        text += f"\n\n`zcluster {sweep.COMMAND} --svg {PLOT.name}` draws the coroutines' writes:<br>"
         text += f'<a href="{path}"><img src="{path}" width="520" alt="Throughput and latency by callers"></a>'
     return text
 
@@ -122,7 +133,7 @@ def block(name: str, results: Results) -> str:
         return conditions(results.run)
     if name == "headlines":
         return summary(results.run, results.outcomes)
-    notes = dict.fromkeys(caption(TABLES[name].comparisons(), results.outcomes))
+    notes = dict.fromkeys(caption(TABLES[name].figures(), results.outcomes))
     return markdown(TABLES[name].cells(results.outcomes), list(notes))
 
 

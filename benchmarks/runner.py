@@ -3,7 +3,8 @@
 In a round, each system of an experiment is measured once. The order is reversed in every other round.
 
 The page's run first gives all its experiments a round in turn, ROUNDS_MIN times. So a drifting machine affects all
-tables alike, and a run that ends early has figures for each. The remaining time goes to the undecided speedups.
+tables alike, and a run that ends early has figures for each. The remaining time goes to the README's rows.
+No figure influences the number of rounds, because stopping at a welcome interval would bias it.
 """
 
 from __future__ import annotations
@@ -18,18 +19,20 @@ from pathlib import Path
 from benchmarks import isolation, sweep
 from benchmarks.common import say
 from benchmarks.isolation import ROOT, Failed
-from benchmarks.ratios import WIDTH_MAX, Comparison, width
+from benchmarks.ratios import Comparison
 from benchmarks.scorecard import OWN, QUICK_SCALE, Experiment, Figures, Outcome
+from benchmarks.tables import HEADLINES
 
 LOGS = ROOT / "build" / "benchmarks"
-LIMIT_S = 150
-"""For one measurement. The longest take about a minute."""
+LIMIT_S = 180
+"""For one measurement. The longest, that of the README's plot, takes up to two minutes."""
 PAGE_LIMIT_S = 120
 """For one measurement of the page's tables. The longest is that of Ray, most of which is its start."""
 TRIES = 3
 ROUNDS_MIN = 6
 """An even number, so that each system goes first equally often. It is enough for a paired ratio."""
 ROUNDS_MAX = 60
+OF_README = frozenset(row.experiment for row in HEADLINES)
 
 
 class OutOfTime(Exception):
@@ -46,22 +49,16 @@ class Progress:
     outcome: Outcome = field(default_factory=Outcome)
     baseline: Outcome = field(default_factory=Outcome)
     rounds: int = 0
-    spent_s: float = 0.0
 
     @property
     def round_s(self) -> float:
-        return self.spent_s / max(self.rounds, 1)
+        return self.outcome.seconds / max(self.rounds, 1)
 
-    def undecided_widths(self) -> list[float]:
-        """Return the widths of the intervals that are too wide, and that more rounds can narrow."""
-        failed = self.outcome.failures.keys()
-        possible = [each for each in self.comparisons if failed.isdisjoint((each.figure.system, each.reference))]
-        widths = [width(each.speedup({self.name: self.outcome})) for each in possible]
-        return [each for each in widths if each > WIDTH_MAX]
-
-    def seconds_to_decide(self) -> float:
-        """Estimate the time that decides one more speedup. An interval shrinks with the square root of the rounds."""
-        return max(self.round_s, self.spent_s * ((min(self.undecided_widths()) / WIDTH_MAX) ** 2 - 1))
+    @property
+    def page_rounds_max(self) -> int:
+        if self.name == sweep.NAME:
+            return 1
+        return ROUNDS_MAX if self.name in OF_README else ROUNDS_MIN
 
 
 @dataclass
@@ -87,17 +84,11 @@ class Runner:
         return "{}:{:02}".format(*divmod(int(self.elapsed_s), 60))
 
     def schedule(self, page: Mapping[str, Progress]) -> Iterator[Progress]:
-        """Yield the experiment that gets the next round of the page's run, as long as one needs it and has the time."""
-        for number in range(ROUNDS_MIN):
+        """Yield the experiment that gets the next round of the page's run, as long as one has the time."""
+        for number in range(ROUNDS_MAX):
             for progress in page.values():
-                if (progress.comparisons or number == 0) and progress.round_s < self.left_s:
+                if number < progress.page_rounds_max and progress.round_s < self.left_s:
                     yield progress
-        while undecided := [
-            progress
-            for progress in page.values()
-            if progress.rounds < ROUNDS_MAX and progress.round_s < self.left_s and progress.undecided_widths()
-        ]:
-            yield min(undecided, key=Progress.seconds_to_decide)
 
     def add_round(self, progress: Progress) -> None:
         """Raises: OutOfTime. The unfinished round then adds no figure, so that the systems keep the same rounds."""
@@ -120,7 +111,7 @@ class Runner:
         if progress.name == sweep.NAME and found:
             progress.outcome.picture = (self.inputs / f"{sweep.NAME}.svg").read_text(encoding="utf-8")
         progress.rounds += 1
-        progress.spent_s += self.elapsed_s - began_s
+        progress.outcome.seconds = round(progress.outcome.seconds + self.elapsed_s - began_s, 1)
 
     def _measure(self, progress: Progress, system: str, checkout: Path) -> Figures:
         """Try again after a failure, because a port may have been taken. Raises: Failed, OutOfTime."""

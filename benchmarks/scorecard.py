@@ -80,9 +80,10 @@ class Run(msgspec.Struct):
     """The conditions of one run.
 
     Attributes:
-        is_modified: whether zcluster/ had uncommitted changes.
+        is_modified: whether zcluster/ had uncommitted changes, or has changed during the run.
         sync_us: the median time of a small write and its sync, on the disk that all systems use.
         other_cores: the mean number of cores that other programs have used during the run.
+        source_tree: git's hash of zcluster/, which all commits with the same source share.
     """
 
     started: str
@@ -95,6 +96,8 @@ class Run(msgspec.Struct):
     quick: bool = False
     minutes: float = 0.0
     other_cores: float = 0.0
+    release: str = ""
+    source_tree: str = ""
 
 
 class Outcome(msgspec.Struct, omit_defaults=True):
@@ -103,11 +106,13 @@ class Outcome(msgspec.Struct, omit_defaults=True):
     Attributes:
         failures: the reason for each system that has left the experiment. The figures of its earlier rounds remain.
         picture: what the experiment has written to NAME.svg in the directory of inputs.
+        seconds: the time that all its rounds took.
     """
 
     measured: Measured = {}
     failures: dict[str, str] = {}
     picture: str = ""
+    seconds: float = 0.0
 
 
 Outcomes = dict[str, Outcome]

@@ -6,18 +6,17 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import cycle
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 from msgspec.structs import replace
 
-from benchmarks import cached_reads, chart, hosts, jobs, python_build, report, runner, store, sweep, tables
+from benchmarks import cached_reads, chart, durability, hosts, jobs, python_build, report, runner, store, sweep, tables
 from benchmarks.__main__ import of_page, say_outcome
 from benchmarks.isolation import Failed, TooSlow
 from benchmarks.ratios import Comparison, Figure, speedup_text
-from benchmarks.runner import ROUNDS_MAX, ROUNDS_MIN, OutOfTime, Progress, Runner
+from benchmarks.runner import OF_README, ROUNDS_MAX, ROUNDS_MIN, OutOfTime, Progress, Runner
 from benchmarks.scorecard import (
     ETCD,
     ONE_NODE,
@@ -32,6 +31,7 @@ from benchmarks.scorecard import (
     cell_with_spread,
     slower,
 )
+from zcluster.bench.workload import KvWork
 
 pytestmark = pytest.mark.medium
 
@@ -48,6 +48,16 @@ def results() -> Results:
         PUTS: {OWN: [41_234 * speed for speed in DRIFT], ETCD: [5_000 * speed for speed in DRIFT]},
     }
     return Results(RUN, {"store.callers": Outcome(measured, {REDIS: "crashed"})})
+
+
+@pytest.fixture
+def complete() -> Results:
+    """A run that has every figure of the page, and in which all systems are equal."""
+    outcomes = {name: Outcome({}) for name in tables.systems_by_experiment()}
+    for table in tables.TABLES.values():
+        for figure in table.figures():
+            outcomes[figure.experiment].measured.setdefault(figure.title, {})[figure.system] = DRIFT
+    return Results(RUN, outcomes)
 
 
 @pytest.fixture
@@ -112,18 +122,13 @@ def test_page_has_at_most_twelve_tables_in_their_order() -> None:
 
 def test_the_run_measures_every_system_that_a_table_shows() -> None:
     measured = of_page(all_experiments())
-    for name, comparisons in tables.comparisons_by_experiment().items():
-        shown = {system for each in comparisons for system in (each.figure.system, each.reference)}
+    for name, shown in tables.systems_by_experiment().items():
         assert set(measured[name].systems) == shown
 
 
 def test_no_figure_stands_in_two_tables() -> None:
     counts = Counter(
-        key
-        for table in tables.TABLES.values()
-        for key in {
-            (figure.title, figure.system) for each in table.comparisons() for figure in (each.figure, each.other)
-        }
+        key for table in tables.TABLES.values() for key in {(figure.title, figure.system) for figure in table.figures()}
     )
     assert [key for key, count in counts.items() if count > 1] == []
 
@@ -136,18 +141,21 @@ def test_readme_shows_comparisons_of_the_page() -> None:
 @pytest.mark.parametrize(
     ("title", "own", "peer", "text"),
     [
-        (PUTS, [2 * speed for speed in DRIFT], DRIFT, "**2.00** (1.98 to 2.02)"),  # the drift cancels out
+        (PUTS, [2 * speed for speed in DRIFT], DRIFT, "**2.0** (2.0 to 2.0)"),  # the drift cancels out
         (PUT_TIME, [2 * speed for speed in DRIFT], DRIFT, "**0.50** (0.50 to 0.51)"),
-        (PUT_TIME, [9, *DRIFT], [None, *DRIFT], "**1.00** (0.99 to 1.01)"),
-        (PUTS, [2.2, 1.8] * 3, [1] * 6, "undecided (1.66 to 2.38)"),
-        (PUTS, [2.2, 1.8] * 4, [1] * 8, "**1.99** (1.74 to 2.27)"),
-        (PUTS, [2], [1], "undecided"),
+        (PUT_TIME, [9, *DRIFT], [None, *DRIFT], "1.0 (0.99 to 1.0), undecided"),
+        (PUTS, [16, 36] * 3, [1] * 6, "**24** (12 to 50)"),  # wide, but all above 1
+        (PUTS, [0.96, 1.09] * 3, [1] * 6, "1.0 (0.91 to 1.1), undecided"),  # narrow, but around 1
+        (PUTS, [1_234] * 6, [1] * 6, "**1,200** (1,200 to 1,200)"),
+        (PUTS, [1] * 6, [37] * 6, "**0.027** (0.027 to 0.027)"),
+        (PUTS, [9.99] * 6, [1] * 6, "**10** (9.9 to 10)"),
+        (PUTS, [2], [1], "2.0 (one round), undecided"),
         (PUTS, [2], [], "not measured"),
     ],
 )
-def test_a_speedup_is_paired_and_undecided_while_wide(title: str, own: list, peer: list, text: str) -> None:
+def test_a_speedup_is_paired_and_undecided_only_around_1(title: str, own: list, peer: list, text: str) -> None:
     outcomes = {"name": Outcome({title: {OWN: own, ETCD: peer}})}
-    assert speedup_text(Comparison(Figure("name", title, OWN), ETCD).speedup(outcomes)) == text
+    assert speedup_text(Comparison(Figure("name", title, OWN), ETCD).speedup(outcomes), "**") == text
 
 
 def test_experiments_and_their_systems_take_turns(machine: Machine) -> None:
@@ -157,19 +165,17 @@ def test_experiments_and_their_systems_take_turns(machine: Machine) -> None:
     assert machine.turns == (forward + backward) * (ROUNDS_MIN // 2)
 
 
-def test_only_undecided_speedups_get_more_rounds_and_the_nearest_first(machine: Machine) -> None:
-    rates = {"wild": cycle([1, 9]), "noisy": cycle([1.8, 2.2]), "steady": cycle([2])}
-    machine.rate = lambda name, system: next(rates[name]) if system == OWN else 1
-    wild, noisy, steady = machine.run(*rates)
-    assert (wild.rounds, noisy.rounds, steady.rounds) == (ROUNDS_MAX, ROUNDS_MIN + 1, ROUNDS_MIN)
-    assert machine.turns[3 * 2 * ROUNDS_MIN][0] == "noisy"
+def test_the_rows_of_the_readme_share_the_remaining_time(machine: Machine) -> None:
+    page = machine.run("few", "web", "callers", budget_s=20 * (3 * ROUNDS_MIN + 8) + 5)
+    assert [each.name in OF_README for each in page] == [False, True, True]
+    assert [each.rounds for each in page] == [ROUNDS_MIN, ROUNDS_MIN + 4, ROUNDS_MIN + 4]
+    assert [each.outcome.seconds for each in page] == [20 * each.rounds for each in page]
+    assert machine.run("web")[0].rounds == ROUNDS_MAX
 
 
 @pytest.mark.parametrize(("budget_s", "rounds"), [(35, [1, 0]), (70, [2, 1]), (410, [14, 6])])
 def test_the_run_ends_in_time_with_whole_rounds(budget_s: float, rounds: list[int], machine: Machine) -> None:
-    wild = cycle([1, 9])
-    machine.rate = lambda name, system: next(wild) if (name, system) == ("wild", OWN) else 1
-    page = machine.run("wild", "steady", budget_s=budget_s)
+    page = machine.run("web", "few", budget_s=budget_s)
     assert machine.now_s <= budget_s
     for system in (OWN, ETCD):
         assert [len(each.outcome.measured.get(PUTS, {}).get(system, [])) for each in page] == rounds
@@ -184,8 +190,9 @@ def test_a_failing_system_loses_only_its_later_rounds(machine: Machine) -> None:
 
     machine.rate = rate
     broken, flaky = machine.run("broken", "flaky")
-    assert broken.outcome == Outcome({PUTS: {OWN: [1] * ROUNDS_MIN, ETCD: [1, 1]}}, {ETCD: "crashed"})
-    assert flaky.outcome == Outcome({PUTS: {OWN: [1] * ROUNDS_MIN, ETCD: [1] * ROUNDS_MIN}})
+    assert broken.outcome.measured == {PUTS: {OWN: [1] * ROUNDS_MIN, ETCD: [1, 1]}}
+    assert flaky.outcome.measured == {PUTS: {OWN: [1] * ROUNDS_MIN, ETCD: [1] * ROUNDS_MIN}}
+    assert (broken.outcome.failures, flaky.outcome.failures) == ({ETCD: "crashed"}, {})
 
 
 def test_a_baseline_takes_turns_with_each_variant_of_zcluster(machine: Machine, tmp_path: Path) -> None:
@@ -238,10 +245,14 @@ def test_chart_is_that_of_the_stored_results() -> None:
     assert report.PICTURE.read_text() == chart.picture(report.load().outcomes), "run: python -m benchmarks.report"
 
 
-def test_chart_marks_only_decided_speedups(results: Results) -> None:
+def test_chart_marks_every_estimate_at_its_place(results: Results) -> None:
+    results.outcomes["tasks.start"] = Outcome({tables.START.title: {OWN: [1_000], "ProcessPoolExecutor": [1]}})
     picture = ElementTree.fromstring(chart.picture(results.outcomes))
-    assert len(picture.findall("{*}path")) == 1
-    assert {"8.25", "undecided", "no result"} <= {text.text for text in picture.findall("{*}text")}
+    texts = {text.text: text.get("x") for text in picture.findall("{*}text")}
+    assert {"8.2 (8.2 to 8.3)", "1.4 (one round), undecided", "not measured"} <= texts.keys()
+    places = [float(mark.get("d")[1:].split()[0]) for mark in picture.findall("{*}path")]
+    assert len(places) == 3
+    assert places[-1] == float(texts["0.001"])
 
 
 def test_targets_compare_medians_in_the_right_direction(results: Results, capsys: pytest.CaptureFixture[str]) -> None:
@@ -264,13 +275,61 @@ def test_page_names_its_run_once_and_says_what_is_missing(results: Results, page
 
     page = report.PAGE.read_text()
     assert [page.count(fact) for fact in (RUN.started, RUN.commit, RUN.machine)] == [1, 1, 1]
-    assert f"| {PUTS} | 41,200 | etcd 5,000 | **8.25** (8.16 to 8.33) |" in page
+    assert f"| {PUTS} | 41,200 | etcd 5,000 | **8.2** (8.2 to 8.3) |" in page
     assert "| Redis not measured | not measured |" in page
     assert "Experiment store.callers failed for Redis." in page
     assert "etcd had no result in time in 1 of them" in page
-    assert "| 41,000 | etcd (Go client) 5,000;" in report.README.read_text()
+    assert "| 41,000 | etcd (Go client) 5,000<br>one Redis (C client) not measured |" in report.README.read_text()
     assert report.load(report.RESULTS) == results
     assert report.page(page, report.load(report.RESULTS)) == page
+
+
+def test_each_row_of_the_readme_has_its_speedups(complete: Results) -> None:
+    rows = [line for line in report.block("headlines", complete).splitlines() if line.startswith("| ")][1:]
+    assert len(rows) == len(tables.HEADLINES)
+    for line, row in zip(rows, tables.HEADLINES, strict=True):
+        assert line.count("1.0 (0.99\N{EN DASH}1.0), undecided") == len(row.peers)
+
+
+def test_what_a_run_has_not_tried_is_left_out(complete: Results) -> None:
+    def shown() -> list[list[str]]:
+        texts = [report.page(path.read_text(), complete) for path in (report.PAGE, report.README)]
+        texts.append(chart.picture(complete.outcomes))
+        assert not any("not measured" in text for text in texts)
+        return [[mark for mark in marks if mark in text] for text in texts]
+
+    marks = ["hung leader", "spawn ", "`spawn`", ">spawn<", "30,000 dicts", "lost in power cuts", "SIGSTOP"]
+    assert shown() == [
+        ["hung leader", "spawn ", "30,000 dicts", "lost in power cuts", "SIGSTOP"],
+        ["hung leader", "`spawn`"],
+        ["hung leader", ">spawn<", "30,000 dicts"],
+    ]
+    for name in ("failover.hang", "ported.ordinary", "durability.power_cut"):
+        del complete.outcomes[name]
+    del complete.outcomes["tasks.start"].measured[tables.START.title]["ProcessPoolExecutor-spawn"]
+    assert shown() == [[], [], []]
+
+
+def test_lost_writes_are_summed_and_none_is_a_result() -> None:
+    measured = {
+        durability.ACKNOWLEDGED: {"zcluster-fsync": [900, 1_100], "zcluster-buffered": [1_000, 2_000]},
+        durability.LOST: {"zcluster-fsync": [0, 0], "zcluster-buffered": [0, 32]},
+    }
+    table = report.block("durability", Results(RUN, {"durability.power_cut": Outcome(measured)}))
+    assert "| `fsync` | 0 of 2,000 |" in table
+    assert "| `buffered` | 32 of 3,000 |" in table
+    assert "no result" not in table
+
+
+def test_the_plot_has_the_load_of_the_readmes_writes() -> None:
+    assert KvWork() == store.WORK
+    options = {word for word in sweep.COMMAND.split() if word.startswith("-")}
+    assert options <= {"--engine", "--callers-max", "--duration"}
+
+
+def test_the_page_names_the_source_that_was_measured() -> None:
+    text = report.conditions(replace(RUN, release="1.2.3", source_tree="5678ef", is_modified=True))
+    assert f"zcluster 1.2.3 at commit `{RUN.commit}` with uncommitted changes (source tree `5678ef`)" in text
 
 
 def test_pages_show_the_stored_results() -> None:

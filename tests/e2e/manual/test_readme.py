@@ -22,6 +22,17 @@ pytestmark = pytest.mark.medium
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 UNIT = ROOT / "examples" / "systemd" / "zcluster.service"
 ZCLUSTER = [sys.executable, "-m", "zcluster"]
+KILLS_A_WORKER = """
+import signal
+
+if __name__ == "__main__":
+    with Pool(1) as pool:
+        try:
+            pool.apply_async(signal.raise_signal, [signal.SIGKILL]).get(60)
+        except Exception as error:
+            print(type(error).__name__)
+        print(pool.map(abs, [-1, -2]))
+"""
 
 
 TYPED = {
@@ -77,6 +88,13 @@ def test_first_program_survives_its_leader(tmp_path: Path) -> None:
     assert run(script, tmp_path) == "b'hello'\n1024\n"
 
 
+def test_pool_of_the_readme_survives_a_killed_worker(tmp_path: Path) -> None:
+    (line,) = re.findall(r"`(from \w+ import Pool)`", (ROOT / "README.md").read_text())
+    script = tmp_path / "program.py"
+    script.write_text(f"{line}\n{KILLS_A_WORKER}")
+    assert run(script, tmp_path) == "WorkerDied\n[1, 2]\n"
+
+
 def test_programs_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
     session, mail = re.findall(r"<<'END'\n(.*?\n)END\n", (ROOT / "README.md").read_text(), re.DOTALL)
     wrong = "import zcluster\n\nzcluster.LocalClutser()\nzcluster.LocalCluster(engine='raf')\n"
@@ -118,6 +136,7 @@ def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
     output, failed = paste([demo, shortened(session), job, manage, backup, wipe, faults], clone)
 
     assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
+    assert "the power is cut" in output
     assert "\nsent to ada in attempt 2\n" in output
     assert "paxos · durability buffered" in output
     assert "\n1024\n" in output
