@@ -11,7 +11,7 @@ from benchmarks import loads
 from benchmarks.scorecard import Experiment, Figures, measure_one
 
 NAME = "sweep.puts"
-COMMAND = "bench sweep --engine raft,paxos --callers-max 32768 --duration 1s"
+COMMAND = "bench sweep --engine raft,paxos --callers-max 16384"
 
 
 def plot(system: str, scale: float) -> Figures:

@@ -92,7 +92,8 @@ def test_pool_of_the_readme_survives_a_killed_worker(tmp_path: Path) -> None:
     (line,) = re.findall(r"`(from \w+ import Pool)`", (ROOT / "README.md").read_text())
     script = tmp_path / "program.py"
     script.write_text(f"{line}\n{KILLS_A_WORKER}")
-    assert run(script, tmp_path) == "WorkerDied\n[1, 2]\n"
+    done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stdout) == (0, "WorkerDied\n[1, 2]\n"), done.stderr  # which has a notice of the loss
 
 
 def test_programs_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
