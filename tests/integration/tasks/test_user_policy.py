@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -16,8 +17,9 @@ from zcluster.admin import directory
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput
 from zcluster.tasks.balancing import check_policy
+from zcluster.tasks.router import user_policy
 from zcluster.tasks.router.placement import Placement
-from zcluster.tasks.router.user_policy import ANSWER_S, UserPolicy
+from zcluster.tasks.router.user_policy import ANSWER_S, IMPORT_S, UserPolicy
 from zcluster.transport.reactor import Reactor
 
 POLICIES = """
@@ -159,6 +161,28 @@ def test_broken_policy_is_replaced(start: Start, policy: str, error: str) -> Non
     assert router.held() == [[1], [2]]
     (event,) = events.read(router.spec.path)
     assert error in event["reason"] and not event["active"]
+
+
+def test_policy_whose_process_cannot_start_is_replaced(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user_policy, "PolicyProcess", Mock(side_effect=OSError("too many processes")))
+    router = start("mine:last")
+    for _ in range(IMPORT_S + 1):
+        router.policy.turn(is_tick=True)
+    router.submit(1, 2)
+    assert router.held() == [[1], [2]]
+    error = "its process cannot be started: too many processes"
+    assert router.policy.describe() == {"active": False, "failures": 1, "error": error}
+
+
+def test_chosen_worker_holds_a_bounded_number_of_tasks(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user_policy, "WAITING_MAX", 1)
+    router = start("mine:last")
+    router.submit(1, 2)
+    router.run_until(1)
+    router.reply()
+    assert router.held() == [[], [1]]
+    router.done(2, 1)
+    assert router.held() == [[], [2]]
 
 
 @pytest.mark.parametrize(

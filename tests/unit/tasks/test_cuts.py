@@ -242,6 +242,30 @@ def test_no_chunk_is_cut_beside_an_older_worker():
     assert overdue(bench, 100 * MS) == []
 
 
+def test_chunk_is_not_cut_once_an_older_worker_has_joined():
+    bench = bench_with(1)
+    bench.submit(1, flags=TEN)
+    bench.d.placement.older_workers.add(2)
+    bench.worker(2)
+    assert overdue(bench, 500 * MS) == []
+
+
+def test_cancelling_a_running_chunk_does_not_cut_it():
+    bench = bench_with(1)
+    bench.submit(1, flags=TEN)
+    bench.d.canceller.cancel(A, [1])
+    actions = bench.take()
+    assert (actions.workers, actions.clients[0].cancelled) == ([], [p.CancelReply(1, False)])
+
+
+def test_part_that_the_client_has_resubmitted_is_not_queued_twice():
+    bench = bench_with(1)
+    bench.submit(1, flags=TEN)
+    bench.submit(4, flags=with_calls(p.CHUNK | p.PART | p.RESUBMITTED, 3, 1))
+    cut(bench, 3)
+    assert sorted(task.id.number for task in bench.d.queue) == [4, 5, 8]
+
+
 def test_rest_of_a_closed_map_never_reaches_an_idle_worker():
     bench = bench_with(2)
     bench.submit(1, flags=TEN)

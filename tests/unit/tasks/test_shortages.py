@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.tasks.dispatcher_bench import A, Bench, context
+from tests.unit.tasks.dispatcher_bench import A, Bench, P, context
 from zcluster.base.types import SECOND
-from zcluster.tasks.protocol import LOST, NO_RERUN, Done, RecallReply, Result
+from zcluster.tasks.protocol import LOST, NO_RERUN, Done, RecallReply, Result, TaskId
 
 
 def refuse(bench: Bench, keys: list[int], seconds: int) -> tuple[int, list[Result]]:
@@ -75,3 +75,26 @@ def test_a_task_waits_for_a_worker_that_has_just_been_paused_unless_it_leaves(is
         bench.d.worker_leaving(1, bench.now)
     early, late = (len(refuse(bench, [2], seconds)[1]) for seconds in (4, 2))
     assert (early, late) == ((1, 0) if is_leaving else (0, 1))
+
+
+def test_a_worker_that_dies_during_its_rest_gets_no_task_afterwards() -> None:
+    bench = two_workers(2)
+    refusal = RecallReply(TaskId(A, 2), True, shortage="the limit")
+    bench.d.on_results(2, Done(0, recalled=[refusal]), [], bench.now)
+    bench.lost(2, None)
+    bench.now += SECOND
+    assert bench.take().workers == []
+    assert [share.worker for share in bench.done(1, 1).workers] == [1]
+
+
+@pytest.mark.parametrize("why", ["a task has run", "the program has gone"])
+def test_a_workers_refusal_is_forgotten(why: str) -> None:
+    bench = two_workers(2)
+    refuse(bench, [2], seconds=1)
+    assert list(bench.d.workers[2].refused_at) == [P.key]
+    bench.take()
+    if why == "a task has run":
+        bench.done(2, 2)
+    else:
+        bench.d.client_gone(A)
+    assert bench.d.workers[2].refused_at == {}

@@ -142,3 +142,13 @@ def test_run_that_is_ended_with_its_program_has_neither_died_nor_failed(
     bench.ended((1, DIED, MS))
     found = bench.ask()
     assert ([bar.status for bar in found["bars"]], list(found["ended"].values())) == ([status], sums)
+
+
+def test_only_the_latest_functions_are_summed_up(bench: Recorded, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Timeline, "FUNCTIONS_MAX", 2)
+    for number, name in enumerate("abc", 1):
+        named = context(name.encode(), name=name)
+        bench.d.distributor.add_definitions(A, [], [named])
+        bench.submit(number, context=named)
+        bench.ended((number, RETURNED, LONG))
+    assert list(bench.ask()["ended"]) == ["b", "c"]

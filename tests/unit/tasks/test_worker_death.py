@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zcluster.tasks.protocol import NO_RERUN, POOLED, TaskId
+from zcluster.tasks.protocol import NO_RERUN, POOLED, REPORT_DEATH, STOPPED_ON_PURPOSE, TaskId
 from zcluster.tasks.router.task import ABANDONED, ASSIGNED, Client, Task, Worker
 from zcluster.tasks.router.worker_death import judge_worker_death
 
@@ -69,3 +69,8 @@ def test_tasks_that_nobody_waits_for_have_no_fate_but_count_in_the_order() -> No
 def test_all_tasks_of_a_pool_are_lost_because_their_runner_may_have_gone_on(charged: bool) -> None:
     pooled = POOLED | NO_RERUN
     assert judge(held(pooled, pooled, pooled, 0), 2, charged) == {1: MAYBE, 2: RUNNING, 3: MAYBE, 4: None}
+
+
+def test_a_client_that_counts_deaths_is_told_that_a_kill_was_deliberate() -> None:
+    assert judge(held(REPORT_DEATH), 1) == {1: RUNNING}
+    assert judge(held(REPORT_DEATH), 1, charged=False) == {1: f"worker w {STOPPED_ON_PURPOSE}"}
