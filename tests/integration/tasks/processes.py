@@ -27,7 +27,7 @@ TIMEOUT_S = 60.0
 
 
 class Processes:
-    """Router and workers of one cluster. `with` starts them and kills them; `keep` restarts those that die."""
+    """Router and workers of one cluster. `with` starts them and ends them; `keep` restarts those that die."""
 
     def __init__(self, directory: Path, socket_directory: str, *, workers: int = 2, **settings: Any) -> None:
         (directory / "run").mkdir(parents=True)
@@ -58,10 +58,16 @@ class Processes:
 
     def __exit__(self, *_: object) -> None:
         self.stop_keeping()
-        for process in [*self.workers.values(), self.router]:
-            if process is not None:
-                process.kill()
-                process.wait()
+        if self.router is not None:
+            self.router.terminate()  # a killed router would save no coverage data
+            self.router.send_signal(signal.SIGCONT)
+        for worker in self.workers.values():
+            self.kill(worker)
+        if self.router is not None:
+            try:
+                self.router.wait(TIMEOUT_S)
+            finally:
+                self.kill(self.router)
         for place in shared_directories(self.spec.directory, self.spec.socket_directory):
             shutil.rmtree(place, ignore_errors=True)
 
