@@ -37,6 +37,7 @@ class Orphan(msgspec.Struct, frozen=True):
     payload: bytes
     buffers: Buffers
     calls: int = 0
+    kept_at: Nanoseconds = 0  # the backoff of a retry counts from here
 
     @property
     def size_bytes(self) -> int:
@@ -108,7 +109,7 @@ class RouterRecovery:
         if task_id in self._orphans and self._orphans[task_id].status == RETURNED:
             return  # another worker repeats the failure of an earlier attempt
         self.pop_orphan(task_id)
-        self._orphans[task_id] = orphan
+        self._orphans[task_id] = msgspec.structs.replace(orphan, kept_at=now)
         self._orphans_until = now + ORPHAN_NS
         self._orphan_bytes += orphan.size_bytes
         while len(self._orphans) > ORPHANS_MAX or self._orphan_bytes > ORPHAN_BYTES_MAX:
