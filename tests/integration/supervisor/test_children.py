@@ -246,3 +246,24 @@ def test_create_flag(home: Path) -> None:
     die(fleet, "n1", 10)
     die(fleet, "n2", 10)
     assert [fleet.children[name].exit_text for name in ("n1", "n2")] == ["exit 6", "exit 5"]
+
+
+@pytest.mark.medium
+def test_a_gateway_that_keeps_crashing_is_shown_as_failed(describe, supervise) -> None:
+    fleet = supervise(describe(gateway=8080), gateway=("-Sc", "raise SystemExit(3)")).fleet
+    die(fleet, "gateway", 0)
+    assert fleet.describe_gateway()["state"] == "starting"
+    die(fleet, "gateway", 0)
+    described = fleet.describe_gateway()
+    assert (described["state"], described["error"]) == ("failed", "it has ended soon after its start: exit 3")
+
+
+@pytest.mark.medium
+def test_a_missing_log_directory_is_reported_as_a_failed_start_and_tried_again(supervise) -> None:
+    stepped = supervise()
+    logs, node = stepped.path / "logs", stepped.fleet.children["n1"]
+    away = logs.rename(stepped.path / "away")
+    stepped.supervisor.start_due()
+    assert node.exit_text.startswith("cannot be started: ")
+    away.rename(logs)
+    assert [child.name for child in stepped.fleet.start_due(node.restart_at)] == ["n1", "router"]

@@ -208,3 +208,30 @@ def test_a_job_runner_that_would_ignore_expand_env_is_refused(supervisor: Superv
     supervisor.deploy(IMPORTED, deployment=msgspec.structs.replace(SHOP, expand_env=True))
     assert "too old for --expand-env" in str(supervisor.replies[-1])
     assert supervisor.saved() == []
+
+
+def test_a_shutdown_refuses_the_deploy_that_is_under_way(supervisor: Supervisor) -> None:
+    candidate = supervisor.deploy(None)
+    deployments.write_report(supervisor.path, candidate.name, IMPORTED)
+    supervisor.fleet.stop_all(600)
+    supervisor.deployer.turn()
+    assert "is shutting down, so shop was not deployed" in str(supervisor.replies[0])
+    assert supervisor.saved() == []
+
+
+def test_a_service_may_be_deployed_again_but_not_by_another_module(supervisor: Supervisor) -> None:
+    for _ in range(2):
+        supervisor.deploy(Report(services=("Model",)))
+    rival = supervisor.deploy(Report(services=("Model",)), deployment=Deployment(module="blog", directory="/"))
+    assert "the service Model is already deployed with shop" in str(supervisor.replies[-1])
+    assert supervisor.saved() == ["jobs.2"]
+    assert supervisor.collect(rival) == -signal.SIGKILL
+
+
+def test_undeploying_a_module_whose_job_runner_is_dead_frees_its_slot(supervisor: Supervisor) -> None:
+    runner = supervisor.deploy(IMPORTED)
+    supervisor.fleet.kill(runner, signal.SIGKILL)
+    supervisor.collect(runner)
+    supervisor.deployer.undeploy(b"client", ["shop"])
+    assert supervisor.replies[-1] == {"modules": ["shop"], "retiring": []}
+    assert (supervisor.saved(), supervisor.fleet.job_runners()) == ([], [])

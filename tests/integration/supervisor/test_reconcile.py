@@ -15,11 +15,11 @@ from zcluster.base import wire
 from zcluster.base.problems import ChangeStep
 from zcluster.base.types import SECOND, Configuration
 from zcluster.config import JOINING, ClusterSpec, load_spec, make_settings, save_spec
-from zcluster.errors import Conflict, Degraded, Timeout
+from zcluster.errors import Conflict, Degraded, NoQuorum, Timeout
 from zcluster.node.requests import SHOW, decode_membership, encode_configuration
 from zcluster.supervisor import reconcile
 from zcluster.supervisor.children import Fleet
-from zcluster.supervisor.plan import Create, Enter, after
+from zcluster.supervisor.plan import Create, Drop, Enter, after
 from zcluster.supervisor.reconcile import Reconciler
 from zcluster.system.control import CHANGE_S
 
@@ -58,6 +58,7 @@ class World:
         self.fetching_bytes = 0
         self.transfer: dict[str, object] = {}
         self.changes: list[str] = []
+        self.objection: tuple[int, object] | None = None  # the kind and the body of the answer to every change
         requests: Any = self.requests
         self.reconciler = Reconciler(self.fleet, requests, note=lambda *_, **__: None, use=self.use)
 
@@ -103,6 +104,9 @@ def links_of(world: World) -> type:
                 self.answers.append((name, wire.RESULT, request, wire.encode(status)))
                 return True
             change = decode_membership(body).change
+            if change.action != SHOW and world.objection is not None:
+                self.answers.append((name, world.objection[0], request, wire.encode(world.objection[1])))
+                return True
             voters = [v for v in world.configuration.voters if v != change.replica]
             if change.action == "promote":
                 voters.append(change.replica)
@@ -238,3 +242,77 @@ def test_nodes_and_workers_are_written_together(world: World) -> None:
     world.leads = True
     world.run(lambda: "n4" in world.fleet.children)
     assert sorted(worker_numbers(world).values()) == list(range(8))
+
+
+def replica_ids(world: World) -> dict[str, int]:
+    return {node.name: node.replica_id for node in load_spec(world.fleet.spec.directory).nodes}
+
+
+def test_two_requests_to_wipe_a_node_replace_it_once(world: World) -> None:
+    for client in (b"a", b"b"):
+        world.reconciler.wipe(client, "n2", 60)
+    world.run(lambda: len(world.requests.answers) == 2)
+    assert [answer["absent"] for answer in world.requests.answers.values()] == [["n2"], ["n2"]]
+    assert world.changes == ["remove 2"]
+    assert replica_ids(world) == {"n1": 1, "n2": 4, "n3": 3}
+
+
+def test_a_wipe_that_is_repeated_after_the_erasure_waits_for_the_new_node(world: World) -> None:
+    world.fleet.spec = after(world.fleet.spec, Drop("n2"))
+    world.fleet.remove_node("n2")
+    world.configuration = Configuration((1, 3), index=2)
+    assert world.ask(world.reconciler.wipe, "n2", 60)["nodes"] == ["n1", "n2", "n3"]
+    assert replica_ids(world) == {"n1": 1, "n2": 4, "n3": 3}
+
+
+def test_the_only_node_cannot_be_wiped(describe) -> None:
+    world = World(describe(nodes=1))
+    with pytest.raises(NoQuorum, match="n1 is the only node, so wiping it would lose all data"):
+        world.reconciler.wipe(b"a", "n1", 60)
+    assert world.reconciler.describe() is None
+
+
+@pytest.mark.parametrize(
+    ("objection", "step"),
+    [
+        ((wire.BUSY, ["not yet"]), ChangeStep("reported", ("n3",), {"reason": "not yet"})),
+        ((wire.BUSY, ["n2 catching up", "catching_up", ["n2"], {}]), ChangeStep("catching_up", ("n2",), {})),
+        (
+            (wire.FAILED, [0, "never"]),
+            ChangeStep("refused", ("n3",), {"by": "n1", "action": "remove", "reason": "never"}),
+        ),
+    ],
+    ids=["postponed by an early release", "postponed", "refused"],
+)
+def test_an_objection_of_the_leader_is_reported_and_the_change_is_asked_for_again(
+    world: World, objection: tuple[int, object], step: ChangeStep
+) -> None:
+    world.objection = objection
+    world.reconciler.scale(b"a", 2, None)
+    world.run(lambda: world.reconciler.steps == [step])
+    assert (world.changes, world.requests.answers) == ([], {})
+    world.objection = None
+    world.reconciler.turn(time.monotonic_ns() + SECOND)
+    world.run(lambda: world.changes)
+    assert world.changes == ["remove 3"]
+
+
+def test_a_step_that_cannot_be_saved_is_reported_and_tried_again(world: World) -> None:
+    world.fleet.spec = world.fleet.spec.with_settings(make_settings(nodes=4, workers=0))
+    obstacle = world.fleet.spec.path / "cluster.tmp"
+    obstacle.mkdir()
+    world.reconciler.wake_if_unsettled()
+    world.run(lambda: world.reconciler.problem)
+    assert "cannot write" in world.reconciler.describe()["problem"]
+    assert "n4" not in world.fleet.children
+    obstacle.rmdir()
+    world.reconciler.turn(time.monotonic_ns() + SECOND)
+    assert (world.reconciler.problem, replica_ids(world)["n4"]) == (None, 4)
+
+
+def test_down_answers_a_change_that_was_requested_in_the_same_turn(world: World) -> None:
+    world.reconciler.scale(b"a", 5, None)
+    world.fleet.closing = True
+    world.reconciler.turn(time.monotonic_ns())
+    assert "had not started: nothing was changed" in str(world.requests.answers[b"a"])
+    assert world.reconciler.describe() is None

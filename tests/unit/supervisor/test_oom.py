@@ -76,3 +76,11 @@ def test_failed_allocation_is_recognized_behind_other_errors() -> None:
     wrapped.__cause__ = MemoryError()
     assert lacks_memory(wrapped) and lacks_memory(zmq.ZMQError(errno.ENOMEM))
     assert not lacks_memory(OSError(errno.EIO, "")) and not lacks_memory(RuntimeError("a bug"))
+
+
+def test_a_system_that_counts_no_kills_gives_no_evidence(tmp_path: Path) -> None:
+    samples = MemorySamples(tmp_path)
+    samples.add(PID, 0)
+    write(tmp_path / "proc/vmstat", "pgfault 9")
+    samples.sample(SAMPLE_EVERY)
+    assert samples.remove(PID, SAMPLE_EVERY) == Evidence()
