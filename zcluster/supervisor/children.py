@@ -582,27 +582,35 @@ class Fleet:
         Args:
             forker: see `start`.
             on_start: called right after each start, because a forked child is running before the next one starts.
+
+        Raises:
+            Error, OSError: The first error of a child that could not be started. All others have been tried too.
         """
         self._look_for_room(now)
         children = list(self.children.values())
         if forker is not None:  # the router inherits the first worker's imports, and the others need not poll for it
             children.sort(key=lambda child: child.kind != "replica" and child.name != "n1.w1")
         started = []
+        errors = []
         for child in children:
             if child.process is None and self.wanted(child) and (child.restart_at or 0) <= now:
                 if child.exit_ms is not None and not child.is_exit_requested:
                     child.restarts += 1
                 try:
                     self.start(child, now, forker)
-                except FileNotFoundError:
-                    if child.deployment is None or not child.deployment.python:
-                        raise
-                    child.report = Report(error=f"its Python no longer exists: {child.deployment.python}")
-                    module_starts.record_outcome(self.spec.path, child.name, has_failed=True)
-                    child.restart_at = now + IMPORT_AGAIN_MS * MS
+                except (Error, OSError) as error:
+                    if isinstance(error, FileNotFoundError) and child.deployment and child.deployment.python:
+                        child.report = Report(error=f"its Python no longer exists: {child.deployment.python}")
+                        module_starts.record_outcome(self.spec.path, child.name, has_failed=True)
+                        child.restart_at = now + IMPORT_AGAIN_MS * MS
+                    else:
+                        child.exit_text, child.exit_ms = f"cannot be started: {error}", time.time_ns() // MS
+                        errors.append(error)
                 else:
                     started.append(child)
                     on_start(child)
+        if errors:
+            raise errors[0]
         return started
 
     def _look_for_room(self, now: int) -> None:

@@ -299,7 +299,6 @@ class Supervisor:
             for child in self.fleet.children.values():
                 if child.process is None and self.fleet.wanted(child):
                     child.restart_at = now + SECOND
-                    child.exit_text, child.exit_ms = f"cannot be started: {error}", time.time_ns() // MS
 
     def _note_failure(self, event: str, error: Exception) -> None:
         """Note a failure of something that is retried, unless it has failed in the same way since the last start."""

@@ -17,6 +17,8 @@ from zcluster.config import FRESH, NodeSpec, make_settings
 from zcluster.supervisor.children import GONE, Fleet
 from zcluster.supervisor.main import Supervisor
 from zcluster.supervisor.restart import Evidence
+from zcluster.system import deployments
+from zcluster.system.deployments import Deployment
 
 
 @pytest.fixture
@@ -267,3 +269,17 @@ def test_a_missing_log_directory_is_reported_as_a_failed_start_and_tried_again(s
     assert node.exit_text.startswith("cannot be started: ")
     away.rename(logs)
     assert [child.name for child in stepped.fleet.start_due(node.restart_at)] == ["n1", "router"]
+
+
+@pytest.mark.medium
+def test_a_process_that_cannot_start_holds_up_no_other(describe, supervise, tmp_path: Path) -> None:
+    spec = describe()
+    (spec.path / "logs" / "n1.log").mkdir()
+    (tmp_path / "python").touch(mode=0o600)
+    shop = Deployment(module="shop", directory="/", number=1, python=str(tmp_path / "python"))
+    deployments.save(spec.path, [shop, Deployment(module="blog", directory="/", number=2)])
+    stepped = supervise(spec)
+    stepped.supervisor.start_due()
+    assert [child.name for child in stepped.fleet.living()] == ["router", "jobs.2"]
+    assert os.strerror(errno.EISDIR) in stepped.fleet.children["n1"].exit_text
+    assert os.strerror(errno.EACCES) in stepped.fleet.children["jobs.1"].exit_text
