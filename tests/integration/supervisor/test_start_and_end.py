@@ -6,16 +6,20 @@ import errno
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from zcluster.config import make_socket_directory, names
-from zcluster.errors import Conflict, InvalidInput
+from tests.integration.supervisor.stepping import SLEEP
+from tests.polling import until
+from zcluster.config import load_spec, make_socket_directory, names, save_spec
+from zcluster.errors import Conflict, Error, InvalidInput
 from zcluster.supervisor import main
-from zcluster.system import deployments, run_files
+from zcluster.system import ask, deployments, run_files
 from zcluster.system import process as system
 from zcluster.system.deployments import Report
 
@@ -111,3 +115,33 @@ def test_a_displaced_supervisor_leaves_the_report_of_the_cluster_in_its_place(su
     stepped.supervisor.check_place()
     stepped.collect("gateway")
     assert deployments.read_report(stepped.path, "gateway") == Report(serving=True)
+
+
+def test_a_supervisor_that_cannot_listen_says_so_and_leaves_no_process(describe):
+    spec = describe()
+    make_socket_directory(Path(spec.socket_directory), "")
+    Path(spec.socket_directory, "supervisor.control").mkdir()
+    commands = msgspec.json.encode({"replica": SLEEP, "router": SLEEP}).decode()
+    command = [sys.executable, "-m", main.__name__, spec.directory, "--commands", commands]
+    try:
+        ended = subprocess.run(command, env=system.child_environment(), capture_output=True, timeout=60, check=False)
+        assert ended.returncode == Error.exit_code
+        assert b"Error: cannot listen on ipc://" in ended.stderr
+        until(lambda: not system.find_processes(spec.path))
+    finally:
+        system.kill_all(spec.path)
+
+
+def test_a_new_cluster_counts_as_created_only_once_that_is_saved(describe, supervise, monkeypatch):
+    spec = msgspec.structs.replace(describe(), created=False)
+    save_spec(spec)
+    monkeypatch.setattr(ask, "Connections", Mock(return_value=Mock(announced={"n1": (1, 1)})))
+    stepped = supervise(spec).begin()
+    (spec.path / "cluster.tmp").mkdir()
+    for _ in range(2):
+        stepped.turn()
+    assert not stepped.fleet.spec.created
+    assert len(stepped.events("write_failed")) == 1
+    (spec.path / "cluster.tmp").rmdir()
+    stepped.turn()
+    assert stepped.fleet.spec.created and load_spec(spec.path).created
