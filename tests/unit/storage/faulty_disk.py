@@ -35,6 +35,14 @@ class FaultyDisk(SimulatedDisk):
     def fail(self, operation: str, code: int = errno.EIO) -> None:
         super().fail(operation, code)
 
+    def refuse(self, method: str, code: int = errno.EIO) -> None:
+        """Make every further call of a method fail. Unlike `fail`, this also serves calls that change nothing."""
+
+        def refused(*arguments, **options):
+            raise OSError(code, "refused")
+
+        setattr(self, method, refused)
+
     def kill(self) -> None:
         super().kill()
         self._faults.clear()

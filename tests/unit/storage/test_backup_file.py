@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
+import zlib
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
-from tests.unit.storage.stores import CHECKPOINTS, IDENTITY, ROOT, SEGMENT, meta, recover
+from tests.unit.storage.stores import CHECKPOINTS, IDENTITY, ROOT, SEGMENT, WAL, meta, recover
+from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import HardState
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
 from zcluster.platform import Life
@@ -24,6 +28,7 @@ from zcluster.storage.backup_file import (
 )
 from zcluster.storage.checkpoint import CheckpointReader, CheckpointWriter, read_checkpoint
 from zcluster.storage.disk import PosixDisk
+from zcluster.storage.files import reader_of
 from zcluster.storage.recover import seed_store
 
 CHUNKS = [b"first", b"second" * 30]
@@ -225,3 +230,109 @@ def test_directory_with_data_is_not_seeded() -> None:
     assert [info for info in disk.listdir(CHECKPOINTS) if info.endswith(".ckpt")] == [
         "00000000000000000007-00000000000000000001.ckpt"
     ]
+
+
+def test_seeding_fails_if_the_log_cannot_be_written() -> None:
+    def fail_after_the_checkpoint(twin: FaultyDisk) -> None:
+        if any(name.endswith(".ckpt") for name in twin.current):
+            disk.fail("pwritev", errno.ENOSPC)
+
+    disk = FaultyDisk()
+    disk.observer = fail_after_the_checkpoint
+    with pytest.raises(StorageError, match=f"{WAL}.*free some space"):
+        seed_store(disk, ROOT, IDENTITY, meta(7), CHUNKS, segment_bytes=SEGMENT)
+    assert not disk.handles
+
+
+# -- faults of the disk, and files that change -------------------------------------------------------------------------
+
+TARGET = Path("/backups/b")
+CONTENT = b"records"
+FILE = OwnedFile("stream", len(CONTENT), zlib.crc32(CONTENT))
+
+
+def simulated_checkpoint() -> tuple[FaultyDisk, CheckpointReader]:
+    """Return a disk, and an open checkpoint on it that names `FILE`."""
+    disk = FaultyDisk()
+    disk.make_directory(CHECKPOINTS)
+    disk.make_directory(TARGET.parent)
+    writer = CheckpointWriter(disk, CHECKPOINTS, meta(7), IDENTITY.cluster_id, [FILE])
+    writer.write(CHUNKS[1])
+    return disk, CheckpointReader(disk, writer.finish())
+
+
+def back_up(disk: FaultyDisk, reader: CheckpointReader, content: bytes = CONTENT, **fields: object) -> None:
+    manifest = msgspec.structs.replace(manifest_for(reader), **fields)
+    write_backup(disk, TARGET, manifest, reader, force=False, read_file=lambda file: reader_of([content]))
+
+
+def test_backup_is_not_made_without_the_files_that_its_state_names() -> None:
+    disk, reader = simulated_checkpoint()
+    with pytest.raises(StorageError, match="no source for it"):
+        write_backup(disk, TARGET, manifest_for(reader), reader, force=False)
+    with pytest.raises(Corrupt, match="differs from what was written"):
+        back_up(disk, reader, b"rekords")
+    assert disk.listdir(TARGET.parent) == []
+
+
+def test_backup_into_a_missing_directory_is_a_mistake_of_the_caller(checkpoint: Path, tmp_path: Path) -> None:
+    with pytest.raises(InvalidInput, match="choose another place"):
+        make(checkpoint, tmp_path / "missing" / "b")
+
+
+def test_file_system_without_links_takes_a_backup_and_does_not_replace_it() -> None:
+    disk, reader = simulated_checkpoint()
+    disk.refuse("link", errno.EPERM)
+    back_up(disk, reader, node="first")
+    with pytest.raises(Conflict, match="already exists"):
+        back_up(disk, reader, node="second")
+    with open_backup(disk, TARGET) as backup:
+        assert (backup.manifest.node, disk.listdir(TARGET.parent)) == ("first", ["b"])
+
+
+def test_checkpoint_that_changes_on_its_way_into_a_pipe_fails_the_backup() -> None:
+    disk, reader = simulated_checkpoint()
+    with pytest.raises(StorageError, match="changed while it was being copied"):
+        stream_backup(
+            lambda data: disk.overwrite(reader.path, reader.size - 30, b"!"),
+            manifest_for(reader),
+            reader,
+            read_file=lambda file: reader_of([CONTENT]),
+        )
+
+
+def test_backup_that_changes_after_its_check_is_refused() -> None:
+    disk, reader = simulated_checkpoint()
+    back_up(disk, reader)
+    with open_backup(disk, TARGET) as backup:
+        disk.flip(TARGET, disk.read(TARGET).index(CHUNKS[1]))
+        with pytest.raises(DamagedBackup, match="checksum of a block"):
+            list(backup.chunks())
+
+
+def test_failing_disk_is_not_taken_for_a_damaged_backup() -> None:
+    disk, reader = simulated_checkpoint()
+    back_up(disk, reader)
+    with open_backup(disk, TARGET) as backup:
+        read_at = backup.read_file(FILE)
+    assert read_at(0, len(CONTENT)) == CONTENT
+    disk.refuse("pread")
+    with pytest.raises(StorageError, match="the device reports errors"):
+        read_at(0, len(CONTENT))
+    with pytest.raises(StorageError, match="the device reports errors"), open_backup(disk, TARGET):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"index": 8}, "describes a different checkpoint"),
+        ({"cluster_id": "other"}, "describes a different checkpoint"),
+        ({"keys": "many"}, "unreadable manifest"),
+    ],
+)
+def test_wrong_manifest_is_refused_despite_its_checksum(fields: dict[str, object], reason: str) -> None:
+    disk, reader = simulated_checkpoint()
+    back_up(disk, reader, **fields)
+    with pytest.raises(DamagedBackup, match=reason), open_backup(disk, TARGET):
+        pass

@@ -174,18 +174,80 @@ def test_prune_passes_over_checkpoints_that_were_not_installed() -> None:
 
 
 @pytest.mark.parametrize(("code", "left"), [(errno.EIO, 0), (errno.EACCES, 0), (errno.EMFILE, 1)])
-def test_unreadable_checkpoint_is_set_aside_unless_the_process_is_at_fault(
-    code: int, left: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(path: object) -> int:
-        raise OSError(code, "refused")
-
+def test_unreadable_checkpoint_is_set_aside_unless_the_process_is_at_fault(code: int, left: int) -> None:
     disk = new_disk()
     write(disk)
-    monkeypatch.setattr(disk, "open", refuse)
+    disk.refuse("open", code)
     with pytest.raises(StorageError, match="refused"):
         module.verify_or_set_aside(disk, CHECKPOINTS, meta(7, 1), CLUSTER)
     assert len(list_checkpoints(disk, CHECKPOINTS)) == left
+
+
+def test_checkpoint_under_the_name_of_another_is_set_aside() -> None:
+    disk = new_disk()
+    write(disk, 7)
+    name = module.checkpoint_name(8, 1)
+    disk.rename(only(disk).path, CHECKPOINTS / name)
+    with pytest.raises(Corrupt, match="holds the checkpoint 7 of epoch 1"):
+        module.verify_or_set_aside(disk, CHECKPOINTS, meta(8), CLUSTER)
+    assert disk.listdir(CHECKPOINTS) == [name + ".damaged"]
+
+
+def test_directory_that_cannot_be_listed_is_a_storage_error() -> None:
+    with pytest.raises(StorageError, match="could not list"):
+        module.verify_or_set_aside(FaultyDisk(), CHECKPOINTS, meta(7), CLUSTER)
+
+
+def test_header_that_cannot_be_decoded_is_damage_despite_its_checksum() -> None:
+    disk, head = new_disk(), b"\x01"
+    covered = HEADER.pack(module.MAGIC, 1, 0, len(head), 0)[:-4]
+    module.replace_file(disk, CHECKPOINTS / "c", [covered, zlib.crc32(covered + head).to_bytes(4, "little"), head])
+    with pytest.raises(Corrupt, match="unreadable header"):
+        verify(disk, CHECKPOINTS / "c")
+
+
+def test_checkpoint_that_cannot_be_measured_is_closed_again() -> None:
+    disk = new_disk()
+    write(disk)
+    disk.refuse("size")
+    with pytest.raises(StorageError, match="could not read"):
+        CheckpointFile(disk, only(disk).path)
+    assert not disk.handles
+
+
+def test_checkpoint_may_be_closed_twice() -> None:
+    disk = new_disk()
+    write(disk)
+    with CheckpointFile(disk, only(disk).path) as file:
+        file.close()
+    assert not disk.handles
+
+
+@pytest.mark.parametrize("before", ["open", "unlink"])
+def test_prune_passes_over_a_file_that_another_thread_has_removed(before: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = new_disk()
+    for index in (5, 10, 20, 30):
+        write(disk, index)
+    call = getattr(disk, before)
+
+    def lose_the_race(path):
+        if path.name == module.checkpoint_name(10, 1):
+            FaultyDisk.unlink(disk, path)
+        return call(path)
+
+    monkeypatch.setattr(disk, before, lose_the_race)
+    assert prune(disk, CHECKPOINTS) == 20
+    assert [info.index for info in list_checkpoints(disk, CHECKPOINTS)] == [30, 20]
+
+
+@pytest.mark.parametrize(("operation", "action"), [("unlink", "remove"), ("fsync_directory", "sync")])
+def test_prune_on_a_read_only_file_system_says_what_to_do(operation: str, action: str) -> None:
+    disk = new_disk()
+    for index in (5, 10, 20):
+        write(disk, index)
+    disk.fail(operation, errno.EROFS)
+    with pytest.raises(StorageError, match=f"could not {action}: .*read-only: see `dmesg`"):
+        prune(disk, CHECKPOINTS)
 
 
 def test_aborted_checkpoint_leaves_nothing() -> None:
@@ -318,3 +380,28 @@ def test_aborted_background_checkpoint_ends_its_thread() -> None:
     with pytest.raises(StorageError, match="aborted"):
         background.result()
     assert disk.listdir(CHECKPOINTS) == [] and not disk.handles
+
+
+def test_background_checkpoint_without_a_thread_fails_and_can_be_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    disk = new_disk()
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        background = BackgroundCheckpoint(disk, CHECKPOINTS, meta(7), CLUSTER, lambda: None)
+    for _ in range(module.QUEUE_CHUNKS + 1):
+        background.put(b"x")
+    background.abort()
+    with pytest.raises(StorageError, match=r"checkpoint 7: .*start new thread"):
+        background.result()
+    assert disk.listdir(CHECKPOINTS) == []
+
+
+def test_abort_spares_a_background_checkpoint_that_is_complete() -> None:
+    disk, bell = new_disk(), Bell()
+    background = BackgroundCheckpoint(disk, CHECKPOINTS, meta(7), CLUSTER, bell.ring)
+    background.finish()
+    bell.wait_for(lambda: finished(background))
+    background.abort()
+    assert verify(disk, background.result()) == meta(7)

@@ -131,7 +131,9 @@ def test_suspicion_from_an_earlier_cut_stays() -> None:
     assert recover(disk).suspect_after == 2
 
 
-@pytest.mark.parametrize("doubt", ["stopped", "starting", "rebooted", "damaged", "older copy", "old proof", "no proof"])
+@pytest.mark.parametrize(
+    "doubt", ["stopped", "starting", "rebooted", "damaged", "older copy", "old proof", "no proof", "short", "no log"]
+)
 def test_log_stays_as_it_is_in_case_of_doubt(doubt: str) -> None:
     node = new_node(durability="none")
     old_proof = files(node.disk)[WATERMARK]
@@ -148,6 +150,10 @@ def test_log_stays_as_it_is_in_case_of_doubt(doubt: str) -> None:
         boot = "boot-2"
     elif doubt == "damaged":
         disk.flip(segments(disk)[0], witnessed.end - 1)
+    elif doubt == "short":
+        disk.cut(segments(disk)[0], witnessed.end - 1)
+    elif doubt == "no log":
+        disk.unlink(segments(disk)[0])
     elif doubt == "older copy":
         witnessed = SyncWatermark(witnessed.segment_id + 1, 100, witnessed.state)
     elif doubt == "old proof":

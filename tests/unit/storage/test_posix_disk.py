@@ -122,3 +122,17 @@ def test_lock_excludes_others_until_it_is_closed(path):
         PosixDisk().lock(path)
     DISK.close(held)
     DISK.close(DISK.lock(path))
+
+
+def test_file_system_without_locks_is_no_conflict_and_leaks_no_handle(path, monkeypatch):
+    handles = []
+
+    def refuse(file, operation):
+        handles.append(file)
+        raise OSError(errno.ENOLCK, "no locks")
+
+    monkeypatch.setattr(fcntl, "flock", refuse)
+    with pytest.raises(OSError, match="no locks"):
+        DISK.lock(path)
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(handles[0])

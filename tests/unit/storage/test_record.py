@@ -109,6 +109,20 @@ def test_records_come_back_in_order() -> None:
     ]
 
 
+def test_start_mark_that_cannot_be_decoded_is_corrupt() -> None:
+    with pytest.raises(Corrupt, match="unreadable start mark") as caught:
+        record.decode_start(PATH, 100, b"\x01")
+    assert (caught.value.path, caught.value.offset) == (PATH, 100)
+
+
+def test_watermark_of_a_newer_format_is_refused_and_not_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as newer:
+        newer.setattr(record, "WATERMARK_FORMAT", record.WATERMARK_FORMAT + 1)
+        data = record.encode_watermark(record.SyncWatermark(1, 100, STATE), DIGEST)
+    with pytest.raises(FormatTooNew, match="newer version"):
+        record.decode_watermark(PATH, data, DIGEST)
+
+
 def test_unknown_record_stops_reader() -> None:
     payload = record.RECORD_HEADER.pack(9, 0, 0, 0, 0, 0)
     with pytest.raises(FormatTooNew):

@@ -28,11 +28,11 @@ from tests.unit.storage.stores import (
     segments,
 )
 from zcluster.base.types import Entry, HardState, Identity, WriteBatch
-from zcluster.errors import Conflict, FormatTooNew, StorageError, WrongCluster
+from zcluster.errors import Conflict, Corrupt, FormatTooNew, StorageError, WrongCluster
 from zcluster.storage.checkpoint import CheckpointWriter
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.record import WATERMARK, cluster_digest
-from zcluster.storage.recover import RecoveredStore, open_store
+from zcluster.storage.recover import RecoveredStore, open_store, write_identity
 from zcluster.storage.wal import SEGMENT_HEADER_BYTES, read_segment
 
 DIGEST = cluster_digest(IDENTITY.cluster_id)
@@ -759,3 +759,83 @@ def test_other_engine_is_refused_with_what_to_do(tmp_path: Path, wrote: str, ope
         WrongCluster, match=f"written by the engine {wrote}, .* `--engine {wrote}`, or create a new one"
     ):
         open_store(PosixDisk(), tmp_path, identity=identity(opens), boot_id="b", create=False)
+
+
+# -- directories that are not as they were left ------------------------------------------------------------------------
+
+
+def test_log_of_another_cluster_is_refused_with_advice_and_left_alone() -> None:
+    disk = log_of(3)
+    disk.kill()
+    other = msgspec.structs.replace(IDENTITY, cluster_id="cluster-b")
+    write_identity(disk, ROOT, other)
+    with pytest.raises(WrongCluster, match=r"belongs to another cluster; to restore a copy, first move"):
+        open_at(disk, identity=other)
+    write_identity(disk, ROOT, IDENTITY)
+    assert (indices(recover(disk)), damaged(disk)) == ([1, 2, 3], [])
+
+
+def test_data_format_0_is_damage() -> None:
+    disk = log_of(1)
+    write_identity(disk, ROOT, msgspec.structs.replace(IDENTITY, format=0))
+    with pytest.raises(Corrupt, match="format 0 does not exist"):
+        recover(disk)
+
+
+def test_store_is_not_created_over_checkpoints_that_lack_an_identity() -> None:
+    disk = FaultyDisk()
+    disk.make_directory(CHECKPOINTS)
+    checkpoint(disk, 7)
+    with pytest.raises(Conflict, match="holds checkpoints, but no identity"):
+        open_at(disk, create=True)
+    assert len(disk.listdir(CHECKPOINTS)) == 1
+
+
+def test_second_close_of_a_store_does_not_release_the_lock_of_the_next() -> None:
+    node = new_node()
+    node.stop()
+    Node(node.disk)
+    node.stop(clean=True)
+    with pytest.raises(Conflict):
+        open_at(node.disk)
+    assert not recover(node.disk).clean_stop
+
+
+def test_oversized_segment_is_damage_and_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = log_of(3)
+    monkeypatch.setattr("zcluster.storage.wal.SEGMENT_BYTES_MAX", SEGMENT)
+    (path,) = segments(disk)
+    disk.overwrite(path, SEGMENT, b"x")
+    found = recover(disk)
+    assert (found.repair, found.entries, found.hard_state, damaged(disk)) == (
+        True,
+        [],
+        HardState(3, 2),
+        [path.name + ".damaged"],
+    )
+
+
+def test_tail_that_reads_differently_the_second_time_is_not_written_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = log_of(3)
+    end, pread = used(disk), disk.pread
+
+    def misread(handle: int, size: int, offset: int) -> bytes:
+        data = pread(handle, size, offset)
+        return data[:-1] + b"!" if size == end else data
+
+    with monkeypatch.context() as patch:
+        patch.setattr(disk, "pread", misread)
+        with pytest.raises(Corrupt, match="readable a moment ago"):
+            recover(disk)
+    found = recover(disk)
+    assert (indices(found), found.damage) == ([1, 2, 3], None)
+
+
+def test_old_watermark_beside_a_cleanly_stopped_log_shows_an_unpacked_copy() -> None:
+    node = new_node()
+    node.stop(clean=True)
+    disk, old = node.disk, node.disk.read(WAL / WATERMARK)
+    Node(disk).stop(clean=True)
+    assert not recover(disk).unpacked_over
+    disk.overwrite(WAL / WATERMARK, 0, old)
+    assert recover(disk).unpacked_over

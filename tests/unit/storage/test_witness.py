@@ -380,3 +380,18 @@ def test_power_cut_and_a_change_of_modes_are_not_taken_for_a_copy(tmp_path):
     store.close()
     found = store.recovered
     assert (len(found.entries), found.unpacked_over, found.older_copy) == (4, False, False)
+
+
+def test_node_of_a_copy_is_repaired_if_the_voters_have_changed_since():
+    nodes = live_copy(3, torn=[1])
+    nodes.spec = msgspec.structs.replace(nodes.spec, nodes=nodes.spec.nodes[:2])
+    assert nodes.live(1) == "repair"
+
+
+def test_new_store_does_not_inherit_the_witness_of_a_deleted_one():
+    nodes = Nodes(3)
+    for path in nodes.disk.paths(""):
+        if "/n1/" in path:
+            nodes.disk.lose(path)
+    found = nodes.open(1).recovered
+    assert (found.fresh, found.older_copy, found.hard_state) == (True, False, HardState())

@@ -405,3 +405,57 @@ def test_closing_writes_what_waits_and_closing_twice_is_harmless() -> None:
     found = recover(disk)
     assert found.clean_stop and indices(found) == [1]
     assert before <= found.stopped_at <= time.monotonic_ns()
+
+
+# -- trims, watchers and the end ---------------------------------------------------------------------------------------
+
+
+def test_immediate_writer_trims_before_it_returns() -> None:
+    disk = FaultyDisk()
+    writer = InlineWriter(open_at(disk, create=True).wal, "fsync", lambda: None)
+    for seq in (1, 2, 3):
+        writer.submit(put(seq, 3000))
+    assert len(segments(disk)) == 3
+    writer.trim(3)
+    assert len(segments(disk)) == 1
+
+
+def test_sync_that_has_begun_is_not_made_after_a_write_has_failed() -> None:
+    disk = FaultyDisk()
+    store = open_at(disk, create=True)
+    writer = InlineWriter(store.wal, "buffered", lambda: None, lambda: 1, immediate=False)
+    writer.submit(put(1, 3000))
+    writer.pump()
+    writer.submit(put(2, 3000))  # it begins a segment, which makes a sync due
+    writer.pump()
+    assert writer.has_background_work
+    disk.fail("pwritev")
+    writer.submit(put(3))
+    writer.pump()
+    operations = disk.operations
+    writer.close(clean=True)
+    store.close()
+    assert (writer.completed().seq, disk.operations, disk.handles) == (2, operations, [])
+    assert "could not write" in str(writer.completed().error)
+
+
+def test_sync_that_was_made_is_not_repeated_by_close() -> None:
+    disk = FaultyDisk()
+    writer = InlineWriter(open_at(disk, create=True).wal, "buffered", lambda: None, lambda: 1, immediate=False)
+    writer.submit(vote(1))
+    writer.pump()
+    writer.background_step()
+    before = writer.completed().seq, syncs(disk)
+    writer.close(clean=False)
+    assert (before[0], writer.completed().seq, syncs(disk)) == (0, 1, before[1])
+
+
+@pytest.mark.parametrize(("mode", "synced"), [("fsync", True), ("none", False)])
+def test_watcher_sees_a_completion_before_the_loop_does(mode: str, synced: bool) -> None:
+    writer = Writer(open_at(FaultyDisk(), create=True).wal, mode, lambda: None)
+    seen = []
+    writer.watch(lambda completion, durable: seen.append((completion.seq, durable == 1, writer.completed().seq)))
+    writer.submit(put(1))
+    writer.pump()
+    writer.close(clean=False)
+    assert seen[0] == (1, synced, 0)
