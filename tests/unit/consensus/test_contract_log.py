@@ -228,3 +228,10 @@ def test_only_leader_takes_proposals(new_solo: NewSolo) -> None:
     with pytest.raises(NotLeader) as raised:
         solo.core.propose(b"", solo.now)
     assert (raised.value.leader, raised.value.term) == (2, solo.term(1))
+
+
+def test_uncommitted_entries_are_those_after_the_commit_index(new_solo: NewSolo) -> None:
+    solo = new_solo()
+    new = solo.log(1, 1, 1)
+    solo.replicate(2, 1, new, commit=1)
+    assert solo.core.uncommitted() == list(new[1:])

@@ -343,3 +343,10 @@ def test_transfer_takes_milliseconds(new_network: NewNetwork, seed: int) -> None
     network.pump(network.nodes[old])
     network.run_until(lambda: network.leader() != old and network.elect())
     assert network.now - start < 10 * MS
+
+
+def test_learner_in_repair_is_not_promoted(new_solo: NewSolo) -> None:
+    solo = new_solo(configuration=Configuration((1, 2, 3), (4,)))
+    solo.lead()
+    solo.acknowledge(4, repair=True)
+    assert refusal(solo.core, ConfigChange(PROMOTE, 4), solo.now) == ("repairing", (4,), {})

@@ -102,6 +102,28 @@ def test_checkpoint_replaces_unreadable_entries(new_solo: NewSolo, read: str) ->
     assert solo.take() == [(3, InstallSnapshot(solo.core.term, meta_of(solo, 5)))]
 
 
+def test_deposed_leader_forgets_the_entries_that_it_could_not_read(new_solo: NewSolo) -> None:
+    solo = with_lagging_follower(new_solo, CoreSettings(memory_bytes_max=0))
+    meta = meta_of(solo, 5)
+    assert answer(solo, solo.loads.pop(), ())
+    solo.follow(2, solo.term(9))
+    solo.core.compacted(meta)
+    assert (solo.core.is_leader, solo.core.log.base_index) == (False, 5)
+
+
+def test_checkpoint_waits_until_a_silent_follower_answers(new_solo: NewSolo) -> None:
+    solo = with_lagging_follower(new_solo)
+    for _ in range(2):
+        solo.wait(NO_MEMORY.election_timeout // 2)
+        solo.confirm(2)
+    solo.core.compacted(meta_of(solo, 5))
+    assert answer(solo, solo.loads.pop(), ())
+    assert not solo.said(InstallSnapshot)
+    solo.wait(NO_MEMORY.heartbeat_interval)
+    solo.confirm(3, incarnation=2)
+    assert solo.last(InstallSnapshot, 3).meta == meta_of(solo, 5)
+
+
 def test_follower_gets_checkpoint_if_files_were_trimmed(new_solo: NewSolo) -> None:
     solo = with_lagging_follower(new_solo, CoreSettings(memory_bytes_max=0))
     solo.core.compacted(meta_of(solo, 5))

@@ -525,3 +525,10 @@ def test_acceptance_beyond_all_slots_moves_nothing() -> None:
     solo.propose()
     solo.accepted(2, 1, first=2, last=999)
     assert solo.core.commit_index == 1
+
+
+def test_checkpoint_of_a_higher_ballot_counts_as_a_promise_after_a_restart() -> None:
+    solo = SoloPaxos(term=ballot(1, 2), snapshot=SnapshotMeta(5, ballot(3, 3), Configuration((1, 2, 3))))
+    assert solo.written_vote() == (ballot(3, 3), 3)
+    solo.step(2, Accept(ballot(2, 2), 6, 0, (value(6, 2, 2),)))
+    assert (solo.last(Rejected).term, solo.held()) == (ballot(3, 3), [])

@@ -406,3 +406,25 @@ def test_reply_beyond_log_moves_nothing() -> None:
     solo.propose()
     solo.step(2, AppendReply(1, True, 999))
     assert solo.core.commit_index == 1
+
+
+# -- several events in one turn ----------------------------------------------------------------------------------------
+
+
+def test_entries_that_are_replaced_before_their_write_never_reach_the_disk() -> None:
+    solo = SoloRaft(term=1, log=entries(1, 1))
+    with solo.one_turn():
+        solo.append(2, 1, (1, 1), *entries(2, 1, 1))
+        solo.append(3, 2, (2, 1), *entries(3, 2))
+    (write,) = solo.writes
+    assert (write.truncate_after, write.entries) == (None, entries(2, 1, 2))
+
+
+def test_truncation_in_the_turn_of_a_checkpoint_does_not_cut_below_it() -> None:
+    solo = SoloRaft(term=1, log=entries(1, 1, 1, 1, 1, 1))
+    meta = SnapshotMeta(3, 2, Configuration((1, 2, 3)))
+    with solo.one_turn():
+        solo.append(2, 2, (1, 1), *entries(2, 2, 2, 2))
+        solo.step(2, InstallSnapshot(2, meta))
+    (write,) = solo.writes
+    assert (write.snapshot, write.truncate_after, write.entries) == (meta, 3, entries(4, 2))

@@ -25,6 +25,10 @@ def log_of(some: list[int]) -> Log:
     return log
 
 
+def test_nothing_is_reached_without_voters() -> None:
+    assert quorum.reached_by_majority([]) == 0
+
+
 def test_examples_in_docstrings() -> None:
     assert doctest.testmod(quorum).failed == 0
 
