@@ -39,3 +39,9 @@ def test_overwritten_values_are_written_once():
     for _ in range(100):
         store.apply([[wire.OP_PUT, "k", bytes(1000)]])
     assert len(wire.encode(list(store.changes.capture(wire.VERSION)))) < 110 * 1000
+
+
+def test_replaced_value_whose_change_has_left_the_history_is_unknown():
+    history = History()
+    history.load([5, "k", b"sixth", "k", b"seventh", [3, 6]])
+    assert [replaced for *_, replaced in records(history)] == [None, b"sixth"]

@@ -306,6 +306,27 @@ def test_overlay_is_merged_back_in_bounded_slices() -> None:
     assert store._map.base.keys() == {f"k{i}" for i in range(10_000)}
 
 
+def test_run_of_puts_replaces_values_that_are_still_being_merged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keymap, "MERGE_SLICE", 1)
+    pairs = keymap.KeyMap({}, [])
+    view = pairs.freeze(None, 0)
+    pairs.store_all("abc", [b"old"] * 3)
+    view.close()
+    assert pairs.drain(0)
+    assert pairs.store_all("aad", [b"new", b"newer", b"first"]) == [b"old", b"new", b""]
+    assert pairs_of(pairs.freeze(None, 0)) == {"a": b"newer", "b": b"old", "c": b"old", "d": b"first"}
+
+
+def test_keys_deleted_during_a_capture_are_missing_from_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keymap, "MERGE_SLICE", 1)
+    pairs = keymap.KeyMap(dict.fromkeys("abcd", b"v"), [list("abcd")])
+    view = pairs.freeze(None, 0)
+    for key in "abc":
+        pairs.remove(key)
+    view.close()
+    assert pairs_of(pairs.freeze(None, 0)) == {"d": b"v"}
+
+
 def test_capture_does_not_look_at_keys() -> None:
     """O(1): the view shares the dict instead of copying it."""
     store = make_store()

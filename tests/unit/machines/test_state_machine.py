@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -15,7 +15,7 @@ from zcluster.base import wire
 from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.snapshot import SnapshotSummary, summarize
+from zcluster.machines.snapshot import CHANGES, PAIRS, SERVICE, SnapshotSummary, summarize
 
 NONCE = 77
 
@@ -390,6 +390,7 @@ def signed(*content: Any) -> bytes:
         (2, [[1, 1, 1, 1, []], [2, 2, 1, 1, []], [1, 1, 1, 1, []]]),
         (2, [[1, 1, 1, 1, []], [2, 1, 1, 1, []]]),
         (2, [[1]]),
+        (2, [[1, 1, 1, 1, "results"]]),
         (3, None),
         (3, [1, 0]),
         (9, []),
@@ -399,6 +400,51 @@ def signed(*content: Any) -> bytes:
 def test_well_signed_nonsense_is_damage_too(kind: Any, content: Any) -> None:
     with pytest.raises(ValueError, match="snapshot is damaged"):
         make_machine().restore(iter([signed(0, 0, [1, 5, 5, 5, 5]), signed(1, kind, content), signed(2, 3, [0, 0])]))
+
+
+def edited(machine: ClusterMachine, kind: int, edit: Callable[[Any], Any]) -> Iterator[bytes]:
+    """Yield the machine's snapshot with valid checksums, after an edit of each section of one kind."""
+    for chunk in machine.capture().chunks():
+        sequence, found, content = wire.decode(chunk[4:])
+        yield signed(sequence, found, edit(content) if found == kind else content)
+
+
+@pytest.mark.parametrize(
+    ("kind", "edit", "reason"),
+    [
+        (PAIRS, lambda pairs: pairs[2:], "it should hold 2 pairs"),
+        (PAIRS, lambda pairs: pairs[:2] * 2, "it should hold 2 pairs"),
+        (PAIRS, lambda pairs: [*pairs[:3], b"v"], "a value without its revision"),
+        (CHANGES, lambda row: [*row[:-2], row[-1]], "a change without its value"),
+        (CHANGES, lambda row: [row[0], b"key", *row[2:]], "changes after 0"),
+        (CHANGES, lambda row: [*row[:2], "text", *row[3:]], "a change whose value is none"),
+    ],
+    ids=["lost pair", "repeated pair", "short value", "short change", "binary key", "text value"],
+)
+def test_inconsistent_keys_or_history_are_damage(kind: int, edit: Callable[[Any], Any], reason: str) -> None:
+    machine = make_machine()
+    machine.upgrade(wire.VERSION)
+    machine.apply(1, 0, [register(), frame(1, put("a"), put("b"))])
+    with pytest.raises(ValueError, match=f"snapshot is damaged: {reason}"):
+        make_machine().restore(edited(machine, kind, edit))
+
+
+def test_chunk_without_its_three_fields_is_damage() -> None:
+    with pytest.raises(ValueError, match="snapshot is damaged: a chunk"):
+        make_machine().restore(iter([signed(0, 0)]))
+
+
+def test_section_of_a_service_after_the_end_is_damage() -> None:
+    chunks = list(make_machine().capture().chunks())
+    with pytest.raises(ValueError, match="out of order"):
+        make_machine().restore(iter([*chunks, signed(len(chunks), SERVICE, ["streams", 0, []])]))
+
+
+def test_frame_above_the_limit_is_refused_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = make_machine()
+    monkeypatch.setattr("zcluster.machines.host.FRAME_BYTES_MAX", len(frame(1, put("a"))))
+    _, refused, accepted = machine.apply(1, 0, [register(), frame(1, put("ab")), frame(1, put("a"))])
+    assert (wire.decode(refused)["code"], wire.decode(accepted)) == (wire.E_BAD_REQUEST, [1])
 
 
 def test_newer_schema_is_refused_by_name() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from zcluster.base import wire
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv import scans
+from zcluster.machines.kv import listings, scans
 from zcluster.machines.kv.quota import KEY_BYTES
 from zcluster.machines.kv.state import StateLimits
 from zcluster.machines.kv.store import KvStore, Puts
@@ -163,6 +163,33 @@ def test_an_abandoned_scan_is_closed() -> None:
     assert machine.kv.scans, "a long quiet time before the first write does not count"
     machine.apply(3, 10**9 + scans.IDLE_MS_MAX + 1, [])
     assert ask(machine.kv, wire.OP_SCAN, "a", cursor, None, 1, revision, True)[0] == wire.E_NO_SCAN
+
+
+def test_the_scan_that_has_rested_longest_gives_way_to_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scans, "SCANS_MAX", 2)
+    store = new_machine().kv
+    fill(store, "a", 20)
+    for scan_id in (1, 2):
+        _, cursor, revision = ask(store, wire.OP_SCAN, "a", None, None, scan_id, None, True)
+    _, further, _ = ask(store, wire.OP_SCAN, "a", cursor, None, 1, revision, True)
+    ask(store, wire.OP_SCAN, "a", None, None, 3, None, True)
+    assert ask(store, wire.OP_SCAN, "a", cursor, None, 2, revision, True)[0] == wire.E_NO_SCAN
+    assert ask(store, wire.OP_SCAN, "a", further, None, 1, revision, True)[0][::2] == ["a06", "a07", "a08"]
+
+
+def test_a_page_that_passes_many_new_keys_ends_early_and_the_scan_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listings, "GONE_MAX", 0)
+    monkeypatch.setattr(listings, "SKIP_KEYS_MAX", 0)
+    store = new_machine().kv
+    fill(store, "a", 4)
+    pairs, cursor, revision = ask(store, wire.OP_SCAN, "a", None, None, 1, None, True)
+    fill(store, "a02-", 30)
+    pages = [pairs[::2]]
+    while cursor is not None:
+        pairs, cursor, _ = ask(store, wire.OP_SCAN, "a", cursor, None, 1, revision, True)
+        pages.append(pairs[::2])
+    assert pages[:2] == [["a00", "a01", "a02"], []]
+    assert [key for page in pages[2:] for key in page] == ["a03"]
 
 
 # -- ranges ------------------------------------------------------------------------------------------------------------
@@ -340,3 +367,79 @@ def test_version_3_knows_none_of_it() -> None:
         [answer] = machine.apply(2, 0, [wire.leader_frame([[code, 5]])])
         assert wire.decode(answer)["code"] == wire.E_BAD_REQUEST
     assert transact(machine.kv, [wire.OP_LIST, "", None, 1]) == (wire.E_BAD_REQUEST,)
+
+
+# -- refusals ----------------------------------------------------------------------------------------------------------
+
+LONG_KEY = "k" * 65
+
+
+@pytest.mark.parametrize(
+    ("op", "code"),
+    [
+        ([wire.OP_GRANT, 0, 1000], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_GRANT, 2, 0], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_PUT_LEASE, "k", "text", 1], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_PUT_TTL, "k", b"v", -1], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_INCREMENT_TTL, "k", 1, 0], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_TICK, 5, 5, 0], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_IDLE, "1"], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_REVOKE, True], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_EXPIRE, 1], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_QUOTA, -1], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_GET_META, 5], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_COUNT, None], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_DELETE_PREFIX, b""], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_TRANSACT, wire.encode([[["k", "text"]], [], [[wire.OP_DELETE, "k"]]])], wire.E_BAD_ARGUMENTS),
+        ([wire.OP_PUT_LEASE, "k", bytes(1025), 1], wire.E_TOO_LARGE),
+        ([wire.OP_PUT_TTL, LONG_KEY, b"v", 1000], wire.E_TOO_LARGE),
+        ([wire.OP_INCREMENT, LONG_KEY, 1], wire.E_TOO_LARGE),
+        ([wire.OP_INCREMENT_TTL, LONG_KEY, 1, 1000], wire.E_TOO_LARGE),
+    ],
+)
+def test_a_malformed_or_oversized_write_is_refused_and_changes_nothing(op: list[Any], code: int) -> None:
+    machine = new_machine()
+    machine.kv.apply([[wire.OP_GRANT, 1, 1000], [wire.OP_PUT_LEASE, "k", b"1", 1]])
+    before = machine.state_hash()
+    assert (run(machine.kv, *op), machine.state_hash()) == ((code,), before)
+
+
+@pytest.mark.parametrize(
+    "op",
+    [[wire.OP_TTL, 5], [wire.OP_SCAN, "a", None, None, 1, None], [wire.OP_SCAN, "a", None, 0, 1, None, True]],
+)
+def test_a_malformed_read_is_refused(op: list[Any]) -> None:
+    assert ask(new_machine().kv, *op)[0] == wire.E_BAD_ARGUMENTS
+
+
+def test_a_read_counts_the_keys_with_a_prefix() -> None:
+    store = new_machine().kv
+    fill(store, "a", 5)
+    fill(store, "b", 2)
+    assert store.query([[wire.OP_COUNT, "a"], [wire.OP_COUNT, "c"]]) == [5, 0]
+
+
+def test_listings_end_when_their_answer_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listings, "REPLY_BYTES_MAX", 4)
+    store = new_machine().kv
+    fill(store, "a", 1)
+    first, second = store.query([[wire.OP_LIST, "a", None, 10]] * 2)
+    assert (first, second[0]) == ([["a00", b"v"], False], wire.E_FULL)
+
+
+@pytest.mark.parametrize("op", [[wire.OP_INCREMENT_TTL, "plain", 1, 1000], [wire.OP_RENEW, "plain", 1000]])
+def test_no_key_gets_a_ttl_beyond_the_limit(op: list[Any]) -> None:
+    store = KvStore(64, 64, StateLimits(leases_max=1))
+    store.set_version(4)
+    store.apply([[wire.OP_PUT_TTL, "timed", b"1", 1000], [wire.OP_PUT, "plain", b"1"]])
+    assert run(store, *op) == (wire.E_LIMIT,)
+    assert store.query([[wire.OP_GET, "plain"], [wire.OP_TTL, "plain"]]) == [b"1", None]
+    run(store, wire.OP_DELETE, "timed")
+    run(store, *op)
+    assert ask(store, wire.OP_TTL, "plain") == 1000
+
+
+def test_a_late_mark_of_an_ended_lease_leaves_no_trace() -> None:
+    machine = new_machine()
+    machine.kv.apply([[wire.OP_GRANT, 1, 1000], [wire.OP_REVOKE, 1], [wire.OP_IDLE, 1], [wire.OP_GRANT, 1, 1000]])
+    assert not machine.kv.leases.is_idle(1)

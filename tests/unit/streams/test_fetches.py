@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from tests.unit.streams.leader import Leader
 from zcluster.base import wire
 from zcluster.base.types import NEVER
-from zcluster.errors import Busy, Closed, Compacted
+from zcluster.errors import Busy, Closed, Compacted, InvalidInput
 from zcluster.machines.kv.state import REPLY_BYTES_MAX
-from zcluster.machines.streams.operations import LIST, Fetch
+from zcluster.machines.streams.operations import LIST, VERSION, Fetch
 from zcluster.node.streams.fetches import PAGE_BYTES, TURN_BYTES_MAX
 
 
@@ -128,3 +129,41 @@ def test_reader_does_not_go_on_in_a_cluster_that_has_replaced_its_own(
         with pytest.raises(Compacted, match="restored or replaced") as caught:
             next(reader)
         assert (caught.value.first, caught.value.end) == (0, 2)
+
+
+def test_fetch_is_refused_before_the_cluster_version_of_streams() -> None:
+    with pytest.raises(InvalidInput, match=f"cluster version {VERSION}"):
+        fetch(Leader(VERSION - 1), "s", 0, 0)
+
+
+def test_number_of_waiting_readers_is_reported_and_follows_a_changed_setting() -> None:
+    leader = Leader(watchers_max=1)
+    fetch(leader, "s", 0, 0)
+    leader.fetches.configure(msgspec.structs.replace(leader.settings, watchers_max=2))
+    fetch(leader, "s", 0, 0)
+    with pytest.raises(Busy):
+        fetch(leader, "s", 0, 0)
+    assert leader.fetches.status() == {"stream_readers": 2}
+
+
+def test_applied_append_asks_for_a_turn_only_while_a_reader_waits() -> None:
+    leader = Leader()
+    leader.stream().append(b"")
+    assert not leader.fetches.awaits_entries()
+    fetch(leader, "s", 0, 1)
+    leader.turn()
+    assert not leader.fetches.awaits_entries()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(leader, "turn", lambda: None)
+        leader.stream().append(b"")
+    assert leader.fetches.awaits_entries()
+
+
+def test_readers_that_are_told_to_ask_again_do_not_get_that_as_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.node.streams.fetches.TURN_BYTES_MAX", 1)
+    leader = Leader()
+    first = fetch(leader, "s", 0, 0, 500)
+    others = [fetch(leader, "s", 0, 0) for _ in range(2)]
+    leader.stream().append(b"x")
+    assert leader.replies[first][:4] == [1, 0, 1, 0]
+    assert [leader.replies[number] for number in others] == [["many readers are being served"]] * 2

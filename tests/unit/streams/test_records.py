@@ -25,9 +25,11 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.streams import operations
+from zcluster.machines.service import Section
+from zcluster.machines.streams import operations, sections
 from zcluster.machines.streams.blocks import decode_lone_values, encode_payload
 from zcluster.machines.streams.records import NewRecords, time_of
+from zcluster.machines.streams.state import Head
 from zcluster.node.streams import fetches
 from zcluster.streams import Record, StreamInfo
 
@@ -417,3 +419,29 @@ def test_append_after_returns_the_missed_records_only_if_they_are_few_and_in_the
     stream.delete()
     with pytest.raises(Conflict):
         append(0)
+
+
+def test_block_that_cannot_be_decoded_gives_no_lone_values() -> None:
+    assert decode_lone_values([encode_payload(NewRecords(None, [b"a"])), b"\xc1"]) == []
+
+
+@pytest.mark.parametrize(
+    ("contents", "reason"),
+    [
+        ([(sections.TAIL, [b"", []])], "unexpected section"),
+        ([(sections.HEAD, Head("s", 1, end=1))], "lacks some of its records"),
+        ([(sections.HEAD, Head("s", 1, end=1)), (sections.TAIL, [b"", [b"payload"]])], "index does not match"),
+    ],
+    ids=["no head", "no tail", "no index"],
+)
+def test_incomplete_stream_in_a_checkpoint_is_damage(contents, reason: str) -> None:
+    with pytest.raises(ValueError, match=reason):
+        sections.read_sections(Section(*section) for section in wire.decode(wire.encode(contents)))
+
+
+def test_last_id_outlasts_its_stream_and_a_checkpoint() -> None:
+    leader = Leader()
+    stream_id = leader.stream().configure().id
+    leader.stream().delete()
+    leader.take_over()
+    assert leader.service.last_id == stream_id == 1

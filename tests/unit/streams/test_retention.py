@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from tests.unit.streams.leader import Leader
+from zcluster.errors import LimitReached
+from zcluster.machines.streams.operations import RELEASE
 
 both_places = pytest.mark.parametrize("segment_bytes", [4 << 20, 1000], ids=["tail", "segments"])
 
@@ -137,3 +140,51 @@ def test_hold_of_a_deleted_stream_does_not_reach_its_successor() -> None:
     leader.stream_backend.hold(transaction, "s", old_id, "a", 0, 1)
     transaction.commit()
     assert stream.info().first == 0
+
+
+@pytest.mark.parametrize(("group", "partition"), [("other", 0), ("group", 1)])
+def test_hold_beyond_the_bounds_is_refused_and_keeps_nothing(group, partition, monkeypatch) -> None:
+    monkeypatch.setattr("zcluster.machines.streams.service.GROUPS_MAX", 1)
+    monkeypatch.setattr("zcluster.machines.streams.service.PARTITIONS_MAX", 1)
+    leader = Leader()
+    leader.stream().configure(until_consumed=True)
+    leader.stream().append_all([b"a", b"b"])
+    assert hold(leader, "group", 0, 1) == 1
+    with pytest.raises(LimitReached, match="delete a group"):
+        hold(leader, group, partition, 1)
+    assert hold(leader, "group", 0, 2) == 2
+
+
+def test_release_does_not_create_a_stream() -> None:
+    leader = Leader()
+    assert leader.run_all([[RELEASE.code, "s", "group"]]) == [None]
+    assert not leader.stream().info().exists
+
+
+def test_changed_limits_are_in_force_once_they_are_logged() -> None:
+    leader = Leader(streams_max=1, streams_bytes_max=1 << 30, stream_segment_bytes=1000)
+    leader.stream().append(b"x")
+    leader.upkeep.configure(msgspec.structs.replace(leader.settings, streams_max=2))
+    assert leader.upkeep.limits() == {"streams_max": 1, "streams_bytes_max": 1 << 30, "stream_segment_bytes": 1000}
+    leader.turn()
+    leader.stream("second").configure()
+    assert leader.upkeep.status() == {
+        "streams": 2,
+        "streams_bytes": leader.stream().info().size_bytes,
+        "streams_bytes_max": 1 << 30,
+    }
+
+
+@pytest.mark.parametrize("how", ["refused", "deposed"])
+def test_limits_are_proposed_again_only_if_their_proposal_may_be_lost(how: str) -> None:
+    leader = Leader()
+    upkeep = leader.upkeep
+    upkeep.configure(msgspec.structs.replace(leader.settings, streams_max=2))
+    ((frame, done),) = upkeep.turn(leader).proposals
+    if how == "refused":
+        done(None)
+    else:
+        done(leader.applied_index + 1)
+        assert upkeep.turn(leader) is None
+        upkeep.step_down()
+    assert [again for again, _ in upkeep.turn(leader).proposals] == [frame]

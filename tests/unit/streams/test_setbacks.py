@@ -7,7 +7,7 @@ import pytest
 from tests.unit.streams.leader import Leader
 from zcluster.errors import Compacted
 from zcluster.machines.streams.records import time_of
-from zcluster.machines.streams.setbacks import SETBACKS_MAX
+from zcluster.machines.streams.setbacks import SETBACKS_MAX, Setback, corrected
 
 YEAR_S = 365 * 86_400
 both_ways = pytest.mark.parametrize("error_s", [YEAR_S, -YEAR_S], ids=["ahead", "behind"])
@@ -96,3 +96,8 @@ def test_many_small_setbacks_do_not_displace_a_large_one() -> None:
     leader.stream().configure(max_age=100)
     leader.sleep(101)
     assert leader.stream().info().first == leader.stream().info().end
+
+
+def test_record_from_the_future_keeps_its_time_unless_a_setback_explains_it() -> None:
+    setbacks = (Setback(from_ms=900, to_ms=500),)
+    assert [corrected(setbacks, time_ms, now_ms=600) for time_ms in (900, 901)] == [500, 901]
