@@ -232,6 +232,17 @@ def test_directory_with_data_is_not_seeded() -> None:
     ]
 
 
+def test_seeding_that_is_interrupted_leaves_no_checkpoint_and_no_open_file() -> None:
+    def chunks():
+        yield CHUNKS[0]
+        raise KeyboardInterrupt
+
+    disk = FaultyDisk()
+    with pytest.raises(KeyboardInterrupt):
+        seed_store(disk, ROOT, IDENTITY, meta(7), chunks(), segment_bytes=SEGMENT)
+    assert (disk.listdir(CHECKPOINTS), disk.handles) == ([], [])
+
+
 def test_seeding_fails_if_the_log_cannot_be_written() -> None:
     def fail_after_the_checkpoint(twin: FaultyDisk) -> None:
         if any(name.endswith(".ckpt") for name in twin.current):
