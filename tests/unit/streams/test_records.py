@@ -27,7 +27,7 @@ from zcluster.errors import (
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.service import Section
 from zcluster.machines.streams import operations, sections
-from zcluster.machines.streams.blocks import decode_lone_values, encode_payload
+from zcluster.machines.streams.blocks import Blocks, decode_lone_values, decode_records, encode_payload
 from zcluster.machines.streams.records import NewRecords, time_of
 from zcluster.machines.streams.state import Head
 from zcluster.node.streams import fetches
@@ -419,6 +419,15 @@ def test_append_after_returns_the_missed_records_only_if_they_are_few_and_in_the
     stream.delete()
     with pytest.raises(Conflict):
         append(0)
+
+
+def test_block_that_is_no_messagepack_ends_a_page_and_then_fails_the_read() -> None:
+    blocks = Blocks()
+    blocks.append(0, START_MS, 1, encode_payload(NewRecords(None, [b"a"])))
+    blocks.append(1, START_MS, 2, b"\xc1")
+    assert decode_records(*blocks.slice(0, 1000), 0) == [Record(0, None, b"a", START)]
+    with pytest.raises(StorageError, match="read from offset 3"):
+        decode_records(*blocks.slice(1, 1000), 1)
 
 
 def test_block_that_cannot_be_decoded_gives_no_lone_values() -> None:
