@@ -98,9 +98,9 @@ class RecordingDisk(SimulatedDisk):
 
     # -- the calls that change the disk -------------------------------------------------------------------------------
 
-    def open(self, path: Path, *, create: bool = False) -> int:
+    def open(self, path: Path, *, create: bool = False, read_only: bool = False) -> int:
         is_new = str(path) not in self.current
-        handle = super().open(path, create=create)
+        handle = super().open(path, create=create, read_only=read_only)
         if is_new:
             self.trace.append(Create(path, self._opened(handle)))
         return handle

@@ -313,7 +313,7 @@ def file_reader(disk: Disk, path: Path, base: int) -> ReadAt:
 
     def read_at(offset: int, size: int) -> bytes:
         try:
-            handle = disk.open(path)
+            handle = disk.open(path, read_only=True)
             try:
                 return disk.pread(handle, size, base + offset)
             finally:
@@ -406,7 +406,7 @@ def open_backup(disk: Disk, path: Path, progress: Progress = lambda done, size: 
         StorageError: The disk fails while the file is read.
     """
     try:
-        handle = disk.open(path)
+        handle = disk.open(path, read_only=True)
         try:
             manifest, base = read_manifest(path, lambda size, offset: disk.pread(handle, size, offset))
             size_bytes = disk.size(handle) - base

@@ -149,7 +149,7 @@ class CheckpointReader:
         self._disk = disk
         self._base = base
         try:
-            self._handle = disk.open(path)
+            self._handle = disk.open(path, read_only=True)
         except OSError as error:
             raise storage_error("open", path, error) from error
         try:

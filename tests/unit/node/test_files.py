@@ -54,10 +54,10 @@ def fail_files(cluster: StreamCluster, replica: int, patch: pytest.MonkeyPatch) 
     disk = cluster.disk(replica)
     open_file = disk.open
 
-    def open_unless_new(path: Path, *, create: bool = False) -> int:
+    def open_unless_new(path: Path, *, create: bool = False, read_only: bool = False) -> int:
         if create and path.parent == cluster.directory(replica).path:
             raise OSError(errno.ENOSPC, "No space left on device")
-        return int(open_file(path, create=create))
+        return int(open_file(path, create=create, read_only=read_only))
 
     patch.setattr(disk, "open", open_unless_new)
 

@@ -74,6 +74,22 @@ def test_identity_is_read_back_and_private(checkpoint: Path, tmp_path: Path) -> 
     assert sorted(os.listdir(tmp_path)) == ["b", "checkpoints"]
 
 
+def test_write_protected_backup_is_read(checkpoint: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The refusal is imitated, because no file mode stops root."""
+    make(checkpoint, tmp_path / "b")
+    real_open = os.open
+
+    def open_for_reading(name, flags, *mode):
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        return real_open(name, flags, *mode)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", open_for_reading)
+        with open_backup(PosixDisk(), tmp_path / "b") as backup:
+            assert list(backup.chunks()) == CHUNKS
+
+
 def test_backup_of_a_process_that_cannot_be_seen_is_no_leftover(
     checkpoint: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

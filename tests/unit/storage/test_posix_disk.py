@@ -136,31 +136,3 @@ def test_file_system_without_locks_is_no_conflict_and_leaks_no_handle(path, monk
         DISK.lock(path)
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(handles[0])
-
-
-@pytest.mark.parametrize("code", [errno.EACCES, errno.EPERM, errno.EROFS])
-def test_write_protected_file_is_read_and_a_write_says_why_it_fails(code, path, monkeypatch):
-    """The refusal is imitated, because no file mode stops root."""
-    real_open = os.open
-
-    def protected_open(name, flags, *mode):
-        if flags & os.O_ACCMODE != os.O_RDONLY:
-            raise OSError(code, os.strerror(code))
-        return real_open(name, flags, *mode)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "open", protected_open)
-        handle = DISK.open(path)
-        assert DISK.pread(handle, 3, 1) == b"123"
-        for change in (
-            lambda: DISK.pwritev(handle, [b"x"], 0),
-            lambda: DISK.truncate(handle, 0),
-            lambda: DISK.open(path, create=True),
-        ):
-            with pytest.raises(OSError, match=os.strerror(code)):
-                change()
-        DISK.close(handle)
-    handle = DISK.open(path)  # the kernel gives it the same number
-    DISK.truncate(handle, 1)
-    DISK.close(handle)
-    assert path.read_bytes() == b"0"

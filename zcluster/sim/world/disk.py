@@ -265,7 +265,7 @@ class SimulatedDisk:
 
     # -- the Disk protocol --------------------------------------------------------------------------------------------
 
-    def open(self, path: Path, *, create: bool = False) -> int:
+    def open(self, path: Path, *, create: bool = False, read_only: bool = False) -> int:
         name = str(path)
         inode = self.current.get(name)
         if inode is None:
