@@ -5,14 +5,14 @@
     zcluster/service-claim/DIGEST/open/ID     the claim of each instance that may come back: its address
 
 Each key is bound to the lease of the instance that wrote it. DIGEST stands for the entry's key, which may be long.
-An instance whose name zcluster has chosen writes only its entry.
+An instance writes only its entry if zcluster has chosen its name, or if the store's limits are too low for the rest.
 
 The store cannot say why a key is gone, so the other two keys do:
   * Entry and holder vanish together when a lease ends. Then the name is free, and an instance with a claim returns.
   * An entry that is gone while the holder remains was deleted by an operator. That voids all claims.
   * A successor deletes the claims of other addresses, so a former address never returns.
 
-Every write compares the revisions on which it relies, so the keys need not be read at one moment. No thread is here.
+A write of a claim compares the revisions that it relies on, so the keys need not be read together. No thread is here.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from zcluster.config import Settings
 from zcluster.coordination.queue import Entry, in_order, path
 from zcluster.coordination.steps import run
 from zcluster.errors import Error
@@ -35,12 +36,22 @@ def read_keys(kv: Any, keys: list[str]) -> Stored:
     return {entry.key: entry for entry in run(kv, in_order(keys))}
 
 
+def _fit(limits: Settings, keys: list[str]) -> bool:
+    """Return whether one transaction may compare and put these keys, with one lease."""
+    return (
+        max(map(len, keys)) <= limits.key_bytes_max
+        and 2 * len(keys) <= limits.transaction_ops_max
+        and len(keys) <= limits.lease_keys_max
+    )
+
+
 class Instance:
     """The keys and the lease of one registration.
 
     Attributes:
-        keys: those of the entry, the holder and the own claim.
+        keys: those of the entry and, with `has_claim`, of the holder and the own claim.
         is_named: the program has chosen the name, so a successor may take it.
+        has_claim: it returns after a successor of the same address.
         is_waiting: the lease was lost, and the entry has not been written since.
         is_ended: it was closed, or replaced for good.
     """
@@ -59,13 +70,16 @@ class Instance:
         self._claims = root + "open/"
         self._claim = self._claims + self._id
         self.keys = [self.key, self._holder, self._claim]
+        self.has_claim = self.is_named and _fit(kv.backend.current_settings(), self.keys)
+        if not self.has_claim:
+            self.keys = [self.key]
         self.is_waiting = False
         self.is_ended = False
 
     def enter(self) -> None:
         """Write the entry, in place of any other of this name."""
-        if not self.is_named:
-            self.kv.put(self.key, self.address.encode(), lease=self.lease)
+        if not self.has_claim:
+            self._put({})
             return
         while True:
             stored = read_keys(self.kv, self.keys)
@@ -78,14 +92,14 @@ class Instance:
 
     def mend(self, stored: Stored) -> None:
         """Come back, wait or end, according to the state of `keys`."""
-        entry, holder, claim = map(stored.get, self.keys)
+        entry, holder, claim = map(stored.get, (self.key, self._holder, self._claim))
         is_holder = holder is not None and holder.value == self._id
         if self.is_waiting or not self.lease.alive:
             self.is_waiting = True
             if (holder is None or is_holder) and (entry is None or entry.value == self.address):
                 self._return_with_new_lease(stored)
         elif claim is None:
-            if self.is_named and not is_holder:
+            if self.has_claim and not is_holder:
                 self._end_unless_lease_is_lost()
         elif entry is None and holder is None:
             self._put(stored)
@@ -97,7 +111,7 @@ class Instance:
         self.is_ended = True
         seconds = min(self.lease.ttl, CLOSE_S)
         try:
-            if self.is_named and self.kv.get(self.key, timeout=seconds / 2) is None:
+            if self.has_claim and self.kv.get(self.key, timeout=seconds / 2) is None:
                 self._void_claims(self._id, seconds / 2)
         except Error:
             seconds /= 2
@@ -105,14 +119,16 @@ class Instance:
             self.lease.revoke(timeout=seconds)
 
     def _put(self, stored: Stored) -> bool:
-        """Write the keys unless one has changed since it was read, and return whether they were written."""
+        """Write the keys, and return whether they were written. With a claim, none may have changed since `stored`."""
+        if not self.has_claim:
+            self.kv.put(self.key, self.address.encode(), lease=self.lease)
+            return True
         transaction = self.kv.transaction()
         for key in self.keys:
             transaction.compare_revision(key, stored.get(key, Entry(0, key, "")).token)
         transaction.put(self.key, self.address.encode(), lease=self.lease)
-        if self.is_named:
-            transaction.put(self._holder, self._id.encode(), lease=self.lease)
-            transaction.put(self._claim, self.address.encode(), lease=self.lease)
+        transaction.put(self._holder, self._id.encode(), lease=self.lease)
+        transaction.put(self._claim, self.address.encode(), lease=self.lease)
         return bool(transaction.commit())
 
     def _return_with_new_lease(self, stored: Stored) -> None:

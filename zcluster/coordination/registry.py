@@ -3,7 +3,7 @@
 The registry keeps each instance and its store alive, whatever the program keeps. It holds the client and the program's
 `Registration` only weakly, because they tell which of the replaced instances the program still wants.
 
-A client has one thread, while it has an instance with a chosen name or without a lease. The thread polls: a watch would
+A client has one thread, while it has an instance with a claim or without a lease. The thread polls: a watch would
 count against `watchers_max`, and on some adapters it blocks all of gevent's greenlets.
 """
 
@@ -67,7 +67,7 @@ class Record:
     def follow(self) -> None:
         """Give the instance to its client's thread if it needs that now, and again when it loses its lease."""
         instance = self.instance
-        if instance.is_named or instance.is_waiting:
+        if instance.has_claim or instance.is_waiting:
             _follow(self)
         if self._lease is not instance.lease:
             self._lease = instance.lease
@@ -157,7 +157,7 @@ class _Follower:
                     instance.mend(stored)
             if instance.is_ended:
                 record.close()
-            if instance.is_ended or not (instance.is_named or instance.is_waiting):
+            if instance.is_ended or not (instance.has_claim or instance.is_waiting):
                 _unfollow(record)
             record.follow()
 

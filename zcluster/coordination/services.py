@@ -31,7 +31,8 @@ class Registration:
     second of its end. The exception is a repeated announcement in one process: a registration that the program has
     dropped ends for good if its client registers the name again, or was dropped as well.
 
-    An entry that is deleted from the store stays deleted, until the registration loses its lease.
+    An entry that is deleted from the store stays deleted, until the registration loses its lease. A replaced one stays
+    replaced if `key_bytes_max` is below 77, `transaction_ops_max` below 6 or `lease_keys_max` below 3.
     """
 
     def __init__(self, client: Client, service: str, address: str, ttl: float, name: str | None) -> None:

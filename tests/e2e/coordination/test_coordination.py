@@ -18,6 +18,8 @@ from contextlib import contextmanager
 import pytest
 
 import zcluster
+from tests.polling import until
+from zcluster.base import wire
 from zcluster.coordination import Election, Lock, Semaphore
 from zcluster.coordination.services_aio import AsyncRegistration
 
@@ -240,3 +242,15 @@ def test_coroutines_register_and_follow_instances() -> None:
         assert witness.services("web") == {}
         asyncio.run(cancel_while_registering(witness))
         assert witness.services("web") == {}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("limit", [{"key_bytes_max": 76}, {"transaction_ops_max": 1}, {"lease_keys_max": 2}], ids=str)
+def test_registration_needs_room_for_only_its_entry(limit: dict[str, int]) -> None:
+    with zcluster.LocalCluster(nodes=1, workers=0, **limit) as cluster, cluster.connect() as client:
+        for name in ("a", None):
+            with client.register("web", "here", ttl=3, name=name) as registration:
+                lease = registration._record.instance.lease
+                client.kv.backend.write((wire.OP_REVOKE, lease.id), 32, WATCHDOG_S)
+                until(lambda: client.services("web") == {registration.name: "here"})  # noqa: B023
+            assert client.services("web") == {}
