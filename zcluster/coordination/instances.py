@@ -51,6 +51,7 @@ class Instance:
     Attributes:
         keys: those of the entry and, with `has_claim`, of the holder and the own claim.
         is_named: the program has chosen the name, so a successor may take it.
+        identity: what a repeated announcement shares with this one: its name, or else its address.
         has_claim: it returns after a successor of the same address.
         is_waiting: the lease was lost, and the entry has not been written since.
         is_ended: it was closed, or replaced for good.
@@ -65,6 +66,7 @@ class Instance:
         self.is_named = name is not None
         self.name = self._id if name is None else name
         self.key = prefix + self.name
+        self.identity = (self.key,) if self.is_named else (prefix, address)
         root = path("service-claim", hashlib.sha256(self.key.encode()).hexdigest()[:32])
         self._holder = root + "holder"
         self._claims = root + "open/"

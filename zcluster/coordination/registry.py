@@ -27,8 +27,8 @@ ROUND_S_PER_INSTANCE: Final = 0.001
 """The thread reads the keys once in ROUND_S plus this much for each instance, and when a lease is lost."""
 
 _mutex = threading.RLock()
-_by_name: dict[tuple[str, str], list[Record]] = {}  # by the store's address and the entry's key, the oldest first
-_entering: weakref.WeakValueDictionary[tuple[str, str], threading.RLock] = weakref.WeakValueDictionary()
+_by_name: dict[tuple[str, ...], list[Record]] = {}  # by the store's address and `Instance.identity`, the oldest first
+_entering: weakref.WeakValueDictionary[tuple[str, ...], threading.RLock] = weakref.WeakValueDictionary()
 _followers: dict[int, _Follower] = {}  # by the id of the client's `kv`
 
 
@@ -50,7 +50,7 @@ class Record:
         self.instance = instance
         self._client = weakref.ref(client)
         self._handle = weakref.ref(handle)
-        self._name = (client.systems.store.address, instance.key)
+        self._name = (client.systems.store.address, *instance.identity)
         self._spec = client.systems.store.spec
         self._forks = liveness.forks
         self._lease: Any = None
@@ -103,16 +103,18 @@ class Record:
         """End the earlier instances of this name that must not come back.
 
         Either the address has moved, or the program has announced itself again and has dropped the earlier handle.
+        Without a name, nothing is replaced, so an instance stays for as long as its client could close it.
         """
         with _mutex:
             records = list(_by_name.get(self._name, ()))
         if not records:
             return
         newest = records.pop()
-        later_clients = {None, newest._client()}
+        later_clients = {newest._client()}
         for record in reversed(records):
             client = record._client()
-            is_dropped = record._handle() is None and client in later_clients
+            is_replaced = record.instance.is_named and client in later_clients
+            is_dropped = record._handle() is None and (client is None or is_replaced)
             if is_dropped or record.instance.address != newest.instance.address:
                 record._end()
             later_clients.add(client)

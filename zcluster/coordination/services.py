@@ -29,7 +29,8 @@ class Registration:
 
     A later registration of the name replaces this one. If that has the same address, this one returns within about a
     second of its end. The exception is a repeated announcement in one process: a registration that the program has
-    dropped ends for good if its client registers the name again, or was dropped as well.
+    dropped ends for good if its client registers the name again, or was dropped as well. Without a name, it ends if
+    both were dropped and the process registers the same address again.
 
     An entry that is deleted from the store stays deleted, until the registration loses its lease. A replaced one stays
     replaced if `key_bytes_max` is below 77, `transaction_ops_max` below 6 or `lease_keys_max` below 3.

@@ -181,6 +181,16 @@ def test_repeated_announcements_end_with_the_last(keeps_client) -> None:
     assert client.at_close == set()
 
 
+def test_repeated_announcements_without_a_name_do_not_pile_up() -> None:
+    store = Store()
+    client = Client(store)
+    kept = Registration(Client(store), "web", "x", 10, None)
+    of_kept_client = [Registration(client, "web", "x", 10, None).name for _ in range(2)]
+    elsewhere = Registration(Client(store), "web", "y", 10, None).name
+    repeated = [Registration(Client(store), "web", "x", 10, None).name for _ in range(5)]
+    assert set(Services(client, "web")) == {kept.name, *of_kept_client, elsewhere, repeated[-1]}
+
+
 def test_former_address_of_a_paused_process_does_not_return(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "ROUND_S", 600)
     store = Store()
