@@ -43,6 +43,7 @@ class Registration:
         name = None if name is None else text(name, "a name")
         instance = Instance(client.kv, service, self.address, ttl, name)
         self.name = instance.name
+        self._client = client  # the program may keep only this handle
         self._record = Record(instance, client, self)
 
     @shielded

@@ -181,6 +181,14 @@ def test_repeated_announcements_end_with_the_last(keeps_client) -> None:
     assert client.at_close == set()
 
 
+def test_registration_keeps_its_client() -> None:
+    client = Client(Store())
+    with Registration(client, "web", "x", 10, None):
+        client = weakref.ref(client)
+        gc.collect()
+        assert client() is not None
+
+
 def test_repeated_announcements_without_a_name_do_not_pile_up() -> None:
     store = Store()
     client = Client(store)
