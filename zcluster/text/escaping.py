@@ -16,7 +16,6 @@ _UNSAFE: Final = re.compile(
     r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # bidirectional controls
     r"\u2028\u2029"  # line and paragraph separators
     r"\u200b\u2060-\u2064\u206a-\u206f\ufeff\ufff9-\ufffb"  # invisible
-    r"\ufffe\uffff"  # no characters: XML forbids them
     r"\ud800-\udfff]"  # surrogates: bytes of a path or an argument that were not UTF-8
 )
 _SHORT_FORMS: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}

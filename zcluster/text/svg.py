@@ -15,6 +15,7 @@ from zcluster.text.escaping import escape
 from zcluster.text.formatting import shorten
 from zcluster.text.labels import Font
 
+_NOT_IN_XML: Final = {0xFFFE: r"\ufffe", 0xFFFF: r"\uffff"}
 WIDTH: Final = 760
 MARGIN: Final = 16
 LEGEND_LEFT: Final = 56
@@ -215,7 +216,7 @@ class Picture:
 
 def markup(text: str) -> str:
     """Return any text as the content of an XML or HTML element."""
-    return escape_markup(escape(text))
+    return escape_markup(escape(text).translate(_NOT_IN_XML))
 
 
 def _tooltip(text: str) -> str:

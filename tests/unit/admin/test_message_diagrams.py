@@ -295,7 +295,8 @@ def test_no_node_has_a_lifeline_after_a_power_cut() -> None:
 @pytest.mark.medium
 def test_no_character_breaks_a_picture() -> None:
     text = "".join(map(chr, [*range(0x100), *range(0xD7F0, 0xE010), *range(0xFDC0, 0x10010), 0x10FFFF]))
-    assert ElementTree.fromstring(f"<text>{markup(text)}</text>".encode()).text == escape(text)
+    shown = escape(text).replace("\ufffe\uffff", r"\ufffe\uffff")
+    assert ElementTree.fromstring(f"<text>{markup(text)}</text>".encode()).text == shown
     odd = "a\x00\x1b<&\ud800\ufffe\uffff"
     words = dict.fromkeys(["title", "opening", "note", "key"], odd)
     drawing = Drawing(columns={"clients": "up", odd: "up"}, rows=[Row(0, odd)], totals=(), warnings=[odd], **words)

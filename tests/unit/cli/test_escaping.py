@@ -23,7 +23,7 @@ def assert_escaped(output: str) -> None:
     assert "\nforged" not in output
 
 
-@pytest.mark.parametrize("text", ["naïve 日本語 שלום", "می\u200cخواهم", "👩\u200d🔬", "back\\slash"])
+@pytest.mark.parametrize("text", ["naïve 日本語 שלום", "می\u200cخواهم", "👩\u200d🔬", "back\\slash", "end\uffff"])
 def test_ordinary_text_is_unchanged(text: str) -> None:
     assert escape(text) == text
 
