@@ -71,7 +71,8 @@ class ClusterUnderTest(LocalCluster):
                 self._data = Addresses(on_failure.enter_context(own_schema(database)), "")
             super().__init__(**settings)
             file, has_database = self._histories / "real-databases", database is not None
-            on_failure.enter_context(protection.applied(self, file, protects=protects, has_database=has_database))
+            options = protection.applied(self.directory, file, protects=protects, has_database=has_database)
+            on_failure.enter_context(options)
             self._schema = on_failure.pop_all()
         self.nodes_at_first = len(self.nodes)
         self.begin_test()

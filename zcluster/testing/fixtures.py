@@ -48,8 +48,8 @@ def start(settings: dict[str, Any]) -> ClusterUnderTest:
         cluster = ClusterUnderTest(**settings)
     except Error as error:
         pytest.fail(f"zcluster could not start a cluster: {error}", pytrace=False)
-    if rules := redirection.tests.get(cluster):
-        redirection.tests[cluster] = rules._replace(permissions=redirection.permissions(is_one_test=True))
+    if rules := redirection.tests.get(cluster.directory):
+        redirection.tests[cluster.directory] = rules._replace(permissions=redirection.permissions(is_one_test=True))
     return cluster
 
 
@@ -113,7 +113,7 @@ def restored(cluster: ClusterUnderTest) -> bool:
     cluster.close_clients()
     if cluster.closed or cluster.spec.shares_data or len(cluster.nodes) != cluster.nodes_at_first:
         return False
-    if cluster in redirection.tests:  # its runners have this test's databases
+    if cluster.directory in redirection.tests:  # its runners have this test's databases
         return False
     with suppress(Error, OSError):
         if cluster.status()["state"] != "healthy":

@@ -28,17 +28,20 @@ def chosen(given: object) -> bool | None:
 
 
 @contextmanager
-def applied(cluster: object, file: Path, *, protects: bool | None, has_database: bool) -> Iterator[None]:
-    """Let a cluster's options govern the work that this process starts."""
+def applied(directory: Path, file: Path, *, protects: bool | None, has_database: bool) -> Iterator[None]:
+    """Let the options of the cluster in `directory` govern the work that this process starts.
+
+    The cluster itself is not kept, because it must end when the test drops it.
+    """
     if (has_database and uses_django()) or (protects and find_spec("django")):
-        redirection.tests[cluster] = redirection.Rules(redirection.permissions(), bool(protects))
+        redirection.tests[directory] = redirection.Rules(redirection.permissions(), bool(protects))
     else:
-        redirection.unprotected[cluster] = str(file) if protects is None else ""
+        redirection.unprotected[directory] = str(file) if protects is None else ""
     try:
         yield
     finally:
-        redirection.tests.pop(cluster, None)
-        redirection.unprotected.pop(cluster, None)
+        redirection.tests.pop(directory, None)
+        redirection.unprotected.pop(directory, None)
 
 
 def report() -> None:

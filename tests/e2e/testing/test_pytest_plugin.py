@@ -73,6 +73,11 @@ def add(client: zcluster.Client, times: int) -> None:
         client.kv.increment("n")
 
 
+def test_cluster_that_a_test_drops_ends() -> None:
+    directory = ClusterUnderTest(nodes=1, workers=0).directory
+    assert not directory.exists()
+
+
 def test_everything_that_a_client_does_is_in_the_history() -> None:
     with ClusterUnderTest(nodes=1, workers=1) as cluster, cluster.connect() as client:
         kv = client.kv
