@@ -321,8 +321,9 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
         for part in _PARTS:
             (spec.path / part).mkdir(mode=0o700, exist_ok=True)
         (spec.path / "run" / "wishes").unlink(missing_ok=True)
-        if not spec.ephemeral:
-            (spec.path / "run" / "owner").unlink(missing_ok=True)
+        owner = spec.path / "run" / "owner"
+        if not (spec.ephemeral and _names_living_process(owner)):  # a supervisor erases the cluster of a dead owner
+            owner.unlink(missing_ok=True)
         if prepared.settings.transport == "tcp":
             prepared = msgspec.structs.replace(prepared, ports=allocate(prepared))
         if spec.settings.group:  # closed first: an interruption must not leave the previous group admitted
@@ -485,6 +486,13 @@ def _remove_leftover(path: Path) -> None:
         return
     if ephemeral and not any(system.living(i) for i in run_files.read_run_files(path).values()):
         run_files.remove_traces(path, sockets, everything=True)
+
+
+def _names_living_process(owner_file: Path) -> bool:
+    try:
+        return _lives(owner_file.read_text())
+    except (FileNotFoundError, ValueError):
+        return False
 
 
 def _lives(owner: str) -> bool:

@@ -252,5 +252,5 @@ def test_registration_needs_room_for_only_its_entry(limit: dict[str, int]) -> No
             with client.register("web", "here", ttl=3, name=name) as registration:
                 lease = registration._record.instance.lease
                 client.kv.backend.write((wire.OP_REVOKE, lease.id), 32, WATCHDOG_S)
-                until(lambda: client.services("web") == {registration.name: "here"})  # noqa: B023
+                until(lambda: client.services("web") == {registration.name: "here"})
             assert client.services("web") == {}

@@ -189,6 +189,21 @@ def test_private_cluster_that_a_command_starts_after_a_cut_ends_with_its_program
     until(lambda: not place.exists())
 
 
+@pytest.mark.medium
+def test_up_keeps_the_data_of_a_private_cluster_whose_program_has_died_with_it():
+    program = (
+        "import os, zcluster; c = zcluster.LocalCluster(nodes=1, workers=0); c.connect().kv.put('k', b'v'); "
+        "c.power_cut(); print(c.directory, flush=True); os._exit(0)"
+    )
+    place = subprocess.check_output([sys.executable, "-c", program], text=True).strip()
+    z("-c", place, "up")
+    try:
+        assert z("-c", place, "get", "k").stdout == "v"
+    finally:
+        z("-c", place, "down")
+    until(lambda: not Path(place).exists())
+
+
 def test_cut_does_not_bring_back_the_data_of_an_earlier_test():
     with ClusterUnderTest(nodes=1, workers=0, durability="buffered:60s") as cluster:
         cluster.connect().kv.put("earlier", b"")
