@@ -316,8 +316,6 @@ def ratio(pairs: Sequence[Pair], name: str) -> float | None:
     A run of B without any success has a throughput of 0, which counts, but it has no latency.
     """
     quotients = []
-    if name == RECOVERY:
-        pairs = [pair for pair in pairs if not pair.has_two_definitions]
     for a, b in pairs:
         if not a.operations or not a.figure(name):
             continue
@@ -330,11 +328,13 @@ def ratio(pairs: Sequence[Pair], name: str) -> float | None:
 
 def estimate(pairs: Sequence[Pair], name: str) -> Ratio | None:
     """Return the ratio over the rounds of one pair. Several pairs are the steps of a sweep, which has one round."""
-    if len(pairs) != 1:
-        return None
-    if name == RECOVERY and (pairs[0].has_two_definitions or any(run.failover.unrecovered for run in pairs[0])):
+    if len(pairs) != 1 or (name == RECOVERY and any(run.failover.unrecovered for run in pairs[0])):
         return None
     return unpaired_ratio(pairs[0].a.samples(name), pairs[0].b.samples(name))
+
+
+def _can_judge_recovery(pairs: Sequence[Pair]) -> bool:
+    return not any(pair.has_two_definitions for pair in pairs)
 
 
 def doubts(pairs: Sequence[Pair], tolerance: float | None, *, established: bool) -> list[str]:
@@ -344,7 +344,7 @@ def doubts(pairs: Sequence[Pair], tolerance: float | None, *, established: bool)
     if any(len(run.samples(THROUGHPUT)) < 2 for run in runs):
         advice = f"bench {runs[0].kind} --vary nodes={runs[0].settings.get('nodes', 3)}"
         found.append(f"one round cannot tell a difference from noise; measure both in rounds, as with: {advice}")
-    if any(pair.has_two_definitions for pair in pairs):
+    if not _can_judge_recovery(pairs):
         found.append("A and B define the recovery time differently, so it is not judged; measure both with one release")
     elif any(run.failover.each_ms and len(run.samples(RECOVERY)) < 2 for run in runs):
         found.append("one kill cannot tell a difference in recovery from noise; measure both with --failover 5")
@@ -352,7 +352,7 @@ def doubts(pairs: Sequence[Pair], tolerance: float | None, *, established: bool)
         found.append("service did not return after some kills, which the recovery times leave out")
     if None in differences(pairs).get("under_way_max", ()):
         found.append("--callers has limited only one of the open loops; give both the same --callers")
-    if tolerance is not None and not established:
+    if tolerance is not None and not established and _can_judge_recovery(pairs):
         for label, alike in group_pairs(pairs).items():
             if (factor := ratio(alike, RECOVERY)) and factor > 1 + tolerance:
                 found.append(f"{label}: B's failover takes {factor:.2f} times as long; only --established judges that")
@@ -378,7 +378,7 @@ def find_worse(pairs: Sequence[Pair], tolerance: float, *, established: bool = F
     for label, alike in group_pairs(pairs).items():
         if ratio(alike, THROUGHPUT) is None:
             raise InvalidInput("cannot compare: no request succeeded in A; measure it again")
-        for name in (*JUDGED, RECOVERY) if established else JUDGED:
+        for name in (*JUDGED, RECOVERY) if established and _can_judge_recovery(alike) else JUDGED:
             found = ratio(alike, name)
             if found is None:
                 continue
@@ -518,6 +518,8 @@ def comparison_to_json(pairs: Sequence[Pair]) -> dict[str, Any]:
 def _pair_to_json(pair: Pair) -> dict[str, Any]:
     is_judged = not forbidding(differences([pair]))
     verdicts = {name: verdict(estimate([pair], name), is_time=name != THROUGHPUT) for name in (*JUDGED, RECOVERY)}
+    if pair.has_two_definitions:
+        verdicts[RECOVERY] = verdict(None)
     return {
         "a": _run_to_json(pair.a),
         "b": _run_to_json(pair.b),

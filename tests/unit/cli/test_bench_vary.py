@@ -137,7 +137,8 @@ def test_recovery_is_not_judged_across_definitions(run: Run) -> None:
         done = run("bench", "compare", name, "out.json", "--established", "--json")
         assert done.exit_code == code
     pair = json.loads(done.stdout)["runs"][0]
-    assert (pair["recovery_ratio"], pair["intervals"]["recovery_ms"]) == (None, None)
+    assert (pair["recovery_ratio"], len(pair["intervals"]["recovery_ms"])) == (10, 2)
+    assert pair["verdicts"]["recovery_ms"] == "undecided"
     assert "define the recovery time differently" in done.stderr
 
 
