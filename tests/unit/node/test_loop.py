@@ -191,3 +191,12 @@ def test_simulator_runs_every_kind_of_turn(engine, monkeypatch):
         monkeypatch.setattr(Loop, name, lambda *given, method=method: ran.add(method) or method(*given))
     outcome = Run(Case(seed=1, core_class=engine_class(engine), storm=True, only=tuple(range(30)))).run()
     assert (outcome.property, outcome.detail, len(ran)) == ("", "", 3)
+
+
+def test_pause_of_the_process_is_observed_before_the_sync():
+    node, pauses = Driven(1), []
+    node.loop._environment.observe = lambda now, completion, overslept: pauses.append(overslept)
+    inputs = node.inputs(WRITE)
+    inputs.overslept = 7
+    assert node.loop.turn(inputs)
+    assert pauses == [7]

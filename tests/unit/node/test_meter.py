@@ -78,3 +78,11 @@ def test_counts_do_not_fall_when_a_checkpoint_replaces_the_machine() -> None:
     other = new_machine()
     other.query([[wire.OP_GET, "k"]])
     assert found.describe(other)["operations"] == {"get": 4}
+
+
+def test_keep_alive_is_timed_apart_from_writes() -> None:
+    found = Meter()
+    found.asked([(b"a", wire.KEEP_ALIVE, 1, b"")], 10 * MS)
+    found.answered([reply(b"a", 1)], 13 * MS)
+    told = found.describe(new_machine())
+    assert (count(told, "keep_alive"), told["requests"]["keep_alive"]["sum_ns"], count(told, "write")) == (1, 3 * MS, 0)

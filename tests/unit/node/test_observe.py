@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import sys
 from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
@@ -10,10 +12,12 @@ from typing import Any, cast
 import pytest
 
 from zcluster.base.types import KIND_NOOP, MS, Configuration, Entry, HardState, ReplicaId
-from zcluster.consensus.api import CoreSettings, Recovered
+from zcluster.consensus.api import AppendRequest, CoreSettings, Recovered
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.events import EventLog
+from zcluster.node import observe
+from zcluster.node.histories import Contradiction
 from zcluster.node.observe import EventRecorder, describe_log
 from zcluster.node.replica import Replica
 from zcluster.storage.writer import Completion
@@ -253,6 +257,14 @@ def test_end_of_the_log_by_terms() -> None:
     assert describe_log(replica, Completion(), 2)["log"]["runs"] == [[5, 5, 2], [6, 6, 4]]
 
 
+def test_entry_is_not_durable_while_its_write_is_under_way() -> None:
+    core = Raft(ReplicaId(2), 1, CoreSettings(), recovered([1, 1]), Random(1), 0)
+    core.step(1, 1, AppendRequest(1, 2, 1, 0, (Entry(3, 1, KIND_NOOP, b""),)), 0)
+    seq, replica = core.ready().write.seq, cast(Replica, SimpleNamespace(core=core))
+    assert describe_log(replica, Completion(seq=seq - 1), 1)["log"]["durable"] == 2
+    assert describe_log(replica, Completion(seq=seq), 1)["log"]["durable"] == 3
+
+
 def test_slots_that_hold_nothing_are_left_out() -> None:
     hole = recovered([1, 1, 0, 3])
     core = Paxos(ReplicaId(2), 1, CoreSettings(), hole, Random(1), 0)
@@ -274,3 +286,22 @@ def test_counting_begins_at_the_leaders_own_noop_and_not_after_the_turn(told: To
     assert told.leads == []
     told.replica.applied.on_noop(2)
     assert told.leads == [True]
+
+
+def test_each_contradiction_of_a_peer_is_one_event(told: Told) -> None:
+    for ms, index in ((200, 4), (300, 9)):
+        told.replica.histories.contradictions[3] = Contradiction(1, index, 0, is_committed=True)
+        assert told.turn(ms) == [{"event": "history_differs", "peer": "n3", "index": index}]
+        assert told.turn(ms + 1) == []
+
+
+def test_full_disk_does_not_stop_a_node_over_its_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = []
+
+    def flush() -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", SimpleNamespace(write=lines.append, flush=flush))
+        observe.log("n2", "stopping")
+    assert [line.split(" ", 1)[1] for line in lines] == ["n2 stopping\n"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import shutil
@@ -10,6 +11,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,14 +20,19 @@ import pytest
 import zmq
 
 from tests.polling import until
+from tests.unit.node.recording import Recording
+from zcluster import events as event_log
 from zcluster.base import wire
-from zcluster.base.types import MS, NEVER, Configuration, Index, SnapshotMeta, WriteBatch
+from zcluster.base.types import KIND_NOOP, MS, NEVER, Configuration, Divergence, Entry, Index, SnapshotMeta, WriteBatch
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings, save_spec
-from zcluster.consensus.api import Heartbeat, InstallSnapshot
+from zcluster.consensus.api import Heartbeat, InstallSnapshot, Load
+from zcluster.errors import StorageError
 from zcluster.machines.host import ClusterMachine
 from zcluster.node import __main__ as node_main
 from zcluster.node import server as server_module
 from zcluster.node import start
+from zcluster.node.histories import Diverged
+from zcluster.node.kv.watches import SILENT_MAX
 from zcluster.node.replica import Effects
 from zcluster.node.server import Server
 from zcluster.node.snapshot_transfer import Installed
@@ -64,6 +71,9 @@ class HandWriter:
 
     def trim(self, clear: Callable[[], Index]) -> None:
         self.trims.append(clear)
+
+    def watch(self, watcher: object) -> None:
+        pass
 
     def close(self, clean: bool) -> None:
         pass
@@ -364,3 +374,180 @@ def test_leader_is_logged_in_engine_words(server: Server, capfd: pytest.CaptureF
     raft, paxos = capfd.readouterr().err.splitlines()
     assert raft.endswith(" n1 leader is n1, term 2")
     assert paxos.endswith(" n1 proposer is n1, ballot 1.1")
+
+
+# -- requests and reports ----------------------------------------------------------------------------------------------
+@pytest.fixture
+def client(server: Server) -> Iterator[zmq.Socket[bytes]]:
+    """A client of the server, which leads and has nothing left to write."""
+    run_until(server, lambda: server.replica.applied.machine.version == wire.VERSION)
+    server._turn(0)
+    with make_socket(server._connections.context, zmq.DEALER, connect=server._spec.endpoint("n1", CLIENT)) as socket:
+        socket.setsockopt(zmq.SNDTIMEO, 20_000)
+        yield socket
+
+
+def ask(server: Server, client: zmq.Socket[bytes], kind: int, body: bytes) -> tuple[int, Any]:
+    """Return the kind and the content of the answer."""
+    client.send_multipart((wire.pack_head(kind, 77), body))
+    while True:
+        until(lambda: server._turn(0) or client.poll(0))
+        head, content = client.recv_multipart()
+        answer, number = wire.HEAD.unpack(head)
+        if number == 77:
+            return answer, wire.decode(content)
+
+
+@pytest.fixture
+def events(directory: Path) -> Callable[[str], list[dict[str, Any]]]:
+    """A function that returns the events of one name, once their thread has written any."""
+    (directory / event_log.FILE).parent.mkdir()
+
+    def written(name: str) -> list[dict[str, Any]]:
+        def named() -> list[dict[str, Any]]:
+            return [event for event in event_log.read(directory) if event["event"] == name]
+
+        until(named)
+        return named()
+
+    return written
+
+
+def test_status_describes_the_log_only_on_request(server, client) -> None:
+    assert "log" not in ask(server, client, wire.STATUS, b"")[1]
+    _, status = ask(server, client, wire.STATUS, wire.LOG_QUESTION.pack(1))
+    last = status["last_index"]
+    assert status["log"] == {"first": 1, "last": last, "durable": last, "runs": [[last, last, status["term"]]]}
+
+
+def test_malformed_check_of_files_is_refused(server, client) -> None:
+    kind, (code, _) = ask(server, client, wire.CHECK_FILES, wire.encode("all"))
+    assert (kind, code) == (wire.FAILED, wire.E_BAD_REQUEST)
+
+
+def test_recording_shows_a_write_from_its_request_to_its_reply(server, client, directory) -> None:
+    with closing(Recording(directory)) as recording:
+        assert "quorum_time" in ask(server, client, wire.STATUS, wire.MESSAGES)[1]
+        assert ask(server, client, wire.WRITE, wire.encode((5, 0, 0, [[wire.OP_REGISTER]])))[0] == wire.RESULT
+        assert recording.take() == [("present",), ("request",), ("batch",), ("commit",), ("reply",)]
+        recording.path.unlink()
+        ask(server, client, wire.STATUS, wire.MESSAGES)
+        ask(server, client, wire.READ, wire.encode((wire.EVENTUAL, 0, [(wire.OP_GET, "k")])))
+        assert recording.take() == []
+
+
+def test_recording_has_the_size_of_a_checkpoint_unless_that_is_gone(server, client, directory) -> None:
+    _, (index,) = ask(server, client, wire.CHECKPOINT, b"")
+    (path,) = server._store.checkpoints.iterdir()
+    with closing(Recording(directory)) as recording:
+        ask(server, client, wire.STATUS, wire.MESSAGES)
+        for sent in (index, index + 1):
+            server.send_snapshot(2, SnapshotMeta(sent, server.replica.core.term, Configuration((1,))))
+        assert recording.take("last", "size_bytes")[1:] == [
+            ("sent", index, path.stat().st_size),
+            ("sent", index + 1, None),
+        ]
+        recording.path.unlink()
+        ask(server, client, wire.STATUS, wire.MESSAGES)
+
+
+@pytest.mark.parametrize("to", [1, 9], ids=["checkpoint-is-gone", "unknown-replica"])
+def test_transfer_that_cannot_begin_is_reported_to_consensus(server, to, monkeypatch) -> None:
+    told = []
+    monkeypatch.setattr(server.replica, "snapshot_status", lambda to, ok, now: told.append((to, ok)))
+    server.send_snapshot(to, SnapshotMeta(5, 1, Configuration((1,))))
+    assert told == [(to, False)]
+
+
+def test_failed_checkpoint_is_reported_and_the_next_one_succeeds(server, client, events, monkeypatch) -> None:
+    def fail(*_, **__):
+        raise OSError(errno.EIO, "Input/output error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(server._disk, "rename", fail)
+        assert ask(server, client, wire.CHECKPOINT, b"")[0] == wire.FAILED
+    (event,) = events("checkpoint_failed")
+    assert "Input/output error" in event["reason"]
+    assert server.replica.checkpoints.index == 0
+    assert ask(server, client, wire.CHECKPOINT, b"") == (wire.RESULT, [server.replica.checkpoints.index])
+
+
+def test_handover_is_an_event_with_its_reason(server, events) -> None:
+    out = Effects()
+    out.hands_over = "preferred_leader", "the preferred leader has caught up"
+    server.prepare(out)
+    assert [(event["code"], event["why"]) for event in events("hands_over")] == [out.hands_over]
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_entries_are_read_back_in_a_thread_and_a_failure_is_logged(server, is_readable, monkeypatch, capfd) -> None:
+    entries, loaded = (Entry(1, 1, KIND_NOOP, b""), Entry(2, 1, KIND_NOOP, b"")), []
+    if is_readable:
+        server._store.wal.append([WriteBatch(1, entries=entries)])
+    monkeypatch.setattr(server.replica, "loaded", lambda load, result: loaded.append(result))
+    server.load_entries(Load(2, 3))
+    assert not loaded
+    until(lambda: server.feed_events(0) or loaded)
+    (result,) = loaded
+    assert (result == [entries[1]]) if is_readable else isinstance(result, StorageError)
+    assert ("cannot read the log from entry 2 on" in capfd.readouterr().err) != is_readable
+
+
+def test_unreadable_description_leaves_the_settings_in_force(server, client, directory, capfd) -> None:
+    save_spec(msgspec.structs.replace(server._spec, settings=make_settings(nodes=1, watchers_max=7)))
+    assert ask(server, client, wire.STATUS, b"")[1]["limits"]["watchers_max"] == 7
+    (directory / "cluster.json").write_text("{")
+    assert ask(server, client, wire.STATUS, b"")[1]["limits"]["watchers_max"] == 7
+    assert "keeps its settings" in capfd.readouterr().err
+
+
+def test_watch_of_a_client_that_has_gone_makes_room_for_another(server, client) -> None:
+    save_spec(msgspec.structs.replace(server._spec, settings=make_settings(nodes=1, watchers_max=1)))
+    ask(server, client, wire.STATUS, b"")
+    watches = next(duty.watches for duty in server.replica.duties if wire.WATCH in duty.request_kinds)
+    with make_socket(server._connections.context, zmq.DEALER, connect=server._spec.endpoint("n1", CLIENT)) as gone:
+        gone.setsockopt(zmq.SNDTIMEO, 20_000)
+        gone.send_multipart((wire.pack_head(wire.WATCH, 1), wire.encode([1, "gone", 0])))
+        until(lambda: server._turn(0) or watches.asked)
+        assert ask(server, client, wire.WATCH, wire.encode([1, "next", 0]))[0] == wire.FAILED
+
+    def has_room() -> bool:
+        client.send_multipart((wire.pack_head(wire.WATCH, 78), wire.encode([1, "next", 0])))
+        server._turn(0)
+        return [watch.prefix for watch in watches.asked.values()] == ["next"]
+
+    until(has_room, timeout_s=SILENT_MAX / 2e9)
+
+
+def test_sync_that_is_overdue_counts_as_waiting_for_the_disk(server, writer) -> None:
+    server._settings_at_start = make_settings(nodes=1, durability="interval:100")
+    writer.completion = Completion(unsynced_since=1000 * MS, unsynced_bytes=1)
+    assert [server.describe(ms * MS)["disk_wait_ms"] for ms in (1100, 1350)] == [0, 250]
+
+
+def run_into(error: Exception, server: Server, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Let the first turn of `run` raise an error. Return whether the server was closed."""
+
+    def fail(inputs: object) -> None:
+        raise error
+
+    closed = []
+    with monkeypatch.context() as patch:
+        patch.setattr("signal.signal", lambda *_: None)
+        patch.setattr("signal.set_wakeup_fd", lambda *_, **__: None)
+        patch.setattr(server._loop, "turn", fail)
+        patch.setattr(server, "_close", lambda: closed.append(True))
+        with pytest.raises(type(error)):
+            server.run()
+    return bool(closed)
+
+
+def test_replica_that_stops_for_its_history_records_where_it_differs(server, events, monkeypatch) -> None:
+    server.replica.histories.divergence = Divergence(4, server.replica.histories.own)
+    assert run_into(Diverged("at entry 4"), server, monkeypatch)
+    (event,) = events("history_diverged")
+    assert event["index"] == 4 and any("n1" in fix for fix in event["fix"])
+
+
+def test_replica_without_memory_does_not_try_to_close(server, monkeypatch) -> None:
+    assert not run_into(MemoryError(), server, monkeypatch)

@@ -2,24 +2,41 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import pytest
 import zmq
 
+from tests.polling import until
 from tests.unit.node.no_files import NoFiles
 from zcluster.base import wire
+from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import NEVER, Configuration, SnapshotMeta
+from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
-from zcluster.node.connections import SnapshotReceiver
-from zcluster.node.snapshot_transfer import DONE, LOAD_MAX, MORE, REFUSED, SILENCE_MAX, Installed, Piece, PieceReply
-from zcluster.storage.checkpoint import CheckpointWriter, list_checkpoints
+from zcluster.node.connections import FileLinks, SnapshotReceiver, SnapshotSender
+from zcluster.node.files.fetch import ABSENT, INTACT, FileReply, FileRequest
+from zcluster.node.snapshot_transfer import (
+    CHUNK_BYTES,
+    DONE,
+    LOAD_MAX,
+    MORE,
+    REFUSED,
+    SILENCE_MAX,
+    WINDOW,
+    Installed,
+    Piece,
+    PieceReply,
+)
+from zcluster.storage.checkpoint import CheckpointFile, CheckpointWriter, checkpoint_name, list_checkpoints
 from zcluster.storage.disk import PosixDisk
 from zcluster.transport.links import Envelope
 from zcluster.transport.sockets import make_socket
@@ -56,7 +73,9 @@ class Bench:
             admits=lambda sender, incarnation, meta: self.admits,
             new_machine=lambda: self.made,
             notify=self.finished.set,
+            is_cut=lambda replica: replica in self.cut,
         )
+        self.cut: set[int] = set()
         self.sockets: list[zmq.Socket[bytes]] = []
         self.admits = True
         self.follows = 0
@@ -281,3 +300,135 @@ def test_pieces_for_somebody_else_are_dropped(bench: Bench) -> None:
         assert bench.receiver.socket.poll(WATCHDOG_S * 1000)
         bench.receiver.receive(8, 0, 0)
     assert list(bench.checkpoints.iterdir()) == []
+
+
+# -- the sender --------------------------------------------------------------------------------------------------------
+FILE = OwnedFile("segment", 100, 0)
+PEER = Envelope(wire.PROTOCOL, CLUSTER, 2, 1, 1, 1, 1)
+
+
+class Sending:
+    """The sender of replica 2, with a checkpoint that is larger than the window, and a socket that plays replica 1."""
+
+    def __init__(self, bench: Bench) -> None:
+        self.meta = SnapshotMeta(7, 2, Configuration((1, 2, 3)))
+        self.endpoint = f"ipc://{bench.directory}/f"
+        self.follower = make_socket(bench.context, zmq.ROUTER, bind=self.endpoint)
+        self.follower.setsockopt(zmq.RCVTIMEO, WATCHDOG_S * 1000)
+        bench.sockets.append(self.follower)
+        writer = CheckpointWriter(bench.disk, bench.directory, self.meta, CLUSTER, files=[FILE])
+        writer.write(bytes(WINDOW * CHUNK_BYTES))
+        self.path = writer.finish()
+        self.sender = SnapshotSender(bench.context, bench.disk, bench.directory, None, is_cut=bench.cut.__contains__)
+
+    def start(self) -> bool:
+        return self.sender.start(1, self.endpoint, PEER, 3, self.meta, 0)
+
+    def outcome_of(self, *replies: bytes) -> list[tuple[int, bool]]:
+        """Answer the first piece, and wait for the end of the transfer."""
+        identity = self.follower.recv_multipart()[0]
+        for reply in replies:
+            self.follower.send_multipart((identity, reply))
+        ended = []
+        until(lambda: ended.extend(self.sender.receive(0)) or ended)
+        return ended
+
+
+@pytest.fixture
+def sending(bench: Bench) -> Iterator[Sending]:
+    made = Sending(bench)
+    yield made
+    made.sender.close()
+
+
+def test_sender_gives_up_on_a_silent_follower_and_releases_the_files(sending: Sending) -> None:
+    assert sending.start()
+    assert sending.sender.receive(SILENCE_MAX) == []
+    assert list(sending.sender.files()) == [FILE]
+    assert sending.sender.receive(sending.sender.next_deadline()) == [(1, False)]
+    assert (list(sending.sender.files()), sending.sender.next_deadline()) == ([], NEVER)
+
+
+def test_cut_network_ends_a_transfer_and_lets_none_begin(bench: Bench, sending: Sending) -> None:
+    assert sending.start()
+    bench.cut.add(1)
+    assert sending.sender.receive(0) == [(1, False)]
+    assert not sending.start()
+
+
+def test_closed_sender_leaves_no_socket_open(sending: Sending) -> None:
+    assert sending.start()
+    (inbox,) = sending.sender.inboxes()
+    sending.sender.close()
+    assert inbox._socket.closed and not sending.sender.inboxes()
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_only_the_checkpoint_that_consensus_names_is_sent(sending: Sending, is_replaced: bool) -> None:
+    if is_replaced:
+        sending.path.rename(sending.path.with_name(checkpoint_name(8, 2)))
+    sending.meta = SnapshotMeta(8, 2, sending.meta.configuration)
+    assert not sending.start()
+    assert not sending.sender.inboxes()
+
+
+def test_sender_ignores_malformed_replies_and_those_about_another_checkpoint(sending: Sending) -> None:
+    assert sending.start()
+    replies = [wire.encode(PieceReply(*fields)) for fields in ((6, 2, 0, DONE), (7, 1, 0, DONE), (7, 2, 0, REFUSED))]
+    assert sending.outcome_of(b"garbage", *replies) == [(1, False)]
+
+
+def test_unreadable_checkpoint_starts_no_transfer(sending: Sending, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> bytes:
+        raise StorageError("Input/output error")
+
+    monkeypatch.setattr(CheckpointFile, "read_at", fail)
+    assert not sending.start()
+    assert not sending.sender.inboxes()
+
+
+def test_checkpoint_that_is_cut_off_during_its_transfer_fails_only_the_transfer(sending: Sending) -> None:
+    assert sending.start()
+    os.truncate(sending.path, CHUNK_BYTES)
+    assert sending.outcome_of(wire.encode(PieceReply(7, 2, CHUNK_BYTES, MORE))) == [(1, False)]
+
+
+# -- requests for files, on the same sockets ---------------------------------------------------------------------------
+REQUEST = FileRequest(FILE, 0, 4)
+
+
+def test_only_well_formed_requests_of_reachable_members_get_a_file(bench: Bench) -> None:
+    peer = bench.leader()
+    bench.cut.add(3)
+    stranger, cut_off = Envelope(wire.PROTOCOL, "c-2", 2, 1, 1, 1, 1), Envelope(wire.PROTOCOL, CLUSTER, 3, 1, 1, 1, 1)
+    other = FileRequest(FILE, 4, 4)
+    for envelope, request in ((stranger, other), (cut_off, other), (PEER, "garbage"), (PEER, REQUEST)):
+        peer.send_multipart((wire.encode(envelope), wire.encode(request)))
+    until(lambda: bench.receiver.receive(8, 0, 0) or peer.poll(0))
+    assert peer.recv_multipart() == [wire.encode(FileReply(REQUEST, ABSENT)), b""]
+    assert bench.receiver.dropped == 3
+
+
+def test_no_file_passes_a_cut_network_and_malformed_answers_are_dropped(bench: Bench, sending: Sending) -> None:
+    answers, looks = [], []
+    files = SimpleNamespace(answered=lambda *answer: answers.append(answer))
+    links = FileLinks(bench.context, None, PEER, files, lambda peer: looks.append(peer) or peer in bench.cut)
+    links.connect({1: sending.endpoint})
+    try:
+        bench.cut.add(1)
+        assert not links.request(1, REQUEST) and not links.request(9, REQUEST) and not links.is_open
+        bench.cut.clear()
+        assert links.request(1, REQUEST)
+        identity, (inbox,) = sending.follower.recv_multipart()[0], links.inboxes()
+        reply = FileReply(REQUEST, INTACT)
+        bench.cut.add(1)
+        looks.clear()
+        sending.follower.send_multipart((identity, wire.encode(reply), b"lost"))
+        until(lambda: links.receive([inbox.fd]) or looks)
+        bench.cut.clear()
+        for parts in ([b"one part"], [b"garbage", b"data"], [wire.encode(reply), b"data"]):
+            sending.follower.send_multipart((identity, *parts))
+        until(lambda: links.receive([inbox.fd]) or answers)
+        assert answers == [(1, reply, b"data")]
+    finally:
+        links.close()

@@ -219,3 +219,12 @@ def test_few_entries_behind_the_checkpoint_stay_in_memory(retained: int, first: 
     found = RecoveredStore(entries=entries, checkpoint=SnapshotMeta(6, 1, Configuration((1,))))
     drop_covered(found, retained)
     assert [entry.index for entry in found.entries] == list(range(first, 10))
+
+
+def test_start_ends_if_its_incarnation_cannot_be_synced() -> None:
+    disk = FaultyDisk()
+    store = open_store(disk, create=True)
+    writer = InlineWriter(store.wal, "fsync", lambda: None)
+    disk.fail("fdatasync")
+    with pytest.raises(StorageError, match="Input/output error"):
+        take_incarnation(writer, lambda: pytest.fail("it would wait forever"), store.recovered)
