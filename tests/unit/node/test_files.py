@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
 
 from tests.crash.stream_cluster import STREAM, StreamCluster, fetch_body
 from zcluster.base import wire
+from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import MS, NEVER
-from zcluster.errors import Corrupt, DamagedBackup
+from zcluster.errors import Conflict, Corrupt, DamagedBackup, StorageError
 from zcluster.machines.streams import operations
 from zcluster.node.backup import SeedState, from_backup, manifest_of, open_for_backup, rebuild, seed_nodes
 from zcluster.node.files.checks import SCRUB_EVERY
 from zcluster.node.files.effects import FileRead
-from zcluster.node.files.fetch import RETRY_LOST_AFTER
+from zcluster.node.files.fetch import ABSENT, ANSWER_WITHIN, RETRY_LOST_AFTER, Fetcher, FileReply, FileRequest
 from zcluster.node.files.local import FREE_BYTES_MIN, LocalFiles
-from zcluster.node.files.repairs import ANSWERS_MAX
+from zcluster.node.files.repairs import ANSWERS_MAX, TRANSFER_WAITS
 from zcluster.node.snapshots import Checkpoints
 from zcluster.storage.backup_file import open_backup, stream_backup, write_backup
 from zcluster.storage.checkpoint import list_checkpoints
@@ -118,6 +119,31 @@ def test_follower_that_cannot_write_stops_applying_and_catches_up(monkeypatch: p
             cluster.sleep(600)
         assert len(unwritten.parts) == 1
     cluster.settle()
+
+
+def test_leader_that_cannot_write_files_hands_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = filled(records=4)
+    leader = cluster.leader
+    cluster.life(leader).replica.unwritten.bytes_max = 1500
+    fail_files(cluster, leader, monkeypatch)
+    cluster.append(8)
+    cluster.until(lambda: cluster.cluster.leader() not in (0, leader))
+    cluster.append(4)
+    assert cluster.read() == range(16)
+
+
+def test_failed_look_at_the_free_space_does_not_end_the_refusal_of_appends(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(self: FileDirectory) -> int:
+        looks.append(self)
+        raise StorageError("Input/output error")
+
+    cluster, looks = StreamCluster(nodes=1).start(), []
+    monkeypatch.setattr(cluster.disk(1), "free_bytes", lambda directory: 0)
+    cluster.append(4)
+    cluster.until(lambda: cluster.life(1).replica.disk_is_low)
+    monkeypatch.setattr(FileDirectory, "free_bytes", fail)
+    cluster.until(lambda: len(looks) > 1)
+    assert cluster.life(1).replica.disk_is_low
 
 
 def test_low_disk_refuses_appends_until_a_trim_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -235,6 +261,66 @@ def test_damage_that_no_client_reads_is_found_in_the_background() -> None:
     assert cluster.events(follower) == ["file_damaged", "file_repaired"]
 
 
+def test_repair_that_cannot_be_written_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = filled(records=9)
+    leader, intact = cluster.leader, content(cluster, cluster.leader)
+    flip(cluster, leader)
+    with monkeypatch.context() as patch:
+        fail_files(cluster, leader, patch)
+        assert cluster.fetch(0).kind == wire.BUSY
+        assert cluster.events(leader) == ["file_damaged", "file_failed"]
+    cluster.until(lambda: "file_repaired" in cluster.events(leader))
+    assert content(cluster, leader) == intact
+
+
+def test_late_refusal_of_one_peer_is_not_counted_against_the_next() -> None:
+    asked, failed = [], []
+    fetcher = Fetcher(lambda *sent: asked.append(sent), lambda: [2, 3], pytest.fail, lambda *why: failed.append(why))
+    fetcher.want(OwnedFile("segment", 100, 0))
+    fetcher.turn(0)
+    fetcher.turn(ANSWER_WITHIN)
+    (slow, request), (second, _) = asked
+    fetcher.answered(slow, FileReply(request, ABSENT), b"", ANSWER_WITHIN)
+    assert not failed
+    fetcher.answered(second, FileReply(request, ABSENT), b"", ANSWER_WITHIN)
+    assert failed == [(request.file, {ABSENT})]
+
+
+def test_request_beyond_the_end_of_a_file_is_not_taken_for_damage() -> None:
+    cluster, replies = filled(nodes=1, records=4), []
+    (file,) = cluster.named(1)
+    request = FileRequest(file, file.size_bytes, 1)
+    cluster.life(1).files.serve(request, lambda *reply: replies.append(reply))
+    cluster.sleep(100)
+    assert (replies, cluster.events(1)) == ([(FileReply(request, ABSENT), b"")], [])
+
+
+def test_read_of_a_file_that_is_deleted_by_then_is_not_taken_for_damage() -> None:
+    cluster = filled(nodes=1, records=9)
+    file = cluster.named(1)[0]
+    cluster.trim(4)
+    cluster.settle()
+    cluster.life(1).files.read(FileRead((b"late", 10_000), file, lambda read_at: read_at(0, 1), ""))
+    cluster.sleep(100)
+    assert cluster.answers[10_000] == (wire.BUSY, ["the data were deleted while they were being read"])
+    assert cluster.events(1) == []
+
+
+def test_missing_file_is_found_although_the_start_could_not_list_the_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(self: FileDirectory, files: object) -> None:
+        raise StorageError("Input/output error")
+
+    cluster = filled(records=9)
+    follower = cluster.followers[0]
+    cluster.ask(wire.CHECKPOINT, b"", follower)
+    cluster.cluster.crash(follower)
+    cluster.disk(follower).unlink(cluster.path(follower))
+    monkeypatch.setattr(FileDirectory, "lacking", fail)
+    cluster.cluster.start(follower)
+    cluster.until(lambda: "file_repaired" in cluster.events(follower))
+    assert content(cluster, follower) == content(cluster, cluster.leader)
+
+
 def test_read_that_a_trim_overtakes_is_asked_again() -> None:
     cluster = filled()
     for follower in cluster.followers:
@@ -329,6 +415,25 @@ def test_slow_transfer_does_not_time_out_and_survives_a_trim() -> None:
     cluster.settle()
 
 
+def test_transfer_for_which_nothing_arrives_is_given_up() -> None:
+    cluster, ready = filled(nodes=1, records=4), []
+    files = cluster.life(1).files
+    files.obtain([OwnedFile("unknown", 100, 0)], 2, lambda now: None, lambda: ready.append(True))
+    cluster.sleep(TRANSFER_WAITS // MS - 100)
+    assert files.status()["files"]["fetching_bytes"] == 100
+    cluster.sleep(200)
+    assert (files.status()["files"]["fetching_bytes"], ready) == (0, [])
+
+
+def test_transfer_that_ends_before_it_has_looked_at_the_disk_fetches_nothing() -> None:
+    cluster, calls = filled(nodes=1, records=4), []
+    files = cluster.life(1).files
+    files.obtain([OwnedFile("unknown", 100, 0)], 2, calls.append, lambda: calls.append("ready"))
+    files.release()
+    cluster.sleep(100)
+    assert (files.status()["files"]["fetching_bytes"], calls) == (0, [])
+
+
 def test_file_that_no_node_has_does_not_keep_the_others_from_a_follower() -> None:
     cluster, follower = lagging(records=30)
     for life in cluster.cluster.lives():
@@ -367,6 +472,38 @@ def test_backup_keeps_its_files_while_they_are_trimmed() -> None:
     disk.flip(str(BACKUP), len(piped) - 2000, 0)
     with pytest.raises(DamagedBackup, match=r"its copy of .*\.dat"), open_backup(disk, BACKUP):
         pass
+
+
+@pytest.mark.parametrize("loss", ["conflict", "removed"])
+def test_backup_takes_a_lost_hold_again_but_not_forever(loss: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def losing(self: FileDirectory, files, token):
+        attempts.append(token)
+        if len(attempts) > 1 and token == "second":
+            return hold(self, files, token)
+        if loss == "conflict":
+            raise Conflict("the node has the lock")
+        return nullcontext(lambda: False)
+
+    cluster, attempts, hold = filled(nodes=1, records=4), [], FileDirectory.hold
+    disk, (index,) = cluster.disk(1), cluster.ask(wire.CHECKPOINT, b"").content
+    monkeypatch.setattr(FileDirectory, "hold", losing)
+    with open_for_backup(disk, cluster.spec, "n1", index, "second"):
+        assert any(name.startswith("second") for name in disk.listdir(cluster.directory(1).path))
+    with (
+        pytest.raises(StorageError, match="run the backup again"),
+        open_for_backup(disk, cluster.spec, "n1", index, "never"),
+    ):
+        pass
+
+
+def test_forced_recovery_keeps_no_file_that_the_log_has_dropped_again() -> None:
+    cluster = StreamCluster(nodes=1, checkpoint_bytes=1 << 20).start()
+    cluster.append(9)
+    cluster.trim(4)
+    named = cluster.named(1)
+    cluster.cluster.crash(1)
+    store = cluster.cluster.open_store(cluster.cluster.nodes[1], cluster.disk(1))
+    assert list(rebuild(cluster.disk(1), store, cluster.spec).unwritten) == named != []
 
 
 def test_hold_of_a_killed_backup_ends() -> None:

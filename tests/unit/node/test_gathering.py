@@ -10,7 +10,7 @@ import pytest
 from tests.unit.node.scripted import META0, A, B, ScriptedCore, effects, make, refusal
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, SnapshotMeta
-from zcluster.node.gathering import GATHERED_BYTES_MAX, Gathering, GatheringLimits
+from zcluster.node.gathering import CLIENTS_MAX, GATHERED_BYTES_MAX, Gathering, GatheringLimits
 from zcluster.node.poller import Poller
 from zcluster.node.replica import Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
@@ -142,3 +142,10 @@ def test_input_does_not_end_a_pause_of_the_loop() -> None:
         ready, _ = poller.poll(due, pause=True)
         assert time.monotonic_ns() >= due
         assert wakeup.fd in ready
+
+
+def test_clients_that_never_return_are_forgotten() -> None:
+    gathering = Gathering()
+    gathering.answered([(b"%d" % number, 1) for number in range(CLIENTS_MAX + 1)], 0)
+    gathering.answered([(A, 1)], MS)
+    assert list(gathering._prompt_until) == [A]

@@ -9,7 +9,7 @@ import pytest
 from zcluster.base.types import MS, NEVER, Configuration
 from zcluster.consensus.api import Status
 from zcluster.errors import Busy
-from zcluster.node.handover import LAG_REST, LOOK_EVERY, STEADY_MAX, STEADY_MIN, HandoverPolicy
+from zcluster.node.handover import LAG_REST, LAGS, LOOK_EVERY, STEADY_MAX, STEADY_MIN, HandoverPolicy
 
 TIMEOUT = 600 * MS
 
@@ -97,6 +97,13 @@ def test_failed_handover_is_retried_after_its_timeout(core: Core) -> None:
     core.refuse = None
     assert not policy.disk_stuck(core, 0, 2 * TIMEOUT - 1)
     assert policy.disk_stuck(core, 0, 2 * TIMEOUT)
+
+
+def test_loop_that_hangs_again_and_again_is_given_as_the_reason(core: Core) -> None:
+    policy = make()
+    reasons = [policy.strained(core, NEVER, 0, TIMEOUT, second * 1000 * MS) for second in range(1, LAGS + 1)]
+    assert [reason and reason[0] for reason in reasons] == (LAGS - 1) * [None] + ["loop_hangs"]
+    assert core.transfers == [0]
 
 
 def test_follower_never_hands_over(core: Core) -> None:

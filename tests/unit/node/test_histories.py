@@ -146,6 +146,15 @@ def test_leader_with_another_uncommitted_log_is_ignored_until_it_follows():
     assert admitted(histories) == {"entries", "vote"}
 
 
+def test_peer_is_heard_again_once_another_leader_has_replaced_its_log():
+    histories = after_applying("-abcd")
+    assert not histories.admits(2, 1, heartbeat(claim("-a", logged="-ab-xyz")), TERM)
+    histories.admits(2, 1, pre_vote(claim("-ab")), TERM)
+    assert 2 in histories.contradictions, "it has not applied the entry that differed"
+    histories.admits(2, 1, pre_vote(claim("-abc")), TERM)
+    assert not histories.contradictions and admitted(histories) == {"entries", "vote"}
+
+
 def test_replaced_log_is_no_longer_claimed():
     histories = after_applying("-a")
     histories.recover(log("-abc"), 2, None)

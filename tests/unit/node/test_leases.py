@@ -13,7 +13,7 @@ from zcluster.base import wire
 from zcluster.base.types import MS, NEVER
 from zcluster.errors import Busy
 from zcluster.machines.kv.leases import Leases
-from zcluster.node.kv.leases import ENDED_MAX, PAUSE, TICK, LeaseClock
+from zcluster.node.kv.leases import ENDED_MAX, PAUSE, SPARE, TICK, LeaseClock
 
 LEASE = 17
 
@@ -104,6 +104,23 @@ def test_refused_expiry_is_tried_again() -> None:
     leader.core.refuse = None
     leader.run_until(11 * SECOND + 2 * TICK)
     assert leader.ended() == [LEASE]
+
+
+def test_deleted_keys_are_forgotten_and_the_others_still_end_on_time() -> None:
+    leader = leader_with_lease(20_000)
+    gone = [f"gone{number}" for number in range(SPARE + 10)]
+    leader.apply(*([wire.OP_PUT_TTL, key, b"v", 3_600_000] for key in gone))
+    leader.turn()
+    leader.apply(*([wire.OP_DELETE, key] for key in gone), *([wire.OP_PUT_TTL, key, b"v", 5_000] for key in "ab"))
+    leader.turn()
+    assert sum(map(len, leader.lease_clock._lists.values())) == len(leader.lease_clock._ends) == 3
+    for end, ended in ((5 * SECOND, {"a", "b"}), (20 * SECOND, {LEASE})):
+        leader.run_until(end - 1)
+        assert leader.ended() == []
+        leader.run_until(end + TICK)
+        assert set(leader.ended()) == ended
+        leader.core.commit_all()
+        leader.turn()
 
 
 def test_many_leases_end_in_several_entries() -> None:

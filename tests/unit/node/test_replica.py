@@ -25,13 +25,15 @@ from zcluster.consensus.api import (
     AppendRequest,
     HeartbeatReply,
     InstallSnapshot,
+    Load,
     Ready,
     VoteReply,
     VoteRequest,
 )
-from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, TooLarge
+from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, StorageError, TooLarge
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import StateLimits
+from zcluster.node import requests
 from zcluster.node.applier import APPLY_DELAY, Applied
 from zcluster.node.effects import AfterPersistQueue, Effects
 from zcluster.node.replica import Replica
@@ -846,3 +848,58 @@ def test_newer_version_than_this_code_knows_stops_the_node() -> None:
     with pytest.raises(FormatTooNew, match="entry 1 begins cluster version"):
         applied.apply(entry)
     assert applied.index == 0
+
+
+# -- bounds and refusals -----------------------------------------------------------------------------------------------
+def busy(client: bytes, request: int, reason: str) -> tuple[bytes, bytes, bytes]:
+    return client, wire.pack_head(wire.BUSY, request), wire.encode([reason])
+
+
+def test_stopping_cluster_refuses_writes_until_the_stop_is_called_off() -> None:
+    replica, core, _ = make()
+    replica.refuse_writes(True)
+    replica.client_message(A, wire.WRITE, 1, b"refused", 0)
+    assert effects(replica) == {"replies": [busy(A, 1, "the cluster is stopping")]}
+    replica.refuse_writes(False)
+    replica.client_message(A, wire.WRITE, 2, b"taken", 0)
+    effects(replica)
+    assert core.told == [("propose", 1, [b"taken"])]
+
+
+def test_waiting_writes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "BACKLOG_FRAMES_MAX", 2)
+    replica, core, _ = make()
+    for number, frame in enumerate([b"a", b"b", b"c"]):
+        replica.client_message(A, wire.WRITE, number, frame, 0)
+    assert effects(replica) == {"replies": [busy(A, 2, "too many writes are waiting")]}
+    assert core.told == [("propose", 1, [b"a", b"b"])]
+
+
+def test_frame_above_the_size_of_an_entry_is_proposed_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "ENTRY_BYTES_SOFT_MAX", 4)
+    replica, core, _ = make()
+    replica.client_message(A, wire.WRITE, 1, b"too large", 0)
+    effects(replica)
+    assert core.told == [("propose", 1, [b"too large"])]
+
+
+def test_waiting_reads_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "READS_WAITING_MAX", 2)
+    replica, _, _ = make()
+    for number in range(3):
+        replica.client_message(A, wire.READ, number, wire.encode([wire.LINEARIZABLE, 0, []]), 0)
+    assert effects(replica) == {"replies": [busy(A, 2, "too many reads are waiting")]}
+
+
+def test_requests_for_digests_are_bounded() -> None:
+    replica, _, _ = make()
+    for number in range(WAITERS_MAX + 1):
+        replica.client_message(A, wire.VERIFY, number, wire.encode([5]), 0)
+    assert effects(replica)["replies"] == [busy(A, WAITERS_MAX, "too many requests are waiting for digests")]
+
+
+def test_replica_stops_if_its_files_hold_other_entries_than_it_wrote() -> None:
+    replica, core, _ = make()
+    core.loaded = lambda load, entries: False
+    with pytest.raises(StorageError, match="other entries from 4 on"):
+        replica.loaded(Load(4, 5), [Entry(4, 9, KIND_NOOP, b"")])

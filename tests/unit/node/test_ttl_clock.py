@@ -9,7 +9,8 @@ import pytest
 from tests.unit.node.shared_state import SECOND, A, Leader
 from zcluster.base import wire
 from zcluster.base.types import MS
-from zcluster.node.kv.leases import IDLE_AFTER, TICK
+from zcluster.node.kv import leases
+from zcluster.node.kv.leases import IDLE_AFTER, PAUSE, TICK
 from zcluster.node.kv.ttl_clock import INTERVAL_MAX, INTERVAL_MIN
 
 LEASE = 17
@@ -178,3 +179,19 @@ def test_a_new_leader_counts_many_keys_over_several_turns(monkeypatch: pytest.Mo
     assert len(leader.machine.kv) == 95
     serve(leader, 3 * SECOND)
     assert dict(leader.machine.kv.items()) == {"k0": b"again"}
+
+
+def test_key_that_is_put_again_during_a_pause_does_not_end_by_its_earlier_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The keys are counted again in slices, and this one is in the last."""
+    monkeypatch.setattr(leases, "LOOKED_AT_MAX", 1)
+    leader = Leader(version=4)
+    leader.apply([wire.OP_PUT_TTL, "k", b"v", 1_000])
+    leader.apply(*([wire.OP_PUT_TTL, f"other{number}", b"v", 60_000] for number in range(20)))
+    serve(leader, 50 * STEP)
+    leader.apply([wire.OP_PUT_TTL, "k", b"again", 30_000])
+    leader.now += 5 * PAUSE
+    for _ in range(5):
+        leader.turn()
+        assert leader.ended() == []
+        leader.core.commit_all()
+    assert read(leader, wire.OP_GET, "k") == b"again"

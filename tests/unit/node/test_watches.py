@@ -230,6 +230,16 @@ def test_keys_alone_prove_that_nothing_was_missed(monkeypatch: pytest.MonkeyPatc
     assert heard(leader, "quiet", 2) == [[history.first, None]]
 
 
+def test_trail_forgets_its_oldest_keys_beyond_its_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trail, "BLOCKS_BYTES_MAX", 0)
+    monkeypatch.setattr(trail, "KEYS_BYTES_MAX", 10_000)  # the keys of one block
+    leader = Leader()
+    history = small_history(leader).kv.changes
+    flood(leader)
+    assert heard(leader, "quiet", 0) == [[history.first, None]]
+    assert heard(leader, "quiet", history.first - 1) == []
+
+
 def test_watcher_hears_more_deletions_than_the_history_holds() -> None:
     leader = Leader()
     small_history(leader)
@@ -258,6 +268,23 @@ def test_feeds_of_slow_watchers_are_bounded_together(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(trail, "BLOCKS_BYTES_MAX", 0)
     flood(leader)
     assert heard(leader, "k", 1) == [[history.first, None]]
+
+
+@pytest.mark.parametrize(("bytes_max", "kept"), [(50_000, ["a"]), (10_000, [])])
+def test_largest_feeds_are_dropped_first_and_only_down_to_the_bound(bytes_max, kept, monkeypatch) -> None:
+    monkeypatch.setattr(watches, "FEEDS_BYTES_MAX", bytes_max)
+    monkeypatch.setattr(trail, "BLOCKS_BYTES_MAX", 0)
+    leader = Leader()
+    small_history(leader)
+    for number, prefix in enumerate("ab"):
+        watch(leader, prefix, number=number)
+    leader.apply(put("a", bytes(30_000)), put("b", bytes(40_000)), put("a"), put("b"))
+    leader.turn()
+    flood(leader)
+    leader.turn()
+    for number, prefix in enumerate("ab"):
+        leader.ask(wire.WATCH, number, prefix, 0, True)
+    assert [changes[1] for _, changes in settled(leader) if changes] == kept
 
 
 def test_revision_beyond_the_last_is_judged_behind_a_barrier() -> None:
@@ -319,6 +346,13 @@ def test_previous_value_that_an_older_checkpoint_lacks_is_not_made_up() -> None:
     assert with_previous(leader, 2) == [3, [3, "a", b"3", b"2"]]
 
 
+def test_backfill_that_finds_nothing_older_leaves_its_feed_as_it_is() -> None:
+    feed, older = feeds.Feed("k", False, 5), feeds.Feed("k", False, 7)
+    feed.add((6, "k", b"stored", None))
+    feed.prepend(older, 7)
+    assert (feed.floor, feed.puts, [record[0] for record in feed.records]) == (5, 1, [6])
+
+
 def test_deleted_values_do_not_swell_the_history() -> None:
     leader = Leader(wire.VERSION)
     history = small_history(leader).kv.changes
@@ -366,6 +400,49 @@ def test_closing_and_requests_may_overtake_each_other() -> None:
     leader.replica.client_message(A, wire.UNWATCH, 0, wire.encode([[1, 8]]), 0)
     leader.apply(put("new"))
     assert leader.turn() == [(A, 9, wire.RESULT, [1, [1, "new", b"v"]])]
+
+
+def test_only_the_latest_closed_watches_are_remembered() -> None:
+    leader = Leader(watchers_max=2)
+    leader.ask(wire.UNWATCH, [1, 100], [2, 100], [3, 100])
+    for number in (1, 2, 3):
+        watch(leader, "k", number=number)
+    assert list(leader.watches.asked) == [(A, 1)]
+
+
+def test_disconnected_client_loses_all_its_watches_and_no_other_does() -> None:
+    leader = Leader()
+    for client, number in ((A, 1), (B, 1), (A, 2)):
+        watch(leader, "k", number=number, client=client)
+    leader.watches.drop_clients({A})
+    leader.apply(put("k"))
+    assert [client for client, *_ in leader.turn()] == [B]
+
+
+def test_closing_one_feed_of_a_prefix_leaves_the_other() -> None:
+    leader = Leader(wire.VERSION)
+    watch(leader, "k")
+    request = leader.ask(wire.WATCH_PREVIOUS, 1, "k", 0, True, client=B)
+    leader.ask(wire.UNWATCH, [1, request], client=B)
+    leader.apply(put("k"))
+    assert leader.turn() == [(A, 1, wire.RESULT, [1, [1, "k", b"v"]])]
+
+
+def test_watch_that_is_closed_during_its_backfill_gets_no_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "LOOK_MAX", 10)
+    leader = Leader()
+    leader.apply(put("k"), *(put("other") for _ in range(100)))
+    leader.ask(wire.WATCH, 1, "k", 0, True, client=B)
+    assert watch(leader, "k") == []
+    leader.ask(wire.UNWATCH, [1, leader.request])
+    assert settled(leader) == [[101, [1, "k", b"v"]]]
+
+
+def test_malformed_list_of_closed_watches_is_refused() -> None:
+    leader = Leader()
+    leader.ask(wire.UNWATCH, "all")
+    [(_, _, kind, (code, _))] = leader.turn()
+    assert (kind, code) == (wire.FAILED, wire.E_BAD_REQUEST)
 
 
 def test_new_leader_is_asked_next() -> None:
