@@ -16,7 +16,7 @@ from zcluster.base.types import MS, NEVER
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, StorageError
 from zcluster.machines.streams import operations
 from zcluster.node.backup import SeedState, from_backup, manifest_of, open_for_backup, rebuild, seed_nodes
-from zcluster.node.files.checks import SCRUB_EVERY
+from zcluster.node.files.checks import CHECKS_MAX, SCRUB_EVERY
 from zcluster.node.files.effects import FileRead
 from zcluster.node.files.fetch import ABSENT, ANSWER_WITHIN, RETRY_LOST_AFTER, Fetcher, FileReply, FileRequest
 from zcluster.node.files.local import FREE_BYTES_MIN, LocalFiles
@@ -319,6 +319,17 @@ def test_missing_file_is_found_although_the_start_could_not_list_the_files(monke
     cluster.cluster.start(follower)
     cluster.until(lambda: "file_repaired" in cluster.events(follower))
     assert content(cluster, follower) == content(cluster, cluster.leader)
+
+
+def test_check_that_others_have_displaced_begins_again_and_counts_each_file_once() -> None:
+    cluster = filled(nodes=1)
+    check = cluster.life(1).files.check
+    displaced = check(0)
+    for number in range(1, CHECKS_MAX + 1):
+        check(number)
+    assert check(0) is not displaced
+    cluster.sleep(1000)
+    assert check(0).checked == check(0).files == 5
 
 
 def test_read_that_a_trim_overtakes_is_asked_again() -> None:

@@ -59,7 +59,7 @@ class Checks:
                 del self._checks[next(iter(self._checks))]
             files = self._local.named()
             check = self._checks[number] = Check(len(files), sum(file.size_bytes for file in files))
-            self._check_next(number, files)
+            self._check_next(number, check, files)
         check.lost = len(self._repairs.lost)
         check.unrepaired = len(self._repairs.damaged) - check.lost
         check.names = [file_name(file) for file in list(self._repairs.damaged)[:NAMES_MAX]]
@@ -86,10 +86,9 @@ class Checks:
         else:
             self._repairs.note_damage(file, error)
 
-    def _check_next(self, number: int, files: list[OwnedFile]) -> None:
+    def _check_next(self, number: int, check: Check, files: list[OwnedFile]) -> None:
         """Read the last of `files`, and continue from its callback until none is left or the check is evicted."""
-        check = self._checks.get(number)
-        if check is None or not files:
+        if self._checks.get(number) is not check or not files:
             return
         file = files.pop()
 
@@ -98,6 +97,6 @@ class Checks:
             check.checked_bytes += file.size_bytes
             self._judge(file, error)
             check.damaged += file in self._repairs.damaged
-            self._check_next(number, files)
+            self._check_next(number, check, files)
 
         self._local.read(file, partial(read_whole, file), checked)
