@@ -186,9 +186,9 @@ def test_key_that_is_put_again_during_a_pause_does_not_end_by_its_earlier_ttl(mo
     monkeypatch.setattr(leases, "LOOKED_AT_MAX", 1)
     leader = Leader(version=4)
     leader.apply([wire.OP_PUT_TTL, "k", b"v", 1_000])
-    leader.apply(*([wire.OP_PUT_TTL, f"other{number}", b"v", 60_000] for number in range(20)))
     serve(leader, 50 * STEP)
     leader.apply([wire.OP_PUT_TTL, "k", b"again", 30_000])
+    leader.apply(*([wire.OP_PUT_TTL, f"other{number}", b"v", 60_000] for number in range(20)))
     leader.now += 5 * PAUSE
     for _ in range(5):
         leader.turn()
