@@ -13,10 +13,14 @@ Its last ten keys are in that log alone.
 `tests/data/killed.tar.gz`: three killed nodes of release 0.9.0, with its new settings and the inodes in its witnesses.
 
 `tests/data/diverged.tar.gz`: three stopped nodes whose checkpoints have histories. n3 has stopped for its own.
+
+`tests/data/power-cut.tar.gz` continues that sample: n3 was wiped, and the cluster then lost its power. It has the event
+log, a named registration, an absent member of a group, and a backup whose checkpoint has a history.
 """
 
 from __future__ import annotations
 
+import shutil
 import tarfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -24,6 +28,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.e2e.cli.commands import z
 from tests.e2e.node_programs import OLDER
 from tests.e2e.wrong_clock import YEAR_S, WrongClock
 from zcluster.admin.cluster import Cluster
@@ -31,10 +36,12 @@ from zcluster.admin.lifecycle import down, up
 from zcluster.admin.restoring import recover
 from zcluster.base import wire
 from zcluster.errors import Degraded, NotSupported
+from zcluster.streams.groups.layout import Keys
 from zcluster.system import control
 
 DATA = Path(__file__).parents[2] / "data"
 DAY_S = 24 * 3600
+CLAIMS = "zcluster/service-claim/"
 
 
 def unpack(name: str, home: Path) -> None:
@@ -145,6 +152,46 @@ def test_stored_diverged_cluster_keeps_both_histories(private_home: Path) -> Non
             assert client.kv.list("", timeout=120) == {"common": b"1", "old": b"2"}
     finally:
         down("diverged")
+
+
+def test_stored_cluster_without_power_opens_whole(private_home: Path) -> None:
+    unpack("power-cut", private_home)
+    cluster, _ = up("diverged", {}, 120)
+    try:
+        with cluster.connect() as client:
+            stored = client.kv.list("", timeout=120)
+            assert users_keys(stored) == {"common": b"1", "new": b"3", "after": b"the wipe", "last": b"in the log"}
+            (group,) = client.stream("orders").groups()
+            assert (group.name, group.lag) == ("billing", 0)
+            assert Keys("orders", "billing").absent(5364213024529443637) in stored
+
+            with client.register("web", "127.0.0.1:8000", name="a"):  # it takes its turn in the stored claim
+                holders = [value for key, value in client.kv.list(CLAIMS).items() if key.endswith("/holder")]
+                assert len(holders) == 1 and holders[0] not in stored.values()
+            assert client.kv.list(f"{CLAIMS}574541c8ca3d0865a546a171d9d09a9f/open/35c287ece62529e0")
+        assert {"history_differs", "history_diverged", "power_cut"} <= {event["event"] for event in cluster.events()}
+        assert cluster.verify()["equal"]
+    finally:
+        down("diverged")
+
+
+def test_stored_files_of_a_wiped_node_and_a_backup_with_a_history_open(private_home: Path) -> None:
+    unpack("power-cut", private_home)
+    copy = shutil.copytree(private_home / "diverged" / "data" / "n3" / "diverged-3", private_home / "copy")
+    try:
+        recovered, _, _ = recover.force_new(Cluster(copy), "n3", 120)
+        with recovered.connect() as client:
+            assert client.kv.list("", timeout=120) == {"common": b"1", "old": b"2"}
+        z("-c", "restored", "restore", str(private_home / "history.backup"), "--nodes", "1")
+        with zcluster.connect("restored") as client:
+            assert users_keys(client.kv.list("", timeout=120)) == {"common": b"1", "new": b"3", "after": b"the wipe"}
+            assert [record.value for record in client.stream("orders").read()] == [b"one", b"two"]
+    finally:
+        z("down", "--all")
+
+
+def users_keys(stored: dict[str, bytes]) -> dict[str, bytes]:
+    return {key: value for key, value in stored.items() if not key.startswith("zcluster/")}
 
 
 def check_stored_streams(client: zcluster.Client) -> None:
