@@ -10,6 +10,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -25,6 +26,9 @@ def packages() -> list[str]:
 
 def start() -> None:
     """Remove the last results, and have the child processes of this process measured."""
+    for package in packages():
+        if not (ROOT / "zcluster" / package / "__init__.py").exists():
+            sys.exit(f"bin/test: zcluster/{package} is no package; set ZCLUSTER_TEST_PACKAGES like {PACKAGES}")
     shutil.rmtree(RESULTS, ignore_errors=True)
     RESULTS.mkdir(parents=True)
     included = [f"{ROOT}/zcluster/{package}/*" for package in packages()]
@@ -47,8 +51,11 @@ def report(python: Path) -> None:
     """Print a row for each package, and write the pages that show each line. Raises: CalledProcessError."""
     del os.environ["COVERAGE_PROCESS_START"]
     figures, pages = RESULTS / "coverage.json", RESULTS / "html"
-    for command in (["combine"], ["json", "-o", figures], ["html", "--directory", pages]):
-        subprocess.run([python, "-m", "coverage", *command, "--quiet", f"--rcfile={SETTINGS}"], cwd=ROOT, check=True)
+    coverage = [python, "-W", "ignore", "-m", "coverage"]  # it would warn of each file that a kill has cut short
+    # Named files count even if no process has imported them.
+    sources = [file for package in packages() for file in (ROOT / "zcluster" / package).rglob("*.py")]
+    for verb, *arguments in (["combine"], ["json", "-o", figures, *sources], ["html", "--directory", pages, *sources]):
+        subprocess.run([*coverage, verb, "--quiet", f"--rcfile={SETTINGS}", *arguments], cwd=ROOT, check=True)
     files = json.loads(figures.read_text())["files"]
     print(f"\n{'package':<16}{'branches':>24}{'lines':>24}")
     for package in packages():
@@ -62,4 +69,4 @@ def report(python: Path) -> None:
 def share(summaries: list[dict[str, int]], reached_field: str, total_field: str) -> str:
     reached = sum(summary[reached_field] for summary in summaries)
     total = sum(summary[total_field] for summary in summaries)
-    return f"{reached} of {total}, {reached / total:.1%}" if total else "not imported"
+    return f"{reached} of {total}, {reached / total:.1%}" if total else "none"
