@@ -175,7 +175,7 @@ def test_failures_that_hang_the_standard_pool_fail_only_their_call(run):
         class Unloadable:
             def __reduce__(self): return int, ("text",)
         with Pool(cluster=CLUSTER) as pool:
-            assert type(error_of(pool.apply, os._exit, [1])) is zcluster.WorkerDied
+            assert type(error_of(pool.apply, lambda: os._exit(1))) is zcluster.WorkerDied
             assert type(error_of(pool.map, sys.exit, [0])) is zcluster.WorkerDied
             assert type(error_of(pool.apply, Unloadable)) is zcluster.Unpicklable
             assert type(error_of(pool.apply, str, [Unloadable()])) is ValueError

@@ -73,6 +73,6 @@ def test_exception_is_reported_as_text(cluster: zcluster.LocalCluster, run: Call
 
 def test_death_of_the_process_is_reported(cluster: zcluster.LocalCluster) -> None:
     with cluster.connect() as client:
-        assert client.options(name="exits").submit(os._exit, 7, rerun=False).exception()
+        assert client.options(name="exits").submit(lambda: os._exit(7), rerun=False).exception()
         assert "exit code 7" in wait_for_failure(TaskSampler(cluster.directory), "exits")["exception"]
     assert any("task exits failed" in line and "exit code 7" in line for line in logged(cluster))

@@ -276,7 +276,8 @@ def test_require_platform(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.shows(mistake="slow imports")
-def test_supervisor_import_is_cheap() -> None:
+def test_supervisor_import_is_cheap(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("COVERAGE_PROCESS_START", raising=False)  # coverage.py imports multiprocessing
     code = (
         "import sys, zcluster.supervisor.main; print([m for m in ('asyncio', 'subprocess', 'click', 'rich', 'psutil',"
         " 'cloudpickle', 'zmq', 'multiprocessing') if m in sys.modules])"

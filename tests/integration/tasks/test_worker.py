@@ -145,7 +145,7 @@ def test_tasks_of_one_program_share_a_process_and_others_have_their_own(router: 
 
 
 def test_the_death_of_a_runner_costs_its_task_and_nothing_else(router: FakeRouter, processes: Processes) -> None:
-    router.give(1, os._exit, 3)
+    router.give(1, exit_at_once, 3)
     number, status, text = router.result()
     assert (number, status) == (1, p.DIED)
     assert "exit code 3" in text
@@ -163,6 +163,10 @@ def test_what_waits_behind_a_task_that_kills_its_runner_is_run_by_the_next_one(
     (tmp_path / "release").touch()
     found = [router.result()[:2] for _ in range(3)]
     assert found == [(1, p.DIED), (2, p.RETURNED), (3, p.RETURNED)]
+
+
+def exit_at_once(code: int) -> None:
+    os._exit(code)  # under coverage.py, this function itself cannot be pickled
 
 
 def touch_and_exit(started: str, release: str) -> None:
@@ -417,7 +421,7 @@ def test_what_is_stuck_behind_a_long_task_of_its_batch_can_be_recalled(router: F
 
 def test_a_batch_survives_a_task_that_kills_its_runner(router: FakeRouter) -> None:
     give_together(
-        router, [(1, pow, (2, 5)), (2, os._exit, (1,)), (3, pow, (2, 6)), (4, os._exit, (1,)), (5, pow, (2, 7))]
+        router, [(1, pow, (2, 5)), (2, exit_at_once, (1,)), (3, pow, (2, 6)), (4, exit_at_once, (1,)), (5, pow, (2, 7))]
     )
     found = sorted(router.result()[:2] for _ in range(5))
     assert found == [(1, p.RETURNED), (2, p.DIED), (3, p.RETURNED), (4, p.DIED), (5, p.RETURNED)]
