@@ -231,6 +231,7 @@ def test_chunks_in_any_order_install_the_true_checkpoint_or_nothing(story: list[
             files=NoFiles(),
             new_machine=lambda: ClusterMachine(64, 1024, 10),
             notify=lambda: None,
+            admits=lambda sender, incarnation, meta: True,
         )
         try:
             for sender, offset, length, kind in [*story, (0, 0, 400, "whole"), (0, -1, 1 << 20, "whole")]:

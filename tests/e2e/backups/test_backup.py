@@ -163,15 +163,16 @@ def test_the_wait_for_a_node_ends_when_the_node_dies() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster:
         cluster.wait_healthy()
         still = cluster.still_answering()
+        follower = cluster.resolve("followers")[0]  # a leader would refuse the request at once
         began = time.monotonic()
 
         def kill() -> list[str]:
-            cluster.nodes["n2"].kill()
-            cluster.nodes["n2"].start()
+            cluster.nodes[follower].kill()
+            cluster.nodes[follower].start()
             return still()
 
         never = wire.encode([1 << 40])
-        assert not ask(cluster.spec, ["n2"], wire.CHECKPOINT, never, timeout_s=120, still=kill)
+        assert not ask(cluster.spec, [follower], wire.CHECKPOINT, never, timeout_s=120, still=kill)
         assert time.monotonic() - began < 60
 
 

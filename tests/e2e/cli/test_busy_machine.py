@@ -34,7 +34,7 @@ def late_wakeups(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def poll(poller, timeout=None):
         waits.append(timeout)
-        return system_poll(poller, timeout)
+        return system_poll(poller, LATE_S * 1000)  # what would have arrived in that minute is there
 
     monkeypatch.setattr(zmq.Poller, "poll", poll)
     for module in ("system.ask", "admin.operations", "admin.backups.backup"):

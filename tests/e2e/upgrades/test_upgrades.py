@@ -74,7 +74,7 @@ def start_shop(installation: Installation) -> Client:
 
 def check_shop(client: Client, number: int, version: str) -> None:
     """Use each part for the `number`-th time. It must run on this version, and do its work once."""
-    client.stream("clicks").append(b"click")
+    client.stream("clicks").append(b"click", timeout=WAIT_S)
     assert client.jobs.enqueue("shop:order", number).result(WAIT_S) == version
     assert client.kv.get(f"orders/{number}") == b"1"
     assert client.service("Shop", timeout=WAIT_S).version().result(WAIT_S) == version
