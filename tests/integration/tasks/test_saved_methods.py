@@ -40,3 +40,28 @@ main()
 def test_a_saved_method_does_not_run_its_replacement(tmp_path, head):
     (tmp_path / "models.py").write_text(MODEL)
     script(tmp_path, head + CHECK)
+
+
+BOUND_BY_DESCRIPTOR = """
+import types
+
+class Decorator:
+    def __init__(self, function): self.function = function
+    def __call__(self, instance): return self.function(instance)
+    def __get__(self, instance, owner): return types.MethodType(self.function, instance)  # refuses None
+
+class Model:
+    @Decorator
+    def name(self): return "model"
+"""
+
+
+def test_a_method_whose_descriptor_needs_an_instance_can_be_submitted(tmp_path):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages" / "models.py").write_text(BOUND_BY_DESCRIPTOR)
+    text = """
+        sys.path.insert(0, "site-packages")
+        from models import Model
+        print(run(Model().name))
+    """
+    assert script(tmp_path, text) == "model\n"

@@ -18,6 +18,7 @@ from __future__ import annotations
 import copyreg
 import enum
 import functools
+import inspect
 import io
 import linecache
 import pickle
@@ -621,12 +622,16 @@ class Pickler(pickle.Pickler):
         return None
 
     def _note_method(self, method: types.MethodType) -> None:
-        """Note the attribute of the class through which the receiver will find a bound method."""
+        """Note the attribute of the class through which the receiver will find a bound method.
+
+        Only a function or a class method is looked up, because another descriptor may need an instance.
+        """
         owner = method.__self__ if issubclass(type(method.__self__), type) else type(method.__self__)
         name = getattr(method.__func__, "__name__", "")
-        found = getattr(owner, name, None)
-        if found is method.__func__ or (type(found) is types.MethodType and found == method):
-            self.members[id(owner), name] = owner, name, found
+        found = inspect.getattr_static(owner, name, None)
+        function = found.__func__ if type(found) is classmethod else found
+        if function is method.__func__ and type(function) is types.FunctionType:
+            self.members[id(owner), name] = owner, name, getattr(owner, name)
 
     # -- classes ------------------------------------------------------------------------------------------------------
     def _class(self, cls: type, name: GlobalName) -> Any:
