@@ -20,6 +20,7 @@ from zcluster.platform import peers
 from zcluster.pool.private import PrivateCluster
 from zcluster.pool.results import Outcome
 from zcluster.pool.traffic import PoolFunction, Task, Traffic
+from zcluster.shipping import script
 from zcluster.shipping.program import Program
 from zcluster.shipping.untracked import UntrackedProgram
 from zcluster.tasks.client.cluster import ClusterTaskBackend
@@ -78,6 +79,7 @@ class Workers:
 
     def start(self, program: Program, count: int | None, forks: bool, new_process: Callable[[], Any]) -> None:
         """Record the program, and have its runners started. The caller must `release` after an error."""
+        script.want_module_setup()
         address = peers.new_address("pool")
         program.preparation = partial(identity.ask, address)
         is_private = isinstance(self._cluster, PrivateCluster)

@@ -4,8 +4,9 @@
 sessions have no source; there, the functions in `__main__` take its place.
 
 The script is usually `__main__`. A profiler or a tracer may stay `__main__` itself, and run the script in a dictionary
-of its own. `namespace` returns the script's globals in both cases. An installed module that runs as `__main__` is read
-only if it has a guard, is no package's `__main__.py`, and is outside the standard library and zcluster.
+of its own. `namespace` returns the script's globals in both cases. An installed module that runs as `__main__` counts
+as a script only on request (`MODULE_SETUP`), because repeating its set-up can change a right result. It must have a
+guard, be no package's `__main__.py`, and be outside the standard library and zcluster.
 """
 
 from __future__ import annotations
@@ -33,6 +34,9 @@ DottedName = tuple[str, ...]
 GENERATORS: Final = frozenset(("Random", "RandomState", "default_rng", "Generator"))
 ENTROPY_BITS: Final = range(97, 129)
 """The length of the number that NumPy draws in place of a missing seed."""
+MODULE_SETUP: Final = "ZCLUSTER_MODULE_SETUP"
+"""With "1", an installed module counts as a script. With "0" it does not, and gives no notice."""
+_module_setup_default = ""
 _GLOBAL_SEEDS: Final = (("random", "seed"), ("np", "random", "seed"), ("numpy", "random", "seed"))
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
 
@@ -322,7 +326,7 @@ def _read(file: Any) -> Script:
     if frame is not None and frame.f_code.co_filename == "<string>" and "-c" in sys.orig_argv[:-1]:
         with suppress(SyntaxError):
             return Script("<string>", ast.parse(sys.orig_argv[sys.orig_argv.index("-c") + 1]))
-    if not isinstance(file, str) or (is_installed(file) and not _may_be_program(file)):
+    if not isinstance(file, str) or (is_installed(file) and not (_module_setup() == "1" and _may_be_program(file))):
         return Script("", None)
     running = None
     if frame is not None and frame.f_code.co_filename.endswith(os.path.basename(file)):
@@ -347,6 +351,42 @@ def _may_be_program(file: str) -> bool:
     is_module = file.endswith(".py") and os.path.basename(file) != "__main__.py"
     is_standard = file.startswith(_STANDARD_LIBRARY) and set(file.split(os.sep)).isdisjoint(_PACKAGE_DIRECTORIES)
     return not is_standard and is_module and not file.startswith(_ZCLUSTER)
+
+
+def _module_setup() -> str:
+    return os.environ.get(MODULE_SETUP) or _module_setup_default
+
+
+def want_module_setup() -> None:
+    """Make "1" the default of MODULE_SETUP in this process, as `Pool` does for the standard pool's results."""
+    global _module_setup_default
+    _module_setup_default = "1"
+    main = sys.modules["__main__"]
+    run = _runs.get(main)
+    if run is not None and not run.script.file:
+        _runs.pop(main, None)
+
+
+def report_module_setup() -> None:
+    """Give a notice if an installed module has calls or assignments above its guard that MODULE_SETUP would cover."""
+    file = namespace().get("__file__")
+    if _module_setup() in ("0", "1") or not isinstance(file, str):
+        return
+    if is_installed(file) and _may_be_program(file) and _has_guarded_setup(file):
+        remedy = f"Set {MODULE_SETUP}=1 to repeat it as for a script, or to 0 if the tasks need none"
+        _report_lost_setup(file, "it is an installed module", remedy)
+
+
+@functools.cache
+def _has_guarded_setup(file: str) -> bool:
+    try:
+        with open(file, "rb") as opened:
+            body = parse(opened.read(), file).body
+    except (OSError, SyntaxError, ValueError):
+        return False
+    nodes = list(unguarded(body))
+    has_call = any(isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) for node in nodes)
+    return any(map(is_guard, body)) and (has_call or any(assigned_paths(nodes)))
 
 
 def parse(source: bytes, file: str) -> ast.Module:

@@ -104,14 +104,16 @@ runner.close()
 GUARD = "__name__ == '__main__'"
 
 
-def run_installed(directory: Path, file: str, condition: str, more: str = "") -> subprocess.CompletedProcess[str]:
+def run_installed(
+    directory: Path, file: str, condition: str, more: str = "", option: str = "1", text: str = INSTALLED
+) -> subprocess.CompletedProcess[str]:
     """Install a program in this file, and run it with `-m` and with warnings as errors."""
     packages = directory / "site-packages"
     (packages / "tools").mkdir(parents=True)
     (packages / "linter.py").write_text(LINTER)
-    (packages / file).write_text(HEAD + INSTALLED.format(more=more, condition=condition))
+    (packages / file).write_text(HEAD + text.format(more=more, condition=condition))
     command = [sys.executable, "-W", "error::RuntimeWarning", "-m", file.removesuffix(".py").replace("/", ".")]
-    environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{packages}"}
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{packages}", "ZCLUSTER_MODULE_SETUP": option}
     return subprocess.run(
         command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120, check=False
     )
@@ -126,6 +128,32 @@ def test_only_a_guarded_installed_module_has_its_set_up_repeated(
 ) -> None:
     done = run_installed(tmp_path, file, condition)
     assert (done.stdout, done.stderr) == (f"{checks}\n", "")
+
+
+@pytest.mark.parametrize(("option", "notices"), [("", 1), ("0", 0)])
+def test_an_installed_module_has_its_set_up_repeated_only_on_request(tmp_path: Path, option: str, notices: int) -> None:
+    done = run_installed(tmp_path, "lint.py", GUARD, option=option)
+    assert done.stdout == "[]\n", done.stderr
+    assert done.stderr.count("ZCLUSTER_MODULE_SETUP=1") == done.stderr.count("\n") == notices
+
+
+POOLED = """
+import linter, multiprocessing, zcluster
+linter.register_check("spaces")
+linter.add_run()
+def checks(): return linter.checks
+if {condition}:
+    run(checks)
+    with zcluster.Pool(1, context=multiprocessing.get_context("spawn")) as pool:
+        print(pool.apply(checks))
+runner.close()
+"""
+
+
+def test_a_pool_repeats_the_set_up_of_an_installed_module(tmp_path: Path) -> None:
+    done = run_installed(tmp_path, "lint.py", GUARD, option="", text=POOLED)
+    assert done.stdout == "['spaces']\n", done.stderr
+    assert "`linter.add_run()`" in done.stderr and "Warning" not in done.stderr
 
 
 def test_lost_set_up_of_an_installed_module_gives_notices_and_no_warning(tmp_path: Path) -> None:
@@ -153,6 +181,7 @@ if {GUARD}:
 
 @pytest.mark.parametrize("name", ["timeit", "zcluster.supervisor.main"])
 def test_no_module_of_python_or_zcluster_is_a_script(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZCLUSTER_MODULE_SETUP", "1")
     monkeypatch.setitem(sys.modules, "__main__", importlib.import_module(name))
     assert not current().body
 

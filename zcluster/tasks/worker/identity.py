@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.platform import peers
+from zcluster.shipping import script
 from zcluster.tasks.worker import startup
 from zcluster.tasks.worker.runner import flush_output, use_inherited_streams
 from zcluster.tasks.worker.runner_protocol import encode, send_with_descriptors
@@ -54,6 +55,7 @@ def ask(address: str) -> None:
     """In a new runner, fetch the attributes. One in another container than its program keeps an executor's name."""
     startup.process_attributes = {"daemon": True}
     use_inherited_streams()
+    script.want_module_setup()  # as its program has, so that lost set-up gives a notice here too
     with suppress(OSError, msgspec.DecodeError), peers.connect(address) as program:
         message, descriptors, _, _ = socket.recv_fds(program, _MESSAGE_MAX, 2)
         startup.process_attributes, streams = msgspec.msgpack.decode(message, type=tuple[_Attributes, list[_Stream]])
