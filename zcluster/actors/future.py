@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from zcluster.actors import unseen, waits
 from zcluster.actors.backend import ActorFuture
 from zcluster.actors.pickling import Arguments
-from zcluster.client.channel import futures_lock
 from zcluster.client.shield import shielded
 from zcluster.errors import Closed
 from zcluster.tasks.client.callbacks import Callbacks
@@ -78,11 +77,6 @@ class CallFuture(ActorFuture[T]):
     def _decode(self) -> None:
         if self._report is not None:
             self._report.detach()
-        if self._keeps_original:
-            with futures_lock:
-                if self._outcome is not None and self._outcome[2]:  # an array would share a bytearray's memory
-                    status, data, buffers = self._outcome
-                    self._outcome = status, data, list(map(bytes, buffers or ()))
         super()._decode()
 
     def _wait(self, timeout: float | None) -> None:

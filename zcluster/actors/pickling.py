@@ -153,25 +153,17 @@ def _dump_objects(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) ->
 
 def _pin_result(future: Future[Any]) -> Callable[[], Encoded]:
     """Return a function that pickles an input's result, without the changes that the caller makes from now on."""
-    if not future.done():
-        if isinstance(future, TaskFuture):
-            future._keeps_original = True  # type: ignore[misc]
-    elif not future.cancelled() and future.exception() is None:
+    pinned: list[Encoded] = []
+
+    def pin(result: Any) -> None:
         with suppress(Exception):  # `add_inputs` meets the same error, and fails the call with it
-            encoded = payload.dump(future.result(), dump_standalone)
-            return lambda: encoded
-    return partial(_dump_as_arrived, future)
+            pinned.append(payload.dump(result, dump_standalone))
 
-
-def _dump_as_arrived(future: Future[Any]) -> Encoded:
-    """Pickle a second copy of a future's result if it has kept the original, and otherwise the result itself."""
-    value = future.result()
-    original = getattr(future, "_original", None)
-    if original is not None and not payload.depends_on_runner(original[1]):  # a socket can be received only once
-        second, error = payload.outcome(*original)
-        if error is None:
-            value = second
-    return payload.dump(value, dump_standalone)
+    if isinstance(future, TaskFuture) and not future.done():
+        future._before_use += (pin,)
+    if future.done() and not future.cancelled() and future.exception() is None:
+        pin(future.result())
+    return lambda: pinned[0] if pinned else payload.dump(future.result(), dump_standalone)
 
 
 def add_inputs(method: str, arguments: Arguments) -> Arguments:

@@ -10,6 +10,7 @@ import random
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, ThreadPoolExecutor
@@ -112,6 +113,20 @@ def test_editing_a_result_does_not_change_a_call_that_was_given_its_future(clien
     last.set_result(None)
     of_done, (of_actor, _), (of_task, _), _ = call.result(LIMIT_S)
     assert (of_done.sum(), of_actor.sum(), of_task.sum()) == (1, 0, 0)
+
+
+def test_the_caller_loads_the_result_of_a_pending_future_once(client, a, tmp_path: Path) -> None:
+    """A second copy could release what the result owns, such as a temporary file."""
+
+    class MakesDirectory:
+        def __reduce__(self):
+            return tempfile.mkdtemp, ("", "", str(tmp_path))
+
+    start = Future()
+    pending = client.submit(lambda _: [MakesDirectory()], start)
+    call = a.echo(pending)
+    start.set_result(None)
+    assert call.result(LIMIT_S) == pending.result() == [str(path) for path in tmp_path.iterdir()]
 
 
 def test_futures_and_handles_pass_between_tasks_and_actors(client, a, b) -> None:

@@ -76,6 +76,8 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
     _keeps_original: ClassVar[bool] = False
     _original: tuple[int, bytes, Buffers] | None = None
     """With `_keeps_original`: `_outcome` after decoding, if the program can change the value."""
+    _before_use: tuple[Callable[[Any], None], ...] = ()
+    """Are called with the decoded result before the program can change it. They must not raise."""
     _made_condition: threading.Condition | None = None
     _calling_back: threading.Lock | None = None
     """Set and locked from the completion until the thread of `callbacks` has run those of this future."""
@@ -298,12 +300,17 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         encoded = self._outcome
         if encoded is not None:
             decoded = run_users_code(payload.outcome, *encoded)
+            if self._before_use and decoded[1] is None:
+                for function in self._before_use:
+                    run_users_code(function, decoded[0])
             with futures_lock:  # the first thread wins, so that all threads get the same object
                 if self._outcome is not None:
                     self._result, self._exception = decoded
                     if self._keeps_original and (decoded[1] is not None or type(decoded[0]) not in payload.ATOMS):
                         self._original = encoded
                     self._outcome = None
+                    if self._before_use:
+                        self._before_use = ()
 
     def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
         """Return (done, cancelled, result, exception), which asyncio asks for from Python 3.14 on."""
