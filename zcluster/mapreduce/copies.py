@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from types import MethodType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.shipping.pickling.generators import is_generator
@@ -57,7 +58,9 @@ class Watch:
             self._states[position] = _state(generator)
             if isinstance(generator, random.Random):  # its state does not show a new seed
                 for name in ("seed", "setstate"):
-                    setattr(generator, name, partial(_seed, self._states, position, getattr(generator, name)))
+                    method = getattr(generator, name)
+                    if type(method) is MethodType:  # a subclass may keep its seed under that name
+                        vars(generator)[name] = partial(_seed, self._states, position, method)
 
     def finish(self, value: T, lost_change: str = "") -> T | Observed:
         """Return the task's result for the value of its step."""
@@ -101,9 +104,9 @@ class Observer:
         if any(self._draws[position] > 1 for position in result.drawn):
             self._notify(
                 "draws",
-                "the functions of map_reduce hold a random generator. Each task gets the same copy, so the tasks "
-                "repeat each other's numbers. Make a generator for each item or key, as in random.Random(item), "
-                "or call the functions of the module random",
+                "the functions of map_reduce hold a random generator. Each task gets the same copy, so tasks that "
+                "do not seed it repeat each other's numbers. Make a generator for each item or key, as in "
+                "random.Random(item), or call the functions of the module random",
             )
         self._loads += 1
         self._load_s_min = min(self._load_s_min, result.load_s)

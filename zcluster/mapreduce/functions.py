@@ -159,7 +159,8 @@ def _describe_lost_change(key: Any) -> str:
     return (
         f"the reducer has changed values of the key {short_repr(key)}, and then read them again or returned them. "
         "This key has so many values that each reading loads them from disk, so the changes were lost. "
-        "Begin the reducer with `values = list(values)`, or do all its work in one pass"
+        "Reading can change a value too, as with a defaultdict. If the reducer needs the changes, begin it with "
+        "`values = list(values)`, or do all its work in one pass"
     )
 
 

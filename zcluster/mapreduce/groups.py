@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pickle
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, pairwise
 from operator import eq, index, length_hint
@@ -27,6 +27,8 @@ SMALL_BITS: Final = 128
 SMALL_TYPES: Final = frozenset((float, bool, type(None)))
 SAMPLE_VALUES_MAX: Final = 128
 """This many stored values are watched for changes, or a quarter of a block if fewer, and as many ends of blocks."""
+SAMPLE_BYTES_MAX: Final = 8 << 20
+"""Bounds the watched values together. A large value has a block of its own, and so is the end of a block."""
 
 
 def pack(value: Any, codec: Codec) -> Any:
@@ -103,13 +105,24 @@ class StoredValues(Sequence[Any]):
         count = min(SAMPLE_VALUES_MAX, len(self), len(self) * files.BLOCK_BYTES // (4 * self._offsets[-1]))
         chooser = Random(0)
         block_ends = [end - 1 for end in self._counts[1:]]
-        return {
+        chosen = {
             0,
             block_ends[0],
             block_ends[-1],
             *chooser.sample(range(len(self)), count),
             *chooser.sample(block_ends, min(count, len(block_ends))),
         }
+        return set(self._fitting(sorted(chosen)))
+
+    def _fitting(self, positions: Iterable[int]) -> Iterator[int]:
+        """Yield the positions whose values fit into SAMPLE_BYTES_MAX, judging by the mean size in their blocks."""
+        room = SAMPLE_BYTES_MAX
+        for position in positions:
+            end = bisect_right(self._counts, position)
+            size = (self._offsets[end] - self._offsets[end - 1]) // (self._counts[end] - self._counts[end - 1])
+            if size <= room:
+                room -= size
+                yield position
 
     def _watch(self, position: int, value: Any) -> None:
         """Note that a value of the sample is being given out."""

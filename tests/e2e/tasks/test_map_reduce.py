@@ -467,6 +467,22 @@ def test_tasks_that_repeat_random_numbers_give_one_notice(client: zcluster.Clien
     assert (different < 12, capsys.readouterr().err.count("random generator")) == (repeats, int(repeats))
 
 
+class RemembersSeed(random.Random):
+    def __init__(self) -> None:
+        super().__init__()
+        vars(self)["seed"] = 7
+
+    def __setattr__(self, name, value) -> None:
+        if name != "gauss_next":
+            raise AttributeError(name)
+        super().__setattr__(name, value)
+
+
+def test_a_generator_of_the_mapper_keeps_its_own_attributes(client: zcluster.Client) -> None:
+    mapper = partial(lambda generator, item: [("seed", generator.seed)], RemembersSeed())
+    assert dict(client.map_reduce(mapper, total, range(2))) == {"seed": 14}
+
+
 def test_a_reducer_that_repeats_random_numbers_gives_a_notice(client: zcluster.Client, capsys) -> None:
     generator = random.Random(1)
     client.map_reduce(lambda item: [(item, 1)], lambda key, values: generator.random(), range(12))

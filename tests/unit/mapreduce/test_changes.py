@@ -2,6 +2,7 @@
 
 import pickle
 import threading
+import tracemalloc
 from collections import OrderedDict
 from functools import cached_property
 from itertools import islice
@@ -82,6 +83,20 @@ def test_one_pass_compares_nothing(values, monkeypatch):
     assert compared == []
     list(values)
     assert 2 < len(compared) < 100
+
+
+def test_one_pass_over_large_values_among_small_ones_keeps_few_of_them(tmp_path):
+    stored = StoredValues(tmp_path)
+    for _ in range(40):
+        stored.move_in([pickle.dumps(bytes(1 << 20)), *["small"] * 4_000])
+    tracemalloc.start()
+    try:
+        assert sum(map(len, stored)) > 40 << 20
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        stored.remove_file()
+    assert peak < 16 << 20
 
 
 def test_an_error_after_a_lost_change_names_the_remedy(tmp_path):
