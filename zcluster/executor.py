@@ -15,6 +15,7 @@ from __future__ import annotations
 import concurrent.futures
 import os
 import sys
+import sysconfig
 import threading
 import warnings
 import weakref
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 
 import_module("zcluster.shipping.setup.environment")  # it keeps the real `os.environ`, which a test may replace later
 import_module("zcluster.shipping.pickling.special_types")  # it keeps the real type of locks, which gevent replaces
+sysconfig.get_paths()  # the first call fails while a test fakes `sys.platform`
 
 P = ParamSpec("P")
 T = TypeVar("T")

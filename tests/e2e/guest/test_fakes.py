@@ -19,6 +19,17 @@ def test_a_client_that_is_in_use_goes_on(run_program, library):
     """)
 
 
+def test_the_first_executor_works_while_the_platform_is_faked(run_program):
+    run_program("""
+        import os
+        from unittest import mock
+        from zcluster import Executor
+
+        with mock.patch("sys.platform", "darwin"), Executor(os.environ["ZCLUSTER_NAME"]) as executor:
+            assert executor.submit(abs, -1).result() == 1
+    """)
+
+
 def test_an_error_that_was_named_under_a_fake_stays_the_same_class(run_program):
     run_program(f"""
         {FAKES["patch.dict"]}
