@@ -113,6 +113,21 @@ def test_a_fork_uses_a_saved_stream_that_another_thread_was_writing_to(
     assert run(tmp_path, cluster, body).stdout.strip("x\n") == "<from the task>"
 
 
+def test_a_saved_stream_does_not_repeat_its_byte_order_mark(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    body = """
+        out = sys.stdout
+        out.reconfigure(encoding="utf-8-sig")
+        print("header", flush=True)
+        def write(): print("row", file=out, flush=True)
+        with zcluster.Executor(CLUSTER, FORK) as pool:
+            pool.submit(write).result()
+    """
+    assert run(tmp_path, cluster, body).stdout == "\ufeffheader\nrow\n"
+
+
 def test_an_executors_saved_stream_stays_apart_from_the_one_of_print(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

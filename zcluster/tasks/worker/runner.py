@@ -452,7 +452,7 @@ def _renew(stream: Any) -> Any:
     raw.name = buffer.name
     _replaced_streams.append(buffer.raw)
     buffer.__init__(raw)
-    stream.__init__(buffer, stream.encoding, stream.errors, line_buffering=True)
+    stream.__init__(buffer, "utf-8", stream.errors, line_buffering=True)  # as the worker reads it
     return stream
 
 
