@@ -36,3 +36,23 @@ def test_stop_iteration_on_a_thread_is_the_cause_of_an_error(function):
 
     Flow(body).end()
     assert effects == [Exhausted]
+
+
+async def held_by_asyncio():
+    future = asyncio.get_running_loop().create_future()
+    future.set_exception(Exhausted())
+    return type(future.exception())
+
+
+@pytest.mark.parametrize("kind", [StopIteration, Exhausted])
+def test_gather_returns_the_error_of_a_thread_if_asyncio_can_hold_it(kind):
+    def stop():
+        raise kind
+
+    async def body():
+        call = asyncio.get_running_loop().run_in_executor(None, stop)
+        (error,) = await asyncio.wait_for(asyncio.gather(call, return_exceptions=True), 60)
+        note(type(error))
+
+    Flow(body).end()
+    assert effects == [asyncio.run(held_by_asyncio()) if kind is Exhausted else RuntimeError]

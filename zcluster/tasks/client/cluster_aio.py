@@ -81,7 +81,7 @@ class AsyncCall:
         elif isinstance(error, CancelledError):
             self.future.cancel(str(error))
         else:
-            self.future.set_exception(for_future(error))
+            self.future.set_exception(for_future(error, "task"))
 
 
 class Deliverable(Protocol):

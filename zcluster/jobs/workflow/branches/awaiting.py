@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from zcluster.base.awaiting import ThreadFuture
 from zcluster.base.types import SECOND
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import Wait
@@ -458,7 +459,7 @@ class ThreadCall:
 
     def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
-        self._outer: asyncio.Future[Any] = timeline.loop.create_future()
+        self._outer: asyncio.Future[Any] = ThreadFuture(loop=timeline.loop)
         self._event_name = ""
 
     def run(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
