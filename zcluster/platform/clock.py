@@ -16,3 +16,4 @@ BuiltinImporter.exec_module(_private)
 
 monotonic: Callable[[], float] = _private.monotonic
 monotonic_ns: Callable[[], int] = _private.monotonic_ns
+thread_time: Callable[[], float] = _private.thread_time

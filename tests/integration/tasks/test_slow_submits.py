@@ -80,15 +80,31 @@ def test_the_advice_on_a_global_comes_once_after_a_second_or_in_a_loop(tmp_path,
 @pytest.mark.parametrize(("seconds", "changes", "notices"), [(0.004, 60, 1), (2, 5, 0), (0.0002, 800, 0)])
 def test_a_global_that_changes_before_each_submit_gets_the_advice(tmp_path, seconds, changes, notices):
     text = f"""
-        import itertools, types
+        import itertools
         from zcluster.shipping.globals import variables
         settings, results = [3], [0]
         def score(): return settings[0]
         def main():
-            variables.time = types.SimpleNamespace(thread_time=itertools.count(0, {seconds}).__next__)
+            variables.thread_time = itertools.count(0, {seconds}).__next__
             for results[0] in range({changes}):
                 runner.submit(score)
         main()
     """
     lines = script(tmp_path, HEAD + textwrap.dedent(text)).splitlines()
     assert ["the global results" in line and "track_changes=False" in line for line in lines] == [True] * notices
+
+
+def test_timing_a_changed_global_leaves_a_mocked_clock_alone(tmp_path):
+    text = """
+        import time
+        from unittest import mock
+        options = {"level": 1}
+        def level(): return options["level"]
+        def main():
+            run(level)
+            with mock.patch("time.thread_time", side_effect=[3.0]):
+                options["level"] = 2
+                print(run(level), time.thread_time())
+        main()
+    """
+    assert script(tmp_path, text) == "2 3.0\n"

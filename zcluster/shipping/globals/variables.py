@@ -39,7 +39,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.errors import Unpicklable
-from zcluster.platform.clock import monotonic
+from zcluster.platform.clock import monotonic, thread_time
 from zcluster.shipping import payload, script, waits
 from zcluster.shipping.definitions import MAIN, SERIAL_BYTES, UNNAMED, GlobalName, Kind, pack
 from zcluster.shipping.globals.aliases import Aliases
@@ -316,10 +316,10 @@ class Variables:
         elif not sent and type(value) is not Unavailable and not is_light(value):
             self._leave_out(name, variable)
         else:
-            began = time.thread_time()
+            began = thread_time()
             self._define_variable(name, variable)
             if known is not None and not known.left_out and name not in self.functions:
-                waits.count_change(name.variable, time.thread_time() - began)
+                waits.count_change(name.variable, thread_time() - began)
         inherited = self._inherited.get(name)
         if inherited is not None and inherited.value is value and issubclass(type(value), type):
             variable.reads += inherited.reads  # only its changes were pickled
