@@ -109,7 +109,7 @@ LOCAL = _paths(
     shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
     tasks.worker.output actors.pickling._dump_objects shipping.payload.load_exception shipping.payload.outcome
     tasks.revocation tasks.worker.custody tasks.worker.runner_process.Reply
-    actors.pickling.Arguments actors.pickling._dump_as_arrived actors.pickling._pin_result
+    actors.pickling.Arguments actors.pickling._pin_result
     shipping.globals.lifetimes shipping.globals.untracked._refers_to
     node.loop tasks.worker.spares shipping.setup.own_modules.known shipping.setup.ownership.data_flow
     shipping.setup.ownership.holding shipping.setup.ownership.outside shipping.setup.ownership.places
