@@ -6,6 +6,10 @@ A pickle names each class and function by its module, so a move affects both dir
     name gives the very module that the current name gives.
   * Writing. A worker or an actor of an earlier release may still be running, and knows only the former names. A
     module whose classes or functions may be sent to one ends with a call of `keep_pickled_names`.
+
+Limits. A former name is an attribute of its package only after its own import. A process's first import of one fails
+if another thread is importing that package just then. A task whose globals hold a moved module itself, rather than its
+classes or functions, needs workers that know the current name.
 """
 
 from __future__ import annotations
