@@ -419,6 +419,7 @@ class Exhausted(StopIteration):
     """In Python 3.11, an asyncio future takes a subclass for its result."""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", [StopIteration, Exhausted])
 def test_a_coroutine_gets_stop_iteration_as_the_cause_of_an_error(client: zcluster.Client, kind: type) -> None:
     def find(key, values):
