@@ -183,6 +183,22 @@ def test_private_cluster_stays_private_after_a_cut():
         cluster.up()
 
 
+def test_cluster_with_a_data_directory_ends_with_its_program_after_a_cut(tmp_path):
+    program = (
+        "import os, sys, zcluster; c = zcluster.LocalCluster(nodes=1, workers=0, data_dir=sys.argv[1]); "
+        "c.connect().kv.put('k', b'v'); c.power_cut(); c.up(); os._exit(0)"
+    )
+    place = tmp_path / "data"
+    subprocess.run([sys.executable, "-c", program, place], check=True)
+    cluster = Cluster(place)
+    try:
+        until(lambda: not cluster.running)
+    finally:
+        z("-c", str(place), "down")
+    with zcluster.LocalCluster(data_dir=place, workers=0) as again, again.connect() as client:
+        assert client.kv.get("k") == b"v"
+
+
 def test_private_cluster_that_a_command_starts_after_a_cut_ends_with_its_program():
     program = (
         "import zcluster; c = zcluster.LocalCluster(nodes=1, workers=0); c.power_cut(); input(f'{c.directory}\\n')"
