@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import re
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.bin_scripts import load_script
 from tests.depth import DEPTH, SEED, deep
 from tests.sizes import size_of_folder
 
@@ -50,6 +52,20 @@ def test_ci_runs_the_tests_that_mutants_name() -> None:
     tests = collected(*named)
     assert len(tests) >= len(named)
     assert tests - collected("--size=medium", *named) == set(), "mark these tests `medium`"
+
+
+@pytest.mark.parametrize(
+    ("seconds_without", "seconds_with", "caught"), [(200, 200, False), (200, math.inf, True), (5, math.inf, True)]
+)
+def test_slow_tests_catch_only_a_mutant_that_makes_them_hang(seconds_without, seconds_with, caught):
+    script = load_script("mutants")
+
+    def run_passing_tests(tests, mutant, seconds_max):
+        seconds = seconds_with if mutant else seconds_without
+        return script.Run(0 if seconds <= seconds_max else None, "", min(seconds, seconds_max))
+
+    script.run_tests = run_passing_tests
+    assert script.is_caught(script.Mutant(**MUTANTS[0] | {"tests": ("tests/slow",)}))[0] is caught
 
 
 def test_a_sample_is_caught() -> None:
