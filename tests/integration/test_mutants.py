@@ -46,6 +46,14 @@ def collected(*arguments: str) -> set[str]:
     return {line for line in listing.splitlines() if "::" in line}
 
 
+@pytest.mark.parametrize("has_case", [False, True])
+def test_each_test_that_a_mutant_names_is_collected(has_case):
+    """A deep test is collected only if its name includes the case, so one kind of name could hide the other."""
+    named = {test for mutant in MUTANTS for test in mutant["tests"] if "::" in test and ("[" in test) == has_case}
+    tests = collected(*named)
+    assert named - tests - {test.partition("[")[0] for test in tests} == set()
+
+
 def test_ci_runs_the_tests_that_mutants_name() -> None:
     """CI runs the folders that have a size of their own whole."""
     named = {test for mutant in MUTANTS for test in mutant["tests"] if size_of_folder(test) == "large"}
