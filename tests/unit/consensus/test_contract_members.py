@@ -29,8 +29,7 @@ def config_entry(index: int, term: int, voters: tuple[int, ...], learners: tuple
 def test_2015_no_change_before_commit_in_current_term(new_solo: NewSolo) -> None:
     solo = new_solo()
     solo.become_leader()
-    with pytest.raises(Busy):
-        solo.core.propose_config(ConfigChange(ADD_LEARNER, 4), solo.now)
+    assert refusal(solo.core, ConfigChange(ADD_LEARNER, 4), solo.now)[0] == "no_commit_yet"
     solo.acknowledge(2)
     assert solo.core.propose_config(ConfigChange(ADD_LEARNER, 4), solo.now) == 2
 
@@ -40,8 +39,7 @@ def test_only_one_change_is_uncommitted(new_solo: NewSolo) -> None:
     solo.lead()
     solo.core.propose_config(ConfigChange(ADD_LEARNER, 4), solo.now)
     solo.pump()
-    with pytest.raises(Busy):
-        solo.core.propose_config(ConfigChange(REMOVE, 3), solo.now)
+    assert refusal(solo.core, ConfigChange(REMOVE, 3), solo.now)[0] == "change_pending"
     solo.bring_into_force(2)
     assert solo.core.membership.current == Configuration((1, 2, 3), (4,), 2)
 
