@@ -267,7 +267,7 @@ TABLES: dict[str, Loads | Variants] = {
 
 NOTES = {
     "durability.power_cut": "Each round has one simulated cut. The column counts acknowledged writes.",
-    "failover.hang": "A hung leader has got SIGSTOP, and both systems wait for their default election timeouts.",
+    "failover.hang": "SIGSTOP makes the leader hang, and both systems wait for their default election timeouts.",
     "ported.ordinary": "The rows of `Pool` compare it with `multiprocessing.Pool`. Both fork, and get no `chunksize`.",
 }
 """What a table's caption says if it shows an experiment."""
