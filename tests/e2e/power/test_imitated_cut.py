@@ -183,6 +183,7 @@ def test_private_cluster_stays_private_after_a_cut():
         cluster.up()
 
 
+@pytest.mark.medium
 def test_cluster_with_a_data_directory_ends_with_its_program_after_a_cut(tmp_path):
     program = (
         "import os, sys, zcluster; c = zcluster.LocalCluster(nodes=1, workers=0, data_dir=sys.argv[1]); "
