@@ -6,6 +6,7 @@ import hashlib
 import importlib
 import multiprocessing
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -24,10 +25,20 @@ def log_run(*words):
         file.write(f"{words}\n".encode())
 
 
+def attributes(error):
+    """From Python 3.14 on, pickle's notes end with the value's place in a pool's private message. Leave those out."""
+    found = dict(vars(error))
+    notes = list(found.pop("__notes__", ()))
+    while notes and re.fullmatch(r"when serializing (tuple|list) item \d+", notes[-1]):
+        notes.pop()
+    return found, notes
+
+
 def describe(value):
     """Return one line, which differs for values of different types or content."""
     if isinstance(value, BaseException):
-        return f"raised {type(value).__name__} {describe((value.args, vars(value), type(value.__cause__).__name__))}"
+        parts = value.args, attributes(value), type(value.__cause__).__name__
+        return f"raised {type(value).__name__} {describe(parts)}"
     text = ascii(value)
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}... {hashlib.sha256(text.encode()).hexdigest()}"
 
