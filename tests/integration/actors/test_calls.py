@@ -23,6 +23,7 @@ import pytest
 
 import zcluster
 from tests.depth import SEED, deep
+from tests.generated.habits.actors import Block
 from tests.integration.actors.subjects import AsyncSubject, CallsInConstructor, Subject, wait_for_file
 from tests.polling import until
 from tests.skips import linux_only
@@ -113,6 +114,32 @@ def test_editing_a_result_does_not_change_a_call_that_was_given_its_future(clien
     last.set_result(None)
     of_done, (of_actor, _), (of_task, _), _ = call.result(LIMIT_S)
     assert (of_done.sum(), of_actor.sum(), of_task.sum()) == (1, 0, 0)
+
+
+@pytest.mark.medium
+def test_a_result_can_be_resized_while_another_thread_pickles_it_for_a_call(a, b, monkeypatch) -> None:
+    """A large block lives in the buffer that it has arrived in, and a buffer with a view cannot be resized."""
+    is_pickling, is_resized = threading.Event(), threading.Event()
+    caller, reduce = threading.current_thread(), Block.__reduce_ex__
+
+    def reduce_slowly(block, protocol):
+        reduced = reduce(block, protocol)
+        if threading.current_thread() is not caller:
+            is_pickling.set()
+            is_resized.wait(LIMIT_S)
+        return reduced
+
+    start = Future()
+    pending = b.echo([Block(bytearray(100_000)), start])
+    call = a.echo(pending)
+    monkeypatch.setattr(Block, "__reduce_ex__", reduce_slowly)
+    start.set_result(None)
+    try:
+        assert is_pickling.wait(LIMIT_S)
+        pending.result(LIMIT_S)[0].data.append(1)
+    finally:
+        is_resized.set()
+    assert call.result(LIMIT_S) == [Block(bytearray(100_000)), None]
 
 
 def test_the_caller_loads_the_result_of_a_pending_future_once(client, a, tmp_path: Path) -> None:

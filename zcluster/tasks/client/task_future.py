@@ -299,9 +299,14 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         """Unpickle the outcome into the result or the exception, in the calling thread."""
         encoded = self._outcome
         if encoded is not None:
-            decoded = run_users_code(payload.outcome, *encoded)
-            if self._before_use and decoded[1] is None:
-                for function in self._before_use:
+            status, data, buffers = encoded
+            before_use = self._before_use
+            if before_use and type(buffers) is list:
+                # Two threads may decode at once. The slower must not read memory that the program already has.
+                buffers = list[Any](map(bytearray, buffers))
+            decoded = run_users_code(payload.outcome, status, data, buffers)
+            if before_use and decoded[1] is None:
+                for function in before_use:
                     run_users_code(function, decoded[0])
             with futures_lock:  # the first thread wins, so that all threads get the same object
                 if self._outcome is not None:
