@@ -151,19 +151,38 @@ def _dump_objects(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) ->
     return data, buffers
 
 
+class _Pin:
+    """The pickle of an input's result for one call.
+
+    Args:
+        first: the pin of the first call that has got the same pending future. Its pickle is shared.
+    """
+
+    def __init__(self, first: _Pin | None = None) -> None:
+        self.pickles: list[Encoded] = []  # two threads may add one, and the earlier counts
+        self._first = first
+
+    def __call__(self, result: Any) -> None:
+        if self.pickles:
+            return
+        if self._first is not None and self._first.pickles:
+            data, buffers = self._first.pickles[0]
+            if payload.HANDED_OVER not in (buffers[0] if buffers else data):  # a socket can be received only once
+                self.pickles.append((data, buffers))
+                return
+        with suppress(Exception):  # `add_inputs` meets the same error, and fails the call with it
+            self.pickles.append(payload.dump(result, dump_standalone))
+
+
 def _pin_result(future: Future[Any]) -> Callable[[], Encoded]:
     """Return a function that pickles an input's result, without the changes that the caller makes from now on."""
-    pinned: list[Encoded] = []
-
-    def pin(result: Any) -> None:
-        with suppress(Exception):  # `add_inputs` meets the same error, and fails the call with it
-            pinned.append(payload.dump(result, dump_standalone))
-
+    pin = _Pin()
     if isinstance(future, TaskFuture) and not future.done():
+        pin = _Pin(next((earlier for earlier in future._before_use if isinstance(earlier, _Pin)), None))
         future._before_use += (pin,)
     if future.done() and not future.cancelled() and future.exception() is None:
         pin(future.result())
-    return lambda: pinned[0] if pinned else payload.dump(future.result(), dump_standalone)
+    return lambda: pin.pickles[0] if pin.pickles else payload.dump(future.result(), dump_standalone)
 
 
 def add_inputs(method: str, arguments: Arguments) -> Arguments:

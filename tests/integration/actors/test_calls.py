@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import multiprocessing
 import os
 import pickle
 import random
@@ -140,6 +141,37 @@ def test_a_result_can_be_resized_while_another_thread_pickles_it_for_a_call(a, b
     finally:
         is_resized.set()
     assert call.result(LIMIT_S) == [Block(bytearray(100_000)), None]
+
+
+@pytest.mark.medium
+def test_calls_that_were_given_one_pending_future_share_its_pickle(a, b, monkeypatch) -> None:
+    picklers, reduce = [], Block.__reduce_ex__
+
+    def reduce_and_count(block, protocol):
+        picklers.append(threading.current_thread())
+        return reduce(block, protocol)
+
+    start = Future()
+    pending = b.echo([Block(bytearray(100_000)), start])
+    calls = [a.echo(pending) for _ in range(10)]
+    monkeypatch.setattr(Block, "__reduce_ex__", reduce_and_count)
+    start.set_result(None)
+    assert [call.result(LIMIT_S) for call in calls] == [[Block(bytearray(100_000)), None]] * 10
+    assert len(picklers) == 1
+
+
+@pytest.mark.medium
+def test_each_call_gets_its_own_socket_from_one_pending_future(client, a, b) -> None:
+    def closed_pipe(_):
+        reader, writer = multiprocessing.Pipe(duplex=False)
+        writer.close()
+        return reader
+
+    start = Future()
+    pending = client.submit(closed_pipe, start)
+    calls = [actor.run(lambda reader: reader.poll(), pending) for actor in (a, b)]
+    start.set_result(None)
+    assert [call.result(LIMIT_S) for call in calls] == [True, True]
 
 
 def test_the_caller_loads_the_result_of_a_pending_future_once(client, a, tmp_path: Path) -> None:
