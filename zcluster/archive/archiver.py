@@ -17,7 +17,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-import zcluster
 from zcluster.archive import repair
 from zcluster.archive.bases import BaseKeeper
 from zcluster.archive.format import LOG_BYTES, Loss, Setup
@@ -34,6 +33,7 @@ from zcluster.base.types import KIND_FRAMES, Entry
 from zcluster.consensus.log import size_bytes
 from zcluster.errors import Error
 from zcluster.system.archive_progress import ArchiveProgress, BaseRequest
+from zcluster.version import __version__  # not lazily: a stop would kill git, and so imitate an upgrade
 
 UPLOAD_MS: Final = 5000
 IDLE_MS: Final = 60_000
@@ -321,7 +321,7 @@ class Archiver:
             self._saved_at = self._ledger.running_ms
             self._writer.save_ledger()
         if position.term and not (self._is_finishing and self._bases.is_safe()):
-            self._bases.step(f"{zcluster.__version__} {position.version}")
+            self._bases.step(f"{__version__} {position.version}")
 
     def _note_request(self) -> None:
         request = self._host.base_request()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import itertools
 import os
+import shutil
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -89,6 +91,32 @@ def test_lag_is_known_with_a_frozen_archiver_and_down_replaces_a_dead_one(cluste
     cluster.down(TIMEOUT_S)
     assert archived_keys(archive) == {"keys/old", "keys/new"}
     assert cluster.status()["archive"]["lag_seconds"] == 0
+
+
+SLOW_GIT = """#!{python}
+import os, sys, time, psutil
+if "zcluster.archive" in psutil.Process().parent().cmdline() and not os.path.exists({asked!r}):
+    os.mkdir({asked!r})
+    time.sleep({seconds})
+os.execv({git!r}, sys.argv)
+"""
+
+
+def test_down_while_git_is_asked_for_the_version_is_no_upgrade(
+    cluster: Cluster, archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait_archived(cluster)
+    cluster.down(TIMEOUT_S)
+    git, asked = tmp_path / "git", tmp_path / "asked"
+    git.write_text(SLOW_GIT.format(python=sys.executable, asked=str(asked), seconds=TIMEOUT_S, git=shutil.which("git")))
+    git.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    lifecycle.up("default", {}, TIMEOUT_S, measured=False)
+    until(asked.exists, TIMEOUT_S)
+    z("put", "keys/last", "1")
+    cluster.down(TIMEOUT_S)
+    assert archived_keys(archive) == {"keys/last"}
+    assert len(list(archive.rglob("*.zb"))) == 1
 
 
 def test_purge_keeps_writes_that_could_not_be_archived(cluster: Cluster, archive: Path) -> None:
