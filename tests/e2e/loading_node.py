@@ -15,12 +15,12 @@ from typing import Any
 from zcluster.machines.kv.key_index import KeyIndex
 from zcluster.node.__main__ import main
 from zcluster.node.applier import Applier
-from zcluster.node.snapshot_transfer import Incoming, Outgoing, PieceReply
+from zcluster.node.snapshot_transfer import IncomingTransfer, OutgoingTransfer, PieceReply
 
 CLUSTER = Path(sys.argv[1])
 HEARD_TWICE = CLUSTER / "heard-twice"
 PAUSE_S = 0.01
-real_answered, real_finish = Outgoing.answered, Incoming.finish
+real_answered, real_finish = OutgoingTransfer.answered, IncomingTransfer.finish
 replies: list[PieceReply] = []
 
 
@@ -34,14 +34,14 @@ def held(stage: str, method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def answered(outgoing: Outgoing, reply: PieceReply, now: int) -> bool | None:
+def answered(outgoing: OutgoingTransfer, reply: PieceReply, now: int) -> bool | None:
     if reply in replies:
         HEARD_TWICE.touch()
     replies.append(reply)
     return real_answered(outgoing, reply, now)
 
 
-def finish(incoming: Incoming) -> Any:
+def finish(incoming: IncomingTransfer) -> Any:
     while not HEARD_TWICE.exists():
         time.sleep(PAUSE_S)
     return real_finish(incoming)
@@ -49,6 +49,6 @@ def finish(incoming: Incoming) -> Any:
 
 Applier.apply = held("replay", Applier.apply)  # type: ignore[method-assign]
 KeyIndex.work = held("sort", KeyIndex.work)  # type: ignore[method-assign]
-Outgoing.answered = answered  # type: ignore[method-assign]
-Incoming.finish = finish  # type: ignore[method-assign]
+OutgoingTransfer.answered = answered  # type: ignore[method-assign]
+IncomingTransfer.finish = finish  # type: ignore[method-assign]
 sys.exit(main(sys.argv[1:]))

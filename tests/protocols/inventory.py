@@ -108,7 +108,7 @@ LOCAL = _paths(
     shipping.setup.module_reach shipping.setup.module_reading shipping.setup.module_values
     shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
     tasks.worker.output actors.pickling._dump_objects shipping.payload.load_exception shipping.payload.outcome
-    tasks.revocation tasks.worker.custody tasks.worker.runner_process.Reply
+    tasks.revocation tasks.worker.custody tasks.worker.runner_process.RunnerReply
     actors.pickling.Arguments actors.pickling._pin_result
     shipping.globals.lifetimes shipping.globals.untracked._refers_to
     tasks.worker.spawned tasks.worker.spawner

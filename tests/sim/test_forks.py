@@ -29,8 +29,8 @@ def test_forked_nodes_stop_and_rejoin(engine):
 def test_restarted_raft_leader_mixes_no_histories(seed, monkeypatch):
     """The leader has applied nothing yet, and its entries have lower terms than those that its followers have."""
     Fork(seed, "raft", engine_class("raft")).play()
-    compare = histories.Histories._compare
-    monkeypatch.setattr(histories.Histories, "_compare", lambda *given, leads: compare(*given, leads=False))
+    compare = histories.DivergenceDetector._compare
+    monkeypatch.setattr(histories.DivergenceDetector, "_compare", lambda *given, leads: compare(*given, leads=False))
     with pytest.raises(AssertionError):
         Fork(seed, "raft", engine_class("raft")).play()
 
@@ -38,8 +38,8 @@ def test_restarted_raft_leader_mixes_no_histories(seed, monkeypatch):
 @pytest.mark.parametrize(
     ("owner", "name", "mistake", "violated"),
     [
-        (histories.Histories, "with_claim", lambda self, message, now: message, "divergence"),
-        (histories.Histories, "_is_trusted", lambda self, process: self.divergence is None, "divergence"),
+        (histories.DivergenceDetector, "with_claim", lambda self, message, now: message, "divergence"),
+        (histories.DivergenceDetector, "_is_trusted", lambda self, process: self.divergence is None, "divergence"),
     ],
     ids=["no-claims", "permanent-ban"],
 )
@@ -50,7 +50,9 @@ def test_forks_find_planted_mistakes(monkeypatch, owner, name, mistake, violated
 
 
 def test_stopped_node_keeps_its_history_without_a_checkpoint(monkeypatch):
-    monkeypatch.setattr(histories.Histories, "checkpoint_needed", property(lambda _: 0, lambda *_: None), raising=False)
+    monkeypatch.setattr(
+        histories.DivergenceDetector, "checkpoint_needed", property(lambda _: 0, lambda *_: None), raising=False
+    )
     play("raft", 8)
     monkeypatch.setattr(loop, "store_divergence", lambda *_: None)
     with pytest.raises(Violation, match="kept history"):

@@ -41,6 +41,57 @@ def test_released_path_names_the_current_object(released):
     assert pkgutil.resolve_name(released) is pkgutil.resolve_name(PATHS[released])
 
 
+RENAMED_CLASSES = [
+    ("client.connection", "Slot", "ResultSlot"),
+    ("client.lanes", "Handover", "UnfinishedAttempt"),
+    ("client.question", "Question", "SingleReplyRequest"),
+    ("client.requests", "Batch", "FrameBatch"),
+    ("machines.kv.history", "History", "ChangeHistory"),
+    ("node.duty", "Work", "DutyResult"),
+    ("node.histories", "Histories", "DivergenceDetector"),
+    ("node.loop", "Environment", "LoopEnvironment"),
+    ("node.loop", "Inputs", "LoopInputs"),
+    ("node.snapshot_transfer", "Incoming", "IncomingTransfer"),
+    ("node.snapshot_transfer", "Outgoing", "OutgoingTransfer"),
+    ("pool.batching", "Chunk", "ImapChunk"),
+    ("pool.traffic", "Task", "PoolTask"),
+    ("pool.traffic", "Traffic", "PoolSubmitter"),
+    ("storage.chain", "Kept", "ChainSegment"),
+    ("storage.wal", "Span", "FrameRange"),
+    ("supervisor.children", "Fleet", "ChildProcesses"),
+    ("tasks.client.connection", "Link", "RouterConnection"),
+    ("tasks.client.inputs", "Inputs", "Dependencies"),
+    ("tasks.client.loan", "Loan", "LoanConnection"),
+    ("tasks.client.loan", "Loans", "ClientLoans"),
+    ("tasks.client.map", "Chunk", "MapChunk"),
+    ("tasks.client.session", "Session", "RouterSession"),
+    ("tasks.revocation", "Order", "RouterCommand"),
+    ("tasks.router.accounts", "Accounts", "FunctionStats"),
+    ("tasks.router.lines", "Lines", "FairQueue"),
+    ("tasks.router.loans", "Loans", "RouterLoans"),
+    ("tasks.router.outgoing", "Outgoing", "ActionBuffer"),
+    ("tasks.router.placement", "Placement", "WorkerIndex"),
+    ("tasks.router.task", "Cancel", "PendingCancel"),
+    ("tasks.router.task", "Task", "TaskRecord"),
+    ("tasks.router.task", "Worker", "WorkerRecord"),
+    ("tasks.worker.custody", "Custody", "TaskTable"),
+    ("tasks.worker.custody", "Task", "HeldTask"),
+    ("tasks.worker.inbox", "Inbox", "DefinitionStore"),
+    ("tasks.worker.limits", "Limits", "LimitEnforcer"),
+    ("tasks.worker.loans", "Loans", "WorkerLoans"),
+    ("tasks.worker.outbox", "Outbox", "ResultBuffer"),
+    ("tasks.worker.output", "Lines", "OutputLines"),
+    ("tasks.worker.runner_process", "Reply", "RunnerReply"),
+    ("tasks.worker.spares", "Order", "SpareRequest"),
+]
+
+
+@pytest.mark.parametrize(("module", "released", "current"), RENAMED_CLASSES)
+def test_pickle_with_a_released_class_name_loads_the_renamed_class(module, released, current):
+    loaded = pickle.loads(f"czcluster.{module}\n{released}\n.".encode())
+    assert (loaded.__module__, loaded.__name__) == (f"zcluster.{module}", current)
+
+
 def test_adapter_modules_import_under_their_released_package():
     released, current = (importlib.import_module(f"zcluster.{name}.calls") for name in ("engines", "adapters"))
     assert released is current

@@ -13,7 +13,7 @@ from zcluster.errors import Closed
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.cancellation import in_event_loop
 from zcluster.tasks.client.futures import CANCEL_WAIT_S
-from zcluster.tasks.client.inputs import Inputs
+from zcluster.tasks.client.inputs import Dependencies
 from zcluster.tasks.client.task_future import FINISHED
 from zcluster.transport import liveness
 
@@ -42,7 +42,7 @@ class CallFuture(ActorFuture[T]):
     is_alone = False
     is_internal = False
     context: CallContext | None = None
-    inputs: Inputs | None = None
+    inputs: Dependencies | None = None
     _report: weakref.finalize[..., Any] | None = None
 
     def __init__(self, method: str, arguments: Arguments, retries: int, keeps: object) -> None:

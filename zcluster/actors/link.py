@@ -52,7 +52,7 @@ from zcluster.system.run_files import read_run_file
 from zcluster.tasks.actor_hosting.files import ActorFiles
 from zcluster.tasks.actor_hosting.records import RUNNING, ActorRecord, socket_file_of
 from zcluster.tasks.client.callbacks import Callbacks
-from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.client.inputs import Dependencies, Ending
 from zcluster.tasks.client.session import ROUTER_S
 from zcluster.tasks.protocol import PYTHON, RAISED
 from zcluster.transport import liveness
@@ -368,7 +368,7 @@ class Links:
             link = self.link_to(spec, actor_id)
             call.number = next(self.numbers)
             if futures:
-                inputs = call.inputs = Inputs(futures, partial(link.on_inputs_ready, call))
+                inputs = call.inputs = Dependencies(futures, partial(link.on_inputs_ready, call))
             link.add(call)
         try:
             if inputs is not None:

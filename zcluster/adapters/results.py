@@ -226,7 +226,7 @@ def fetch_before_close(futures: Sequence[ResultFuture[Any]]) -> None:
 
 
 def input_error(failure: Ending | None) -> BaseException | None:
-    """Return the error that ends a dependant, given `Inputs.failure`."""
+    """Return the error that ends a dependant, given `Dependencies.failure`."""
     if failure is None or isinstance(failure, BaseException):
         return failure
     return CancelledError()

@@ -37,7 +37,7 @@ from zcluster.shipping import payload
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
 from zcluster.tasks.client.chunks import Chunker
-from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.client.inputs import Dependencies, Ending
 from zcluster.tasks.protocol import JOB_STORE, NO_RERUN, Options
 
 if TYPE_CHECKING:
@@ -129,13 +129,13 @@ class AdapterFuture(ResultFuture[T]):
         self._runs_left = call.options.retries
         self._pause = call.options.backoff_ns / 1e9
         self._may_be_input = call.packed.pickled.keep_large
-        self._inputs: Inputs | None = None
+        self._inputs: Dependencies | None = None
         self.call: Call | None = call
         self.started: Any = None
 
     def start_after(self, futures: list[Any]) -> None:
         """Start the call once these futures have results."""
-        self._inputs = Inputs(futures, self._on_inputs_ready)
+        self._inputs = Dependencies(futures, self._on_inputs_ready)
         try:
             self._inputs.watch(futures, self._backend.adapter.callbacks.call)
         except Unpicklable as error:

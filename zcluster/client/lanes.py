@@ -53,7 +53,7 @@ AdoptOrphan = Callable[[FirstAttempt, float], None]
 OnMessage = Callable[[ReplicaId, list[bytes], Nanoseconds], None]
 
 
-class Handover(NamedTuple):
+class UnfinishedAttempt(NamedTuple):
     """An attempt for `ClientSession.adopt`, and its lane if a reply may still come there."""
 
     attempt: FirstAttempt
@@ -88,7 +88,7 @@ class Lanes:
         self._calls_without = FIRST_CALLS  # the next calls that open no lane
         self._reads_without = 0  # the next reads that take none
 
-    def call(self, ops: Ops, group: ReadGroup | None, timeout: float) -> list[Any] | Handover | None:
+    def call(self, ops: Ops, group: ReadGroup | None, timeout: float) -> list[Any] | UnfinishedAttempt | None:
         """Make the first attempt of a read, or of a write if `group` is None.
 
         This is one function, because each further call would cost a busy web server several percent of its writes.
@@ -144,7 +144,7 @@ class Lanes:
         attempt = FirstAttempt(ops, group, frame, body, replica, term, began, lane.is_unsent, reply or b"")
         if reply is not None and not lane.has_ended:
             idle.append(lane)
-        return Handover(attempt, lane if reply is None else None)
+        return UnfinishedAttempt(attempt, lane if reply is None else None)
 
     def _wait(self, lane: Lane, term: int, until: Nanoseconds) -> bytes | None:
         """Wait for a late or large reply, and return as `Lane.receive` does. A new leader or a signal ends the wait."""
@@ -235,3 +235,7 @@ class Lanes:
         for reference in self._all:
             if (lane := reference()) is not None:
                 lane.shut()
+
+
+# Former name, kept for released programs.
+Handover = UnfinishedAttempt

@@ -22,7 +22,7 @@ from zcluster.base.raising import copy_error
 from zcluster.base.types import NEVER, Nanoseconds, ReplicaId
 from zcluster.client.channel import close_at_exit
 from zcluster.client.connection import Connection
-from zcluster.client.question import Question
+from zcluster.client.question import SingleReplyRequest
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
 from zcluster.client.session import ClientSession, LogMessage
 from zcluster.client.socket_set import SocketSet
@@ -116,7 +116,7 @@ class LoopConnection(Connection):
             if not future.done():  # else its task was cancelled
                 future.set_result(answer)
 
-        question = Question(kind, body, int(wait * 1e9), settle)
+        question = SingleReplyRequest(kind, body, int(wait * 1e9), settle)
         timer = self.loop.call_later(wait + timeout_ns(timeout) / 1e9, lambda: settle(self.session.read_timeout()))
         try:
             self.with_session(question.ask)

@@ -15,7 +15,7 @@ from zcluster.client.standing import StandingRequest
 from zcluster.errors import Error, NotSupported
 
 
-class Question(StandingRequest):
+class SingleReplyRequest(StandingRequest):
     """A request that is harmless to repeat, and whose answer is a list.
 
     Args:
@@ -67,3 +67,7 @@ class Question(StandingRequest):
     def _end(self, outcome: Any) -> None:
         self._is_open = False
         self._session.standing.notify(self, outcome)
+
+
+# Former name, kept for released programs.
+Question = SingleReplyRequest

@@ -7,8 +7,8 @@
                                                 v
     attempts, by request number <--begin-- InFlightRequest
 
-A `Batch` holds either single operations of many callers, each with its own result, or one caller's *pipeline*, whose
-one result is a list. The checks of timeouts and consistencies, which every service needs, are here too.
+A `FrameBatch` holds either single operations of many callers, each with its own result, or one caller's *pipeline*,
+whose one result is a list. The checks of timeouts and consistencies, which every service needs, are here too.
 
 `session` decides when a request is sent, to which node, and what an answer means.
 """
@@ -155,7 +155,7 @@ def first_version(code: int) -> int:
 
 
 # -- batches and requests in flight ----------------------------------------------------------------------------------
-class Batch:
+class FrameBatch:
     """The content of one frame. The lists are parallel, except that a pipeline has many operations and one token."""
 
     __slots__ = ("deadlines", "first_deadline", "ops", "pipeline", "sizes", "tokens")
@@ -185,10 +185,10 @@ class Batch:
         self.first_deadline = rest
         return expired
 
-    def only(self, places: list[int]) -> Batch:
+    def only(self, places: list[int]) -> FrameBatch:
         """Return a batch of the single operations at these positions."""
         assert not self.pipeline
-        return Batch(
+        return FrameBatch(
             [self.ops[i] for i in places],
             [self.tokens[i] for i in places],
             [self.deadlines[i] for i in places],
@@ -233,7 +233,7 @@ class InFlightRequest:
     )
 
     def __init__(
-        self, kind: int, body: bytes, batch: Batch | None, queue: RequestQueue | None, to_leader: bool
+        self, kind: int, body: bytes, batch: FrameBatch | None, queue: RequestQueue | None, to_leader: bool
     ) -> None:
         self.kind = kind
         self.body = body
@@ -378,7 +378,7 @@ class RequestQueue:
         self._tokens: list[Any] = []
         self._deadlines: list[Nanoseconds] = []
         self._sizes: list[int] = []
-        self._pipelines: deque[Batch] = deque()
+        self._pipelines: deque[FrameBatch] = deque()
         self._pipeline_next = False
 
     def add(self, op: Op, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:
@@ -396,7 +396,7 @@ class RequestQueue:
     def add_pipeline(self, ops: Ops, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:
         if self.count >= QUEUE_OPS_MAX or self.size_bytes > QUEUE_BYTES_MAX:
             raise self._no_room()
-        self._pipelines.append(Batch(ops, [token], [deadline], [size_bytes], pipeline=True))
+        self._pipelines.append(FrameBatch(ops, [token], [deadline], [size_bytes], pipeline=True))
         self.count += 1
         self.size_bytes += size_bytes
         self.first_deadline = min(self.first_deadline, deadline)
@@ -409,12 +409,12 @@ class RequestQueue:
         """Whether operations are waiting and there is room for another frame in flight."""
         return self.count > 0 and len(self.in_flight) < self._limits.frames_in_flight
 
-    def take(self) -> Batch:
+    def take(self) -> FrameBatch:
         """Remove the next frame's content: a pipeline, or as many single operations as fit, at least one."""
         assert self.count
         ops_max, bytes_max = self._limits.frame_ops, self._limits.frame_bytes
         if not self._pipelines and self.count <= ops_max and self.size_bytes <= bytes_max:
-            batch = Batch(self._ops, self._tokens, self._deadlines, self._sizes)
+            batch = FrameBatch(self._ops, self._tokens, self._deadlines, self._sizes)
             self._ops, self._tokens, self._deadlines, self._sizes = [], [], [], []
             self.count = self.size_bytes = 0
             self.first_deadline = NEVER
@@ -429,7 +429,7 @@ class RequestQueue:
         self.size_bytes -= sum(batch.sizes)
         return batch  # `first_deadline` stays: too early is harmless, and `expire` corrects it
 
-    def _take_singles(self, ops_max: int, bytes_max: int) -> Batch:
+    def _take_singles(self, ops_max: int, bytes_max: int) -> FrameBatch:
         count = len(self._tokens)
         if count > ops_max or self.size_bytes > bytes_max:
             count, size_bytes = 1, self._sizes[0]
@@ -439,11 +439,11 @@ class RequestQueue:
                     break
                 count += 1
         cut = slice(0, count)
-        batch = Batch(self._ops[cut], self._tokens[cut], self._deadlines[cut], self._sizes[cut])
+        batch = FrameBatch(self._ops[cut], self._tokens[cut], self._deadlines[cut], self._sizes[cut])
         del self._ops[cut], self._tokens[cut], self._deadlines[cut], self._sizes[cut]
         return batch
 
-    def start(self, body: bytes, batch: Batch) -> InFlightRequest:
+    def start(self, body: bytes, batch: FrameBatch) -> InFlightRequest:
         """Count `body`, the encoded `batch`, as in flight. The caller sends it."""
         request = InFlightRequest(self.kind, body, batch, self, self.to_leader)
         if not self.to_leader and self.group is not None and self.group[0] == wire.EVENTUAL:
@@ -451,7 +451,7 @@ class RequestQueue:
         self.in_flight.append(request)
         return request
 
-    def put_back(self, batch: Batch) -> None:
+    def put_back(self, batch: FrameBatch) -> None:
         """Put a batch that was certainly not applied at the front, without its expired operations."""
         kept = [i for i, token in enumerate(batch.tokens) if token is not GONE]
         if not kept:
@@ -571,3 +571,7 @@ class RequestQueues:
         self.reads.clear()
         self.registration = None
         return tokens
+
+
+# Former name, kept for released programs.
+Batch = FrameBatch

@@ -39,7 +39,7 @@ from zcluster.tasks.client.printing import show_output
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import zygote
-from zcluster.tasks.worker.custody import Task
+from zcluster.tasks.worker.custody import HeldTask
 from zcluster.tasks.worker.limits import MEMORY_POLL_NS, over_memory, timed_out
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import LEAVE_NS
@@ -154,7 +154,7 @@ class _Process:
             parent = zygote.connect_fork_server(self.runner.program) or opened.enter_context(zygote.own(spec))
             self.runner.start(opened.enter_context(parent), spec, "")
             task = p.Assignment(p.TaskId(1, 1), prepared.function.key, context.key, data)
-            self.runner.give([Task(task)], {context.key: context}, definitions)
+            self.runner.give([HeldTask(task)], {context.key: context}, definitions)
             self.opened = opened.pop_all()
 
     @property

@@ -55,9 +55,9 @@ from zcluster.node.snapshot_transfer import (
     WINDOW,
     Admits,
     FileSource,
-    Incoming,
+    IncomingTransfer,
     Installed,
-    Outgoing,
+    OutgoingTransfer,
     Piece,
     PieceReply,
     open_outgoing,
@@ -169,7 +169,7 @@ class _Sending:
     """One checkpoint on its way to one replica, and its socket."""
 
     def __init__(
-        self, context: Context, endpoint: str, security: Security | None, envelope: bytes, outgoing: Outgoing
+        self, context: Context, endpoint: str, security: Security | None, envelope: bytes, outgoing: OutgoingTransfer
     ) -> None:
         self.socket = make_socket(
             context,
@@ -392,7 +392,7 @@ class SnapshotReceiver:
             context, zmq.ROUTER, bind=bind, security=security, message_bytes_max=2 * CHUNK_BYTES, high_water=100
         )
         self.inbox = Inbox(self.socket)
-        self._incoming = Incoming(disk, checkpoints, me.cluster_id, new_machine, files, admits)
+        self._incoming = IncomingTransfer(disk, checkpoints, me.cluster_id, new_machine, files, admits)
         self._files = files
         self._node = node
         self._me = me

@@ -78,7 +78,7 @@ class Contradiction(msgspec.Struct, frozen=True):
     is_committed: bool
 
 
-class Histories:
+class DivergenceDetector:
     """One replica's history, and its verdicts on those of its peers.
 
     Attributes:
@@ -203,3 +203,7 @@ class Histories:
 def is_in_log(divergence: Divergence, logged: History) -> bool:
     """Return whether a log still holds the entry at which its replica has diverged. It may have been replaced since."""
     return logged.last >= divergence.index and not first_difference(divergence.history, logged)
+
+
+# Former name, kept for released programs.
+Histories = DivergenceDetector

@@ -20,7 +20,7 @@ from zcluster.config import ClusterSpec, parse_durability
 from zcluster.consensus.core import Core
 from zcluster.consensus.slots import Slots
 from zcluster.events import EventLog
-from zcluster.node.histories import Contradiction, Histories
+from zcluster.node.histories import Contradiction, DivergenceDetector
 from zcluster.node.replica import Replica
 from zcluster.storage.policy import LAG_MAX
 from zcluster.storage.recover import RecoveredStore
@@ -318,7 +318,7 @@ def describe_node(
     }
 
 
-def _describe_histories(histories: Histories) -> dict[str, Any]:
+def _describe_histories(histories: DivergenceDetector) -> dict[str, Any]:
     return {
         "diverged_at": None if histories.divergence is None else histories.divergence.index,
         "ignored_peers": [

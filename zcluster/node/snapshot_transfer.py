@@ -1,8 +1,8 @@
 """Both ends of a checkpoint's way to a follower, without the sockets: which piece is next, and which one fits.
 
-    Outgoing   next_piece() -> (Piece, bytes) ... answered(PieceReply) -> True: it has it all; False: refused
-    Incoming   take(...) -> MORE or REFUSED to be answered, or nothing: all bytes are here
-               -> gather(...): the files that the checkpoint names are fetched -> finish() -> `Installed`
+    OutgoingTransfer   next_piece() -> (Piece, bytes) ... answered(PieceReply) -> True: it has it all; False: refused
+    IncomingTransfer   take(...) -> MORE or REFUSED to be answered, or nothing: all bytes are here
+                       -> gather(...): the files that the checkpoint names are fetched -> finish() -> `Installed`
 
 At most WINDOW pieces are unanswered. A piece that does not continue the transfer in progress (other sender,
 incarnation, checkpoint or offset) is refused; the whole file is verified by its own checksums before anything is
@@ -90,7 +90,7 @@ class FileSource(Protocol):
     def release(self) -> None: ...
 
 
-class Outgoing:
+class OutgoingTransfer:
     """One checkpoint on its way to one replica. `heard`: when the follower last answered."""
 
     def __init__(self, file: CheckpointFile, term: int, now: Nanoseconds, chunk_bytes: int = CHUNK_BYTES) -> None:
@@ -139,7 +139,7 @@ class Outgoing:
 
 def open_outgoing(
     disk: Disk, checkpoints: Path, meta: SnapshotMeta, term: int, now: Nanoseconds, chunk_bytes: int = CHUNK_BYTES
-) -> Outgoing | None:
+) -> OutgoingTransfer | None:
     """Open the checkpoint that `meta` names for sending. Return None if it is gone or cannot be read."""
     try:
         file = CheckpointFile(disk, copies_of(disk, checkpoints, meta)[0])
@@ -148,10 +148,10 @@ def open_outgoing(
     if (file.meta.index, file.meta.epoch) != (meta.index, meta.epoch):
         file.close()
         return None
-    return Outgoing(file, term, now, chunk_bytes)
+    return OutgoingTransfer(file, term, now, chunk_bytes)
 
 
-class Incoming:
+class IncomingTransfer:
     """The follower's end: one transfer at a time, then `finish` verifies and restores.
 
     Between the end of `gather` and `finished`, pieces of other transfers are refused.
@@ -271,3 +271,8 @@ class Incoming:
 
 def reply_to(piece: Piece, next_offset: int, verdict: int) -> PieceReply:
     return PieceReply(piece.meta.index, piece.meta.epoch, next_offset, verdict)
+
+
+# Former names, kept for released programs.
+Outgoing = OutgoingTransfer
+Incoming = IncomingTransfer

@@ -20,7 +20,7 @@ from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Entry, Index, ReplicaId, SnapshotMeta, WriteBatch
 from zcluster.consensus import api
 from zcluster.node.effects import Addressed, NameOf
-from zcluster.node.loop import Inputs
+from zcluster.node.loop import LoopInputs
 from zcluster.storage.writer import Completion, Writer
 from zcluster.system.message_notes import PIPES, WHOLE_LOG, Note, Pipes
 
@@ -98,7 +98,7 @@ class Tap:
     def _note(self, what: str, kind: str = "", **fields: Any) -> None:
         self._pipes.write(Note(self._node, time.monotonic_ns(), what, kind, **fields))
 
-    def inputs(self, inputs: Inputs) -> None:
+    def inputs(self, inputs: LoopInputs) -> None:
         if self._must_look:
             self.look()
         for origin, message in inputs.peer_messages:

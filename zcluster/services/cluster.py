@@ -26,7 +26,7 @@ from zcluster.shipping.program import Program
 from zcluster.system import deployments, module_starts
 from zcluster.system.module_starts import ModuleStart
 from zcluster.tasks.client.cluster import ClusterTaskBackend
-from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.client.inputs import Dependencies, Ending
 from zcluster.tasks.protocol import GRACE, Options
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class ServiceCall(CallFuture[Any], RoutedCall):
             if not futures:
                 self.route.submit(self)
                 return self
-            inputs = self.inputs = Inputs(futures, self._on_inputs_ready)
+            inputs = self.inputs = Dependencies(futures, self._on_inputs_ready)
         try:
             inputs.watch(futures)
         except Error:

@@ -20,7 +20,7 @@ from zcluster.storage.wal import (
 )
 
 
-class Kept(msgspec.Struct, frozen=True):
+class ChainSegment(msgspec.Struct, frozen=True):
     """A segment of the chain and where its part of the chain ends."""
 
     segment: Segment
@@ -36,7 +36,7 @@ class Chain(msgspec.Struct):
     aside: segments that must not be read again, damaged or cut off from the rest by damage.
     """
 
-    kept: list[Kept] = msgspec.field(default_factory=list)
+    kept: list[ChainSegment] = msgspec.field(default_factory=list)
     damage: Corrupt | None = None
     lost: bool = False
     obsolete: list[Segment] = msgspec.field(default_factory=list)
@@ -72,7 +72,7 @@ def assemble(segments: list[Segment], covered: Index, directory: Path, watermark
             chain.aside.append(segment)  # by a repair that was interrupted before it renamed them
         elif segment.id == link.previous_id and _reaches(segment, link.previous_end):
             assert segment.header is not None
-            chain.kept.append(Kept(segment, segment.header, link.previous_end))
+            chain.kept.append(ChainSegment(segment, segment.header, link.previous_end))
         elif link.floor > covered:
             _cut_off(chain, _missing(directory, link, segment))
             pending.append(segment)
@@ -98,7 +98,7 @@ def _start_at(chain: Chain, segment: Segment, watermark: SyncWatermark | None) -
     if segment.header is None or segment.scan.last is None:
         chain.aside.append(segment)
     else:
-        chain.kept.append(Kept(segment, segment.header, segment.scan.end))
+        chain.kept.append(ChainSegment(segment, segment.header, segment.scan.end))
 
 
 def _is_damaged(segment: Segment, watermark: SyncWatermark | None) -> bool:
@@ -165,3 +165,7 @@ def follows_torn_tail(disk: Disk, segments: list[Segment], watermark: SyncWaterm
         return False
     is_torn = not _reaches(segments[-2], link.previous_end) and not _is_damaged(segments[-2], watermark)
     return is_torn and began_early(disk, segments[-1])
+
+
+# Former name, kept for released programs.
+Kept = ChainSegment

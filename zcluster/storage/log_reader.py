@@ -1,6 +1,6 @@
 """Reads entries back from a log that is in use, for those that a replica has dropped from memory.
 
-The log notes where its entries lie, in `Span`s of whole frames. A read visits the spans that may hold the entries,
+The log notes where its entries lie, in `FrameRange` records. A read visits the ranges that may hold the entries,
 oldest first, so a later record of an index replaces an earlier one, as in recovery. Every frame is checked again: a
 file that was damaged, trimmed or recycled since gives an error, never other bytes.
 

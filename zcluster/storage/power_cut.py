@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from zcluster.storage import record
-from zcluster.storage.chain import Kept
+from zcluster.storage.chain import ChainSegment
 from zcluster.storage.checkpoint import replace_file
 from zcluster.storage.disk import Disk
 from zcluster.storage.record import StartMark, SyncWatermark
@@ -89,7 +89,7 @@ def _running_start(disk: Disk, segment: Segment, end: int, boot_id: str) -> Star
     """Return the start mark in force at `end`, or None if it is of an earlier boot, or its process has stopped."""
     assert segment.header is not None
     replay = Replay()
-    replay.read(disk, Kept(segment, segment.header, end), data_from=end)
+    replay.read(disk, ChainSegment(segment, segment.header, end), data_from=end)
     if replay.start is None or replay.start.boot_id != boot_id or replay.clean:
         return None
     return replay.start

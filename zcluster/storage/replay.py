@@ -16,7 +16,7 @@ from zcluster.base.types import (
     Term,
 )
 from zcluster.storage import record
-from zcluster.storage.chain import Kept
+from zcluster.storage.chain import ChainSegment
 from zcluster.storage.disk import Disk
 from zcluster.storage.record import StartMark
 from zcluster.storage.wal import (
@@ -48,7 +48,7 @@ class Replay:
         self._promised: Term = 0  # the writer learns no further slot under a lower ballot
         self._skipped: dict[Index, Term] = {}  # slots that a mark covers without proof, and the ballot that they hold
 
-    def read(self, disk: Disk, kept: Kept, data_from: int = 0) -> LiveSegment:
+    def read(self, disk: Disk, kept: ChainSegment, data_from: int = 0) -> LiveSegment:
         """Apply one segment's part, and return where its entries lie. Frames that end at or before the offset
         `data_from` leave their clients' data on disk.
 

@@ -263,7 +263,7 @@ def _unread(strays: list[LogFrame], damaged: bool) -> Scan:
     return Scan(array("I"), array("I"), None, 0, strays, damaged)
 
 
-class Span(msgspec.Struct, gc=False):
+class FrameRange(msgspec.Struct, gc=False):
     """Whole frames in the bytes [start, end) of a segment, whose entries have indices from `first` to `last`."""
 
     start: int
@@ -280,7 +280,7 @@ class LiveSegment(msgspec.Struct):
     path: Path
     max_index: Index = 0
     size: int = 0
-    spans: list[Span] = msgspec.field(default_factory=list)
+    spans: list[FrameRange] = msgspec.field(default_factory=list)
 
     def note_frame(self, start: int, end: int, first: Index, last: Index) -> None:
         """Record that the frame in the bytes [start, end) puts entries with indices from `first` to `last`."""
@@ -288,7 +288,7 @@ class LiveSegment(msgspec.Struct):
         if self.spans and end - (span := self.spans[-1]).start <= SPAN_BYTES:
             span.end, span.first, span.last = end, min(span.first, first), max(span.last, last)
         else:
-            self.spans.append(Span(start, end, first, last))
+            self.spans.append(FrameRange(start, end, first, last))
 
 
 class WalPosition(msgspec.Struct, kw_only=True):
@@ -646,3 +646,7 @@ def _next_state(state: WalState, batch: WriteBatch) -> WalState:
     assert incarnation >= state.incarnation, "the incarnation never falls"
     repair = state.repair if batch.repair is None else batch.repair
     return WalState(hard.term, hard.voted_for, incarnation, repair)
+
+
+# Former name, kept for released programs.
+Span = FrameRange

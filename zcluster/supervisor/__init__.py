@@ -28,14 +28,14 @@ gone. Not here: what the processes do (`node`, `tasks`, `jobs`). A new superviso
 
 To see it at work, follow `zcluster scale 5`:
 
-    1. cli/scale               parses the command
+    1. cli/lifecycle/scale     parses the command
     2. admin/cluster           `Cluster.scale`
     3. admin/access            `Control.call`: one request to the supervisor, its news and its answer
     4. supervisor/requests     `Requests.take`
     5. supervisor/handlers     `RequestHandlers.scale`, called from `Supervisor.turn`
     6. supervisor/reconcile    `Reconciler.scale`; then, turn by turn, `_follow_plan`
     7. supervisor/plan         `plan`: create n4 and n5, add them, promote them
-    8. supervisor/children     `Fleet.add_node`, `Fleet.start_due`: their processes start
+    8. supervisor/children     `ChildProcesses.add_node`, then `start_due`: their processes start
     9. node/requests           `MembershipRequest`: what the leader is asked, for the consensus core to decide
 
 Whatever else is called (`config`, `system`, `wire`) serves every request.

@@ -26,7 +26,7 @@ from zcluster import config
 from zcluster.base.problems import ChangeStep
 from zcluster.base.types import MS, NEVER, SECOND
 from zcluster.errors import Conflict, Error, InvalidInput, Timeout
-from zcluster.supervisor.children import Child, Fleet, Note
+from zcluster.supervisor.children import Child, ChildProcesses, Note
 from zcluster.supervisor.requests import Requests
 from zcluster.system import deployments, run_files
 from zcluster.system.deployments import Declared, Deployment, Report
@@ -48,7 +48,7 @@ class Candidate:
 class Deployer:
     """Carries out `deploy` and `undeploy`, one at a time."""
 
-    def __init__(self, fleet: Fleet, requests: Requests, *, note: Note) -> None:
+    def __init__(self, fleet: ChildProcesses, requests: Requests, *, note: Note) -> None:
         self._fleet = fleet
         self._requests = requests
         self._note = note

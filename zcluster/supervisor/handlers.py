@@ -22,7 +22,7 @@ from zcluster import __version__, config
 from zcluster.base.types import MS, SECOND
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.release import keeping
-from zcluster.supervisor.children import GONE, Child, Fleet, Note
+from zcluster.supervisor.children import GONE, Child, ChildProcesses, Note
 from zcluster.system import process as system
 from zcluster.system.archive_control import is_complete
 from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS, Deployment
@@ -47,7 +47,7 @@ class RequestHandlers:
 
     def __init__(
         self,
-        fleet: Fleet,
+        fleet: ChildProcesses,
         requests: Requests,
         reconciler: Reconciler,
         *,
@@ -244,7 +244,7 @@ class RequestHandlers:
         self.requests.wait_until(client, timeout_s, "start", self._running(children), _why_missing(children))
 
     def _that_stay(self, targets: list[str]) -> list[Child]:
-        """Like `Fleet.resolve`, but without nodes that are no longer members and are ending.
+        """Like `ChildProcesses.resolve`, but without nodes that are no longer members and are ending.
 
         A node that is leaving but still a member stays, because its removal may need its vote.
 

@@ -36,7 +36,7 @@ from zcluster.config import ClusterSpec, load_spec, save_spec
 from zcluster.errors import Error, StorageError
 from zcluster.release.starting import share_with_children
 from zcluster.storage.disk import is_full
-from zcluster.supervisor.children import Child, Fleet
+from zcluster.supervisor.children import Child, ChildProcesses
 from zcluster.supervisor.handlers import RequestHandlers
 from zcluster.supervisor.logs import Logs
 from zcluster.system import deployments, log_streams, outsiders, run_files
@@ -58,7 +58,7 @@ class Supervisor:
 
     def __init__(self, spec: ClusterSpec, *, owner: str | None, commands: Commands, lock: int) -> None:
         self.spec = spec
-        self.fleet = Fleet(spec, owner=owner, commands=commands)
+        self.fleet = ChildProcesses(spec, owner=owner, commands=commands)
         self.owner_fd = system.open_owner(owner) if owner is not None else None
         self.owned = owner is not None
         self.done = False

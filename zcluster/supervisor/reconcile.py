@@ -41,7 +41,7 @@ from zcluster.consensus.api import ConfigChange
 from zcluster.errors import Conflict, Degraded, Error, NoQuorum, StorageError, Timeout
 from zcluster.node.requests import SHOW, decode_configuration, encode_change
 from zcluster.supervisor import plan as membership
-from zcluster.supervisor.children import GONE, Child, Fleet, Note
+from zcluster.supervisor.children import GONE, Child, ChildProcesses, Note
 from zcluster.supervisor.plan import Create, Drop, Enter, Propose
 from zcluster.supervisor.requests import Requests
 from zcluster.supervisor.settings import with_setting
@@ -83,7 +83,9 @@ class Reconciler:
         use: takes over a description that has been written.
     """
 
-    def __init__(self, fleet: Fleet, requests: Requests, *, note: Note, use: Callable[[ClusterSpec], None]) -> None:
+    def __init__(
+        self, fleet: ChildProcesses, requests: Requests, *, note: Note, use: Callable[[ClusterSpec], None]
+    ) -> None:
         self.fleet = fleet
         self.requests = requests
         self.waits: list[ChangeStep] = []
@@ -728,7 +730,7 @@ class PendingChanges:
 
 
 # -- workers that go for good -----------------------------------------------------------------------------------------
-def drain(fleet: Fleet, workers: Iterable[Child], now: int) -> list[ChangeStep]:
+def drain(fleet: ChildProcesses, workers: Iterable[Child], now: int) -> list[ChangeStep]:
     """Take the next step in retiring each of these living workers; the module's docstring has a diagram.
 
     Returns:
@@ -751,7 +753,7 @@ def drain(fleet: Fleet, workers: Iterable[Child], now: int) -> list[ChangeStep]:
     return waits
 
 
-def _running_flags(fleet: Fleet, worker: Child) -> int | None:
+def _running_flags(fleet: ChildProcesses, worker: Child) -> int | None:
     """Return the flags of the task that a worker is running, or None if it is idle."""
     assert worker.process is not None
     return flags_of_running(fleet.spec.path / "run", worker.name, worker.process.pid)

@@ -40,7 +40,7 @@ class Gates:
         self.loan = Gate(self.memory, reached_at=3, closed_at=4)
 
 
-class Order(NamedTuple):
+class RouterCommand(NamedTuple):
     """A WORK, RECALL or END. `tasks` are those of a WORK, each with its buffers."""
 
     kind: int
@@ -59,11 +59,11 @@ class Entrance:
         self.descriptor = create_file(run_directory / f"{worker}{_SUFFIX}", bytes(_SIZE_BYTES))
         self.gates = Gates(self.descriptor)
         self.gates.memory.words[0] = os.getpid()
-        self._held_back: list[Order] = []
+        self._held_back: list[RouterCommand] = []
         self._router = 0
         self._closed_by_earlier_router = 0
 
-    def admit(self, order: Order) -> list[Order]:
+    def admit(self, order: RouterCommand) -> list[RouterCommand]:
         """Return the orders to obey now, without their revoked tasks."""
         ticket = order.body.ticket if order.kind == p.WORK else 0
         if 0 < ticket <= self._closed_by_earlier_router:
@@ -141,3 +141,7 @@ class Revoker:
 
     def close(self) -> None:
         self._gates.memory.close()
+
+
+# Former name, kept for released programs.
+Order = RouterCommand

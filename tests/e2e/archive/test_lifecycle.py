@@ -26,7 +26,7 @@ from zcluster.admin.cluster import Cluster
 from zcluster.archive.history import Moment
 from zcluster.errors import Degraded, InvalidInput, NotRunning, StorageError
 from zcluster.metrics.collect import collect
-from zcluster.supervisor.children import Fleet
+from zcluster.supervisor.children import ChildProcesses
 from zcluster.system import archive_progress
 from zcluster.system.control import DEFAULT_COMMANDS
 
@@ -209,7 +209,7 @@ def test_the_next_supervisor_undoes_an_interrupted_stop(cluster: Cluster) -> Non
     supervisor.signal(signal.SIGKILL)
     assert supervisor.exited(TIMEOUT_S)
     supervisor.close()
-    dying = Fleet(cluster.spec, owner=None, commands=DEFAULT_COMMANDS)
+    dying = ChildProcesses(cluster.spec, owner=None, commands=DEFAULT_COMMANDS)
     adopted = dying.adopt(time.monotonic_ns())
     dying.stop_all(TIMEOUT_S)  # it never collects the archiver, and so never stops the replica
     for child in adopted:

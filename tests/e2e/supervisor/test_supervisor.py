@@ -25,7 +25,7 @@ from zcluster.base.problems import Fix
 from zcluster.config import load_spec, make_settings
 from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum, NotRunning, Timeout
 from zcluster.supervisor import children
-from zcluster.supervisor.children import Fleet
+from zcluster.supervisor.children import ChildProcesses
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.system.control import spawn_supervisor
@@ -342,7 +342,7 @@ def test_directory_removed_under_a_running_cluster(
     run_files.remove_tree(cluster.directory)
     monkeypatch.setattr(children, "SUPERVISOR_YOUNG_S", 0)
     spec = create("default", make_settings())
-    Fleet(spec, owner=None, commands={}).adopt(0)
+    ChildProcesses(spec, owner=None, commands={}).adopt(0)
     until(lambda: not old & set(started_below(home)))
 
 

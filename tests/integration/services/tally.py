@@ -13,7 +13,7 @@ from zcluster.base import wire
 from zcluster.base.operations import Operation, declare
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.machines.service import Capture, Handlers, Section, Service
-from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Work
+from zcluster.node.duty import DutyResult, LeaderDuty, OwnProposal, ReplicaView
 from zcluster.node.features import Feature
 from zcluster.node.requests import Waiter
 
@@ -83,14 +83,14 @@ class Alarms(LeaderDuty[Tally]):
     def next_deadline(self) -> Nanoseconds:
         return min(self._due.values(), default=NEVER)
 
-    def turn(self, replica: ReplicaView) -> Work | None:
+    def turn(self, replica: ReplicaView) -> DutyResult | None:
         now, alarms = replica.now, self.service.alarms
         self._due = {serial: self._due.get(serial, now + delay_ms * MS) for serial, (_, delay_ms) in alarms.items()}
         ringing = [serial for serial, due in self._due.items() if due <= now]
         if not ringing:
             return None
         self._due |= dict.fromkeys(ringing, now + RETRY)  # in case the proposal is lost
-        return Work([OwnProposal(wire.leader_frame([[RING.code, serial] for serial in ringing]))])
+        return DutyResult([OwnProposal(wire.leader_frame([[RING.code, serial] for serial in ringing]))])
 
     def step_down(self) -> Sequence[Waiter]:
         self._due = {}

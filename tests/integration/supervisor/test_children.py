@@ -14,7 +14,7 @@ from zcluster.admin import directory
 from zcluster.base.problems import Failure
 from zcluster.base.types import NEVER, SECOND
 from zcluster.config import FRESH, NodeSpec, make_settings
-from zcluster.supervisor.children import GONE, Fleet
+from zcluster.supervisor.children import GONE, ChildProcesses
 from zcluster.supervisor.main import Supervisor
 from zcluster.supervisor.restart import Evidence
 from zcluster.system import deployments
@@ -28,13 +28,13 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "home"
 
 
-def dying(kind: str, code: int) -> Fleet:
+def dying(kind: str, code: int) -> ChildProcesses:
     """A cluster whose children of that kind exit at once."""
     spec = directory.create("c", make_settings(nodes=1))
-    return Fleet(spec, owner=None, commands={kind: ("-c", f"raise SystemExit({code})")})
+    return ChildProcesses(spec, owner=None, commands={kind: ("-c", f"raise SystemExit({code})")})
 
 
-def die(fleet: Fleet, name: str, now: int) -> None:
+def die(fleet: ChildProcesses, name: str, now: int) -> None:
     """One life and death, both at `now`."""
     child = fleet.children[name]
     fleet.start(child, now)
@@ -57,7 +57,7 @@ def test_quick_deaths_back_off(home: Path) -> None:
 @pytest.mark.parametrize("words", ["can't start new thread", "Resource temporarily unavailable (src/thread.cpp:241)"])
 def test_crash_for_lack_of_a_thread_names_the_limit(home: Path, words: str) -> None:
     spec = directory.create("c", make_settings(nodes=1))
-    fleet = Fleet(spec, owner=None, commands={"router": ("-Sc", f"raise SystemExit({words!r})")})
+    fleet = ChildProcesses(spec, owner=None, commands={"router": ("-Sc", f"raise SystemExit({words!r})")})
     die(fleet, "router", 0)
     assert "ulimit -u" in str(fleet.children["router"].exit_text)
 
@@ -78,15 +78,15 @@ def test_replica_without_error_file(home: Path) -> None:
 
 
 @pytest.fixture
-def short_of_memory(home: Path, monkeypatch: pytest.MonkeyPatch) -> Fleet:
+def short_of_memory(home: Path, monkeypatch: pytest.MonkeyPatch) -> ChildProcesses:
     """A cluster whose replica the OOM killer seems to end at once."""
     spec = directory.create("c", make_settings(nodes=1))
-    fleet = Fleet(spec, owner=None, commands={"replica": ("-Sc", "import os; os.kill(os.getpid(), 9)")})
+    fleet = ChildProcesses(spec, owner=None, commands={"replica": ("-Sc", "import os; os.kill(os.getpid(), 9)")})
     monkeypatch.setattr(fleet.memory, "remove", lambda pid, now: Evidence(oom_kill=True))
     return fleet
 
 
-def test_node_killed_for_memory_is_tried_a_few_times(short_of_memory: Fleet) -> None:
+def test_node_killed_for_memory_is_tried_a_few_times(short_of_memory: ChildProcesses) -> None:
     fleet = short_of_memory
     node = fleet.children["n1"]
     for pause_s in (1, 3, 10):
@@ -102,7 +102,7 @@ def test_node_killed_for_memory_is_tried_a_few_times(short_of_memory: Fleet) -> 
     assert node.restart_at == 1001 * SECOND
 
 
-def test_node_killed_by_a_user_stays_down_while_memory_is_short(short_of_memory: Fleet) -> None:
+def test_node_killed_by_a_user_stays_down_while_memory_is_short(short_of_memory: ChildProcesses) -> None:
     short_of_memory.want_down(["n1"], "SIGKILL")
     die(short_of_memory, "n1", 0)
     assert not short_of_memory.wanted(short_of_memory.children["n1"])
@@ -139,7 +139,7 @@ def test_full_disk_restarts_with_room(home: Path, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr("zcluster.supervisor.children.has_room", has_room)
     spec = directory.create("c", make_settings(nodes=2, workers=0))
-    fleet = Fleet(spec, owner=None, commands={"replica": ("-c", "raise SystemExit(73)")})
+    fleet = ChildProcesses(spec, owner=None, commands={"replica": ("-c", "raise SystemExit(73)")})
     fleet.children["router"].restart_at = NEVER
     for name in ("n1", "n2"):
         die(fleet, name, 10)
@@ -193,7 +193,7 @@ def test_worker_on_full_disk(home: Path) -> None:
 
 def test_lost_run_file_is_rewritten(home: Path) -> None:
     spec = directory.create("c", make_settings(nodes=1))
-    fleet = Fleet(spec, owner=None, commands={"router": ("-c", "import signal; signal.pause()")})
+    fleet = ChildProcesses(spec, owner=None, commands={"router": ("-c", "import signal; signal.pause()")})
     router = fleet.children["router"]
     fleet.start(router, 0)
     assert router.process is not None
@@ -213,7 +213,7 @@ def test_lost_run_file_is_rewritten(home: Path) -> None:
 
 def test_add_and_remove_node(home: Path) -> None:
     spec = directory.create("c", make_settings(nodes=2, workers=1))
-    fleet = Fleet(spec, owner=None, commands={})
+    fleet = ChildProcesses(spec, owner=None, commands={})
     assert list(fleet.children) == ["n1", "n2", "router", "n1.w1", "n2.w1", "gateway", "archiver"]
     fleet.add_node("n3")
     assert list(fleet.children) == ["n1", "n2", "n3", "router", "n1.w1", "n2.w1", "n3.w1", "gateway", "archiver"]
@@ -225,14 +225,14 @@ def test_desired_state_ends_with_node(home: Path) -> None:
     """Its supervisor was killed when the node was out of the description, and its successor when a new one was in."""
     spec = directory.create("c", make_settings(nodes=1, workers=0))
     with_n2 = msgspec.structs.replace(spec, nodes=(*spec.nodes, NodeSpec("n2", 2)))
-    Fleet(with_n2, owner=None, commands={}).want_down(["n2"], GONE)
-    Fleet(spec, owner=None, commands={})
-    fleet = Fleet(with_n2, owner=None, commands={})
+    ChildProcesses(with_n2, owner=None, commands={}).want_down(["n2"], GONE)
+    ChildProcesses(spec, owner=None, commands={})
+    fleet = ChildProcesses(with_n2, owner=None, commands={})
     assert fleet.wanted(fleet.children["n2"])
 
 
 def test_pause_while_stopping(home: Path) -> None:
-    fleet = Fleet(directory.create("c", make_settings(nodes=1, workers=0)), owner=None, commands={})
+    fleet = ChildProcesses(directory.create("c", make_settings(nodes=1, workers=0)), owner=None, commands={})
     fleet.want_down(["n1"], GONE)
     fleet.want_paused(["n1"], paused=True)
     fleet.want_up(["n1"])
@@ -243,7 +243,7 @@ def test_create_flag(home: Path) -> None:
     spec = directory.create("c", make_settings(nodes=1, workers=0))
     nodes = (*spec.nodes, NodeSpec("n2", 2, FRESH))
     told = "import sys; sys.exit(5 if '--create' in sys.argv else 6)"
-    fleet = Fleet(
+    fleet = ChildProcesses(
         msgspec.structs.replace(spec, created=True, nodes=nodes), owner=None, commands={"replica": ("-c", told)}
     )
     die(fleet, "n1", 10)

@@ -17,7 +17,7 @@ from zcluster.admin import directory
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, make_settings
 from zcluster.errors import Conflict, InvalidInput, Timeout
-from zcluster.supervisor.children import Child, Fleet
+from zcluster.supervisor.children import Child, ChildProcesses
 from zcluster.supervisor.deploy import Deployer
 from zcluster.supervisor.restart import IMPORT_AGAIN_MS
 from zcluster.system import deployments
@@ -35,7 +35,7 @@ class Supervisor:
 
     def __init__(self, spec: ClusterSpec) -> None:
         self.path = spec.path
-        self.fleet = Fleet(spec, owner=None, commands=dict.fromkeys(("jobs", "replica", "router"), SLEEP))
+        self.fleet = ChildProcesses(spec, owner=None, commands=dict.fromkeys(("jobs", "replica", "router"), SLEEP))
         requests: Any = self
         self.deployer = Deployer(self.fleet, requests, note=lambda event, child=None, **facts: None)
         self.replies: list[Any] = []

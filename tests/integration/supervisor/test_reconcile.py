@@ -18,7 +18,7 @@ from zcluster.config import JOINING, ClusterSpec, load_spec, make_settings, save
 from zcluster.errors import Conflict, Degraded, NoQuorum, Timeout
 from zcluster.node.requests import SHOW, decode_membership, encode_configuration
 from zcluster.supervisor import reconcile
-from zcluster.supervisor.children import Fleet
+from zcluster.supervisor.children import ChildProcesses
 from zcluster.supervisor.plan import Create, Drop, Enter, after
 from zcluster.supervisor.reconcile import Reconciler
 from zcluster.system.control import CHANGE_S
@@ -51,7 +51,7 @@ class World:
 
     def __init__(self, spec: ClusterSpec) -> None:
         self.requests = Requests()
-        self.fleet = Fleet(spec, owner=None, commands={"replica": IDLE, "worker": IDLE})
+        self.fleet = ChildProcesses(spec, owner=None, commands={"replica": IDLE, "worker": IDLE})
         self.configuration = Configuration(tuple(node.replica_id for node in spec.nodes), index=1)
         self.leads = True
         self.answers = True

@@ -12,7 +12,7 @@ from zcluster.admin import directory
 from zcluster.base.exit_codes import EXIT_REFUSED
 from zcluster.config import make_settings
 from zcluster.supervisor import children as fleets
-from zcluster.supervisor.children import Fleet
+from zcluster.supervisor.children import ChildProcesses
 from zcluster.system import process as system
 from zcluster.system import run_files
 
@@ -31,7 +31,7 @@ def test_successor_spares_predecessor(home: Path, monkeypatch: pytest.MonkeyPatc
     code = ("-c", "import signal; signal.pause()")
     old = system.spawn("supervisor", "supervisor", code, environment=marks, log=spec.path / "logs" / "supervisor.log")
     monkeypatch.setattr(fleets, "SUPERVISOR_YOUNG_S", -1)
-    fleet = Fleet(spec, owner=None, commands={})
+    fleet = ChildProcesses(spec, owner=None, commands={})
     with monkeypatch.context() as successor:
         successor.setattr("os.getppid", lambda: old.pid)
         fleet.end_strays(set())

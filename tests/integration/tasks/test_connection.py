@@ -24,7 +24,7 @@ from zcluster.base.types import SECOND
 from zcluster.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client import cancellation
-from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.sender import LARGE_BYTES
 from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.running import RunningTask, record_path
@@ -45,8 +45,8 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
 
 
 @pytest.fixture
-def link(processes: Processes) -> Iterator[Link]:
-    one = Link(processes.spec)
+def link(processes: Processes) -> Iterator[RouterConnection]:
+    one = RouterConnection(processes.spec)
     yield one
     one.close()
 
@@ -57,7 +57,7 @@ def worker(processes: Processes) -> Iterator[HandWorker]:
         yield one
 
 
-def put(link: Link, *calls: HandCall) -> None:
+def put(link: RouterConnection, *calls: HandCall) -> None:
     for call in calls:
         link.put(call)  # type: ignore[arg-type]
     link.flush()
@@ -69,7 +69,7 @@ def finish(worker: HandWorker, status: int = p.RETURNED) -> None:
     worker.done(*((task.id, status, b"r") for task in tasks))
 
 
-def test_worker_that_is_asked_twice_who_it_is_gets_no_task_twice(link: Link, worker: HandWorker) -> None:
+def test_worker_that_is_asked_twice_who_it_is_gets_no_task_twice(link: RouterConnection, worker: HandWorker) -> None:
     """The worker's second report was in flight when the task arrived."""
     first, second = HandCall(flags=p.NO_RERUN), HandCall()
     put(link, first)
@@ -85,9 +85,9 @@ def test_worker_that_is_asked_twice_who_it_is_gets_no_task_twice(link: Link, wor
 
 
 def test_definitions_and_contexts_travel_once_for_all_clients_and_go_with_the_last(
-    processes: Processes, link: Link, worker: HandWorker
+    processes: Processes, link: RouterConnection, worker: HandWorker
 ) -> None:
-    other = Link(processes.spec)
+    other = RouterConnection(processes.spec)
     for client in (link, link, other):
         call = HandCall(make_ready(b"f", DATA))
         put(client, call)
@@ -135,7 +135,7 @@ def test_large_blobs_are_forgotten_by_their_size() -> None:
     assert PROGRAM.key in known
 
 
-def test_a_client_hears_which_of_its_tasks_run(processes: Processes, link: Link) -> None:
+def test_a_client_hears_which_of_its_tasks_run(processes: Processes, link: RouterConnection) -> None:
     record = RunningTask.create(processes.spec.path / "run", "n1.w1")
     with HandWorker(processes.spec) as worker:
         first, second = HandCall(), HandCall()
@@ -148,7 +148,7 @@ def test_a_client_hears_which_of_its_tasks_run(processes: Processes, link: Link)
         assert (first.starts, second.starts) == (1, 0)
 
 
-def test_only_started_tasks_are_ended_and_only_when_asked_for(link: Link, worker: HandWorker) -> None:
+def test_only_started_tasks_are_ended_and_only_when_asked_for(link: RouterConnection, worker: HandWorker) -> None:
     calls = [HandCall() for _ in range(3)]
     put(link, *calls)
     worker.receive_until(lambda: len(worker.tasks) == 1)
@@ -164,7 +164,9 @@ def test_only_started_tasks_are_ended_and_only_when_asked_for(link: Link, worker
     assert [call.results for call in calls] == [[(p.ENDED, b"r", None)], [], []]
 
 
-def test_a_run_that_was_to_end_is_not_begun_again_when_the_answer_comes_late(link: Link, worker: HandWorker) -> None:
+def test_a_run_that_was_to_end_is_not_begun_again_when_the_answer_comes_late(
+    link: RouterConnection, worker: HandWorker
+) -> None:
     call = HandCall()
     put(link, call)
     worker.receive_until(lambda: len(worker.tasks) == 1)
@@ -175,7 +177,7 @@ def test_a_run_that_was_to_end_is_not_begun_again_when_the_answer_comes_late(lin
     assert call.results == ["cancelled"]
 
 
-def test_many_cancels_one_after_the_other_need_few_messages(link: Link, worker: HandWorker) -> None:
+def test_many_cancels_one_after_the_other_need_few_messages(link: RouterConnection, worker: HandWorker) -> None:
     calls = [HandCall() for _ in range(3_000)]
     put(link, *calls)
     worker.receive_until(lambda: len(worker.tasks) == 1)
@@ -187,7 +189,7 @@ def test_many_cancels_one_after_the_other_need_few_messages(link: Link, worker: 
     assert len(sent) < 1_000
 
 
-def test_cancelling_some_queued_calls_lets_the_others_run(link: Link, worker: HandWorker) -> None:
+def test_cancelling_some_queued_calls_lets_the_others_run(link: RouterConnection, worker: HandWorker) -> None:
     calls = [HandCall() for _ in range(100)]
     put(link, *calls)
     worker.receive_until(lambda: len(worker.tasks) == 1)
@@ -199,7 +201,7 @@ def test_cancelling_some_queued_calls_lets_the_others_run(link: Link, worker: Ha
     assert not any(call.results for call in calls[1:10])
 
 
-def test_a_series_of_cancels_leaves_the_other_calls_in_their_order(link: Link, worker: HandWorker) -> None:
+def test_a_series_of_cancels_leaves_the_other_calls_in_their_order(link: RouterConnection, worker: HandWorker) -> None:
     calls = [HandCall() for _ in range(400)]
     put(link, *calls)
     worker.receive_until(lambda: len(worker.tasks) == 1)
@@ -211,7 +213,9 @@ def test_a_series_of_cancels_leaves_the_other_calls_in_their_order(link: Link, w
         worker.done((task.id, p.RETURNED, b"r"))
 
 
-def test_a_series_of_cancels_leaves_the_next_call_its_attempts_and_its_backoff(link: Link, worker: HandWorker) -> None:
+def test_a_series_of_cancels_leaves_the_next_call_its_attempts_and_its_backoff(
+    link: RouterConnection, worker: HandWorker
+) -> None:
     retried = HandCall(make_ready(b"fails", retries=1, backoff_ns=p.BACKOFF_NS_MAX))
     running, last = HandCall(), HandCall()
     unwanted = [HandCall(make_ready(priority=-1)) for _ in range(100)]
@@ -237,7 +241,7 @@ def long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("long_pauses")
 @pytest.mark.parametrize("event", ["a lost message", "a new router"])
 def test_calls_that_were_cancelled_during_a_pause_never_start(
-    processes: Processes, link: Link, worker: HandWorker, event: str, monkeypatch: pytest.MonkeyPatch
+    processes: Processes, link: RouterConnection, worker: HandWorker, event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, *unwanted, last = calls = [HandCall() for _ in range(100)]
     put(link, *calls)
@@ -263,7 +267,9 @@ def test_calls_that_were_cancelled_during_a_pause_never_start(
 
 
 @pytest.mark.usefixtures("long_pauses")
-def test_a_program_that_keeps_submitting_and_cancelling_causes_no_pause(link: Link, worker: HandWorker) -> None:
+def test_a_program_that_keeps_submitting_and_cancelling_causes_no_pause(
+    link: RouterConnection, worker: HandWorker
+) -> None:
     put(link, HandCall())
     worker.receive_until(lambda: len(worker.tasks) == 1)
     for _ in range(2 * cancellation.SERIES_MIN):
@@ -274,7 +280,7 @@ def test_a_program_that_keeps_submitting_and_cancelling_causes_no_pause(link: Li
 
 
 @pytest.mark.usefixtures("long_pauses")
-def test_cancellations_that_come_too_late_lead_to_a_pause_too(link: Link, worker: HandWorker) -> None:
+def test_cancellations_that_come_too_late_lead_to_a_pause_too(link: RouterConnection, worker: HandWorker) -> None:
     """Otherwise a loop that follows the workers through short tasks would never overtake them."""
     first, *others = calls = [HandCall() for _ in range(3)]
     put(link, *calls)
@@ -284,7 +290,7 @@ def test_cancellations_that_come_too_late_lead_to_a_pause_too(link: Link, worker
     wait(link, lambda: link.cancellations.pause.covers(others[-1].number))
 
 
-def test_cancelling_does_not_block_an_event_loop(link: Link, worker: HandWorker) -> None:
+def test_cancelling_does_not_block_an_event_loop(link: RouterConnection, worker: HandWorker) -> None:
     call = HandCall()
     put(link, call)
     worker.receive_until(lambda: len(worker.tasks) == 1)
@@ -299,7 +305,7 @@ def test_cancelling_does_not_block_an_event_loop(link: Link, worker: HandWorker)
     assert call.results == ["cancelled"]
 
 
-def test_output_is_there_before_the_result(link: Link, worker: HandWorker) -> None:
+def test_output_is_there_before_the_result(link: RouterConnection, worker: HandWorker) -> None:
     seen = []
     call = HandCall()
 
@@ -317,7 +323,9 @@ def test_output_is_there_before_the_result(link: Link, worker: HandWorker) -> No
     assert seen == [("w", 1, b"one\n", False), ("w", 2, b"two\n", False)]
 
 
-def test_a_client_that_does_not_read_loses_the_oldest_output_but_no_result(link: Link, worker: HandWorker) -> None:
+def test_a_client_that_does_not_read_loses_the_oldest_output_but_no_result(
+    link: RouterConnection, worker: HandWorker
+) -> None:
     seen: list[bytes] = []
     going_on = threading.Event()
 
@@ -347,7 +355,7 @@ def test_a_client_that_does_not_read_loses_the_oldest_output_but_no_result(link:
     assert lost + sum(map(len, lines)) == 200 * len(lines[0])
 
 
-def test_finished_calls_leave_no_arguments_behind(link: Link, worker: HandWorker) -> None:
+def test_finished_calls_leave_no_arguments_behind(link: RouterConnection, worker: HandWorker) -> None:
     payload, buffer = bytes(1000), bytes(1 << 20)
     with worker.echoing():
         run(link, *(HandCall(payload=payload, buffers=[buffer]) for _ in range(50)))
@@ -356,7 +364,7 @@ def test_finished_calls_leave_no_arguments_behind(link: Link, worker: HandWorker
 
 
 def test_the_next_router_gets_to_know_all_that_is_needed(
-    processes: Processes, link: Link, caplog: pytest.LogCaptureFixture
+    processes: Processes, link: RouterConnection, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "zcluster")
     call = HandCall(make_ready(b"f", DATA))
@@ -374,7 +382,9 @@ def test_the_next_router_gets_to_know_all_that_is_needed(
             assert caplog.messages == ["the router was replaced; unfinished tasks resubmitted: 1"]
 
 
-def test_large_data_behind_a_function_is_worth_a_warning(link: Link, caplog: pytest.LogCaptureFixture) -> None:
+def test_large_data_behind_a_function_is_worth_a_warning(
+    link: RouterConnection, caplog: pytest.LogCaptureFixture
+) -> None:
     large = bytes(LARGE_BYTES)
     table = p.Definition(b"table", pack(Kind.GLOBAL, GlobalName("=m", "table"), large), "m:table")
     sent_ahead = p.Definition(b"ahead", pack(Kind.SCATTERED, UNNAMED, large), "bytes")

@@ -19,7 +19,7 @@ from zcluster.shipping import payload
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.backend import MapRequest
-from zcluster.tasks.client.map import CHUNKS_PER_WORKER, UNREAD, Chunk, Map
+from zcluster.tasks.client.map import CHUNKS_PER_WORKER, UNREAD, Map, MapChunk
 from zcluster.tasks.protocol import RETURNED
 from zcluster.transport import liveness
 
@@ -41,10 +41,10 @@ class QuickLink:
     )
 
     def __init__(self) -> None:
-        self.outbox: list[Chunk] = []
+        self.outbox: list[MapChunk] = []
         self.alarms: dict[Any, int] = {}
 
-    def put(self, chunk: Chunk, gather: bool) -> None:
+    def put(self, chunk: MapChunk, gather: bool) -> None:
         self.outbox.append(chunk)
 
     def flush(self) -> None:
@@ -54,7 +54,7 @@ class QuickLink:
             results = [n for (n,) in items]
             chunk.settle(RETURNED, *payload.dump((10**9 * len(results), results, None)))
 
-    def drop(self, chunk: Chunk) -> None:
+    def drop(self, chunk: MapChunk) -> None:
         pass
 
     def is_loaded(self) -> bool:

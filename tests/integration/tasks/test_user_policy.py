@@ -18,7 +18,7 @@ from zcluster.config import make_settings
 from zcluster.errors import InvalidInput
 from zcluster.tasks.balancing import check_policy
 from zcluster.tasks.router import user_policy
-from zcluster.tasks.router.placement import Placement
+from zcluster.tasks.router.placement import WorkerIndex
 from zcluster.tasks.router.user_policy import ANSWER_S, IMPORT_S, UserPolicy
 from zcluster.transport.reactor import Reactor
 
@@ -101,7 +101,7 @@ def test_choice_is_final_and_sees_all_workers(start: Start, place: Path) -> None
     router = start("mine:last")
     router.submit(1, 2, 3)
     router.run_until(0)
-    router.now += 10 * Placement.STUCK_NS
+    router.now += 10 * WorkerIndex.STUCK_NS
     assert not router.take().workers, "nothing is recalled for the idle worker"
     assert router.held() == [[], [1, 2, 3]]
     router.done(2, 1)

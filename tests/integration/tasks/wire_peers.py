@@ -15,7 +15,7 @@ import zmq
 from tests.integration.tasks.processes import TIMEOUT_S, raw_dealer
 from zcluster.config import WORKER, ClusterSpec
 from zcluster.tasks import protocol as p
-from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.connection import RouterConnection
 from zcluster.transport.liveness import start_ticks
 
 PROGRAM = p.Definition(b"program", b"where it lies")
@@ -60,7 +60,7 @@ class HandCall:
         return bool(self.results)
 
 
-def run(link: Link, *calls: HandCall) -> None:
+def run(link: RouterConnection, *calls: HandCall) -> None:
     """Put them and wait for all."""
     for call in calls:
         link.put(call, gather=True)  # type: ignore[arg-type]
@@ -68,7 +68,7 @@ def run(link: Link, *calls: HandCall) -> None:
     wait(link, lambda: all(call.done() for call in calls))
 
 
-def wait(link: Link, holds: Callable[[], bool]) -> None:
+def wait(link: RouterConnection, holds: Callable[[], bool]) -> None:
     assert link.channel.wait(holds, TIMEOUT_S)
 
 

@@ -16,11 +16,11 @@ import zmq
 from zcluster.base import wire
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv.history import History
+from zcluster.machines.kv.history import ChangeHistory
 from zcluster.transport.sockets import make_socket
 
 
-def changes_after(history: History, revision: int, prefix: str, look_max: int) -> tuple[int, list[Any]]:
+def changes_after(history: ChangeHistory, revision: int, prefix: str, look_max: int) -> tuple[int, list[Any]]:
     """Answer a watch from at most `look_max` changes: the last revision among them, and [revision, key, value, ...]."""
     looked = list(islice(history.recent(revision), look_max))
     changes = [field for change in looked if change[1].startswith(prefix) for field in change]

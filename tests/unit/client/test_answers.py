@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from zcluster.base import wire
-from zcluster.client.requests import GONE, Batch
+from zcluster.client.requests import GONE, FrameBatch
 from zcluster.client.session import outcome, timeout_error
 from zcluster.errors import Error, NoQuorum, Timeout, TooLarge, Unknown
 
 
-def batch(*tokens: object) -> Batch:
+def batch(*tokens: object) -> FrameBatch:
     count = len(tokens)
-    return Batch([[i] for i in range(count)], list(tokens), list(range(count)), [1] * count, False)
+    return FrameBatch([[i] for i in range(count)], list(tokens), list(range(count)), [1] * count, False)
 
 
 def test_each_waiting_caller_gets_its_own_result() -> None:
@@ -31,7 +31,7 @@ def test_results_without_room_are_asked_for_again() -> None:
 
 
 def test_pipeline_result_holds_errors_in_place() -> None:
-    pipeline = Batch([[1], [2]], ["all"], [9], [2], pipeline=True)
+    pipeline = FrameBatch([[1], [2]], ["all"], [9], [2], pipeline=True)
     [(token, values)], again = outcome(pipeline, [5, [wire.E_TOO_LARGE, "too large"]])
     assert (token, values[0], type(values[1]), again) == ("all", 5, TooLarge, None)
     pipeline.tokens[0] = GONE

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from zcluster.base import wire
-from zcluster.machines.kv.history import History
+from zcluster.machines.kv.history import ChangeHistory
 from zcluster.machines.kv.state import StateLimits
 from zcluster.machines.kv.store import KvStore
 
@@ -17,7 +17,7 @@ def records(history):
 
 
 def reloaded(history):
-    copy = History(changes_max=history.changes_max)
+    copy = ChangeHistory(changes_max=history.changes_max)
     for row in history.capture(wire.VERSION):
         copy.load(wire.decode(wire.encode(row)))
     return copy
@@ -42,6 +42,6 @@ def test_overwritten_values_are_written_once():
 
 
 def test_replaced_value_whose_change_has_left_the_history_is_unknown():
-    history = History()
+    history = ChangeHistory()
     history.load([5, "k", b"sixth", "k", b"seventh", [3, 6]])
     assert [replaced for *_, replaced in records(history)] == [None, b"sixth"]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from zcluster.base import wire
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv.history import History
+from zcluster.machines.kv.history import ChangeHistory
 from zcluster.machines.kv.state import StateLimits
 
 LIMITS = StateLimits(leases_max=3, lease_keys_max=2, transaction_ops_max=5, history_changes=10_000)
@@ -212,8 +212,8 @@ def test_nonsense_is_no_transaction(blob: bytes) -> None:
 
 
 # -- the history ------------------------------------------------------------------------------------------------------
-def filled(changes: int, *, changes_max: int = 5_000, value: bytes = b"revision" + b"v") -> History:
-    history = History(100, changes_max)
+def filled(changes: int, *, changes_max: int = 5_000, value: bytes = b"revision" + b"v") -> ChangeHistory:
+    history = ChangeHistory(100, changes_max)
     for number in range(changes):
         history.latest += (f"{number % 10}/{number}", value)
         history.settle()

@@ -15,7 +15,7 @@ from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Divergence, Entry, Snaps
 from zcluster.consensus import api
 from zcluster.consensus.api import AppendRequest, Claim, Heartbeat, HeartbeatReply, InstallSnapshot, Ready
 from zcluster.node.applier import Applied
-from zcluster.node.histories import Histories
+from zcluster.node.histories import DivergenceDetector
 
 TERM = 3
 
@@ -51,13 +51,13 @@ def pre_vote(sent):
 
 
 def after_applying(letters):
-    return Histories(Applied(EchoMachine(), checkpoint(letters)))
+    return DivergenceDetector(Applied(EchoMachine(), checkpoint(letters)))
 
 
 def quarantined(on_disk="-abcd"):
     """It had applied -abcd when it stopped for entry 4, and has no checkpoint."""
     applied = Applied(EchoMachine(), META0)
-    histories = Histories(applied)
+    histories = DivergenceDetector(applied)
     histories.recover(log(on_disk), 0, Divergence(4, history("-abcd")))
     return histories, applied
 

@@ -14,7 +14,7 @@ from zcluster.consensus import engine_class
 from zcluster.consensus.api import AppendRequest, Heartbeat
 from zcluster.errors import StorageError
 from zcluster.node.effects import Effects
-from zcluster.node.loop import Inputs, Loop
+from zcluster.node.loop import Loop, LoopInputs
 from zcluster.sim.run import Case, Run
 
 WRITE = (b"c9", wire.WRITE, 1, wire.encode((7, 0, 0, [(wire.OP_REGISTER,)])))
@@ -42,7 +42,7 @@ class Driven:
 
     def inputs(self, *requests, message=None, quick=False):
         self.loop.next_deadline()
-        return Inputs(self.cluster.world.now, [(self.leader, message)] if message else [], requests, 0, quick)
+        return LoopInputs(self.cluster.world.now, [(self.leader, message)] if message else [], requests, 0, quick)
 
     def next_entry(self):
         core, last = self.core, self.core.log.last_index

@@ -11,7 +11,7 @@ from tests.unit.node.recording import Recording
 from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Configuration, Entry, HardState, SnapshotMeta, WriteBatch
 from zcluster.consensus import api
-from zcluster.node.loop import Inputs
+from zcluster.node.loop import LoopInputs
 from zcluster.node.tap import Tap, _span_of, find_discarded
 from zcluster.storage.writer import Completion
 from zcluster.system.message_notes import Note
@@ -139,7 +139,7 @@ def test_request_and_reply_share_a_number_and_inspections_are_left_out(tap, reco
         (b"a", wire.STATUS, 2, b""),
         (b"a", wire.READ, wire.POLLS_FROM, b""),
     ]
-    tap.inputs(Inputs(0, (), requests, 0, True))
+    tap.inputs(LoopInputs(0, (), requests, 0, True))
     opening, malformed = recording.take("kind", "detail", "writes", "number")
     assert opening[:4] == ("request", "Write", "opens a session", 1)
     assert malformed[:4] == ("request", "Write", "", None)
@@ -189,7 +189,7 @@ def test_ended_recording_costs_nothing_and_a_resumed_node_joins_the_next(tap, no
     with closing(Recording(tmp_path)) as following:
         tap.look_soon()
         assert tap.is_on
-        tap.inputs(Inputs(0, (), [(b"a", wire.READ, 1, b"")], 0, True))
+        tap.inputs(LoopInputs(0, (), [(b"a", wire.READ, 1, b"")], 0, True))
         tap.state()
         assert following.take() == [("present",), ("request",)], "what was committed in between is no news"
 

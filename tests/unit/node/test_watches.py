@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.unit.node.shared_state import SECOND, A, B, Leader
 from zcluster.base import wire
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv.history import History
+from zcluster.machines.kv.history import ChangeHistory
 from zcluster.machines.kv.state import StateLimits
 from zcluster.machines.kv.store import Puts
 from zcluster.node.kv import feeds, trail, watches
@@ -482,7 +482,7 @@ STEPS = st.lists(st.one_of(st.sampled_from(KEYS), st.tuples(st.integers(0, 3), s
 @given(st.lists(st.sampled_from([*KEYS, "abcd"]), min_size=4, max_size=4), STEPS)
 def test_every_change_once_and_in_order(prefixes: list[str], steps: list[Any]) -> None:
     """Four clients watch, forget answers and ask again; in the end each has heard exactly what concerns it."""
-    history, now = History(changes_max=100), 0
+    history, now = ChangeHistory(changes_max=100), 0
     served = Watches(10, history)
     heard: list[list[Any]] = [[] for _ in prefixes]
     positions = [0] * len(prefixes)

@@ -12,7 +12,7 @@ import pytest
 from zcluster.admin import directory
 from zcluster.base.problems import ChangeStep
 from zcluster.config import make_settings
-from zcluster.supervisor.children import Child, Fleet
+from zcluster.supervisor.children import Child, ChildProcesses
 from zcluster.supervisor.reconcile import DRAIN_NS, STOP_NS, drain
 from zcluster.tasks.protocol import KEYWORDS, NO_RERUN
 from zcluster.tasks.running import FINISH, RunningTask
@@ -35,16 +35,16 @@ class FakeProcess:
 
 
 @pytest.fixture
-def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fleet:
+def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ChildProcesses:
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("ZCLUSTER_SOCKETS", str(tmp_path))
     spec = directory.create("c", make_settings(nodes=1, workers=1))
     (spec.path / "run").mkdir(exist_ok=True)
-    return Fleet(spec, owner=None, commands={})
+    return ChildProcesses(spec, owner=None, commands={})
 
 
 @pytest.fixture
-def worker(fleet: Fleet) -> Child:
+def worker(fleet: ChildProcesses) -> Child:
     child = fleet.children["n1.w1"]
     process: Any = FakeProcess()
     child.process = process
@@ -57,7 +57,7 @@ def signals(worker: Child) -> list[int]:
     return found
 
 
-def test_drain_ends_repeatable_task(fleet: Fleet, worker: Child) -> None:
+def test_drain_ends_repeatable_task(fleet: ChildProcesses, worker: Child) -> None:
     word = RunningTask.create(fleet.spec.path / "run", worker.name)
     word.set(1, 1, KEYWORDS)
     assert drain(fleet, [worker], NOW) == []
@@ -68,7 +68,7 @@ def test_drain_ends_repeatable_task(fleet: Fleet, worker: Child) -> None:
         assert (signals(worker), worker.kill_at) == ([FINISH, signal.SIGTERM], NOW + DRAIN_NS + STOP_NS)
 
 
-def test_drain_waits_for_unrepeatable_task(fleet: Fleet, worker: Child) -> None:
+def test_drain_waits_for_unrepeatable_task(fleet: ChildProcesses, worker: Child) -> None:
     word = RunningTask.create(fleet.spec.path / "run", worker.name)
     word.set(1, 1, NO_RERUN | KEYWORDS)
     drain(fleet, [worker], NOW)
@@ -79,7 +79,7 @@ def test_drain_waits_for_unrepeatable_task(fleet: Fleet, worker: Child) -> None:
     assert signals(worker) == [FINISH, signal.SIGTERM]
 
 
-def test_stop_shortens_drain(fleet: Fleet, worker: Child) -> None:
+def test_stop_shortens_drain(fleet: ChildProcesses, worker: Child) -> None:
     RunningTask.create(fleet.spec.path / "run", worker.name).set(1, 1, NO_RERUN)
     drain(fleet, [worker], NOW)
     fleet.ask_to_stop(worker, 77)

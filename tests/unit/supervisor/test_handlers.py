@@ -13,7 +13,7 @@ import pytest
 from zcluster.admin import directory
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput
-from zcluster.supervisor.children import Fleet
+from zcluster.supervisor.children import ChildProcesses
 from zcluster.supervisor.handlers import RequestHandlers
 from zcluster.tasks.running import RunningTask, RunningTaskReader, record_path
 
@@ -25,7 +25,7 @@ def test_kill_marks_workers_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     spec = directory.create("c", make_settings(nodes=1, workers=1))
     run = spec.path / "run"
     run.mkdir(exist_ok=True)
-    fleet = Fleet(spec, owner=None, commands={})
+    fleet = ChildProcesses(spec, owner=None, commands={})
     told: list[tuple[str, int, bool]] = []
 
     class Target:

@@ -2,7 +2,7 @@
 
 from zcluster.tasks import protocol as p
 from zcluster.tasks.cuts import with_calls
-from zcluster.tasks.worker.custody import Custody, Task, Unregistered
+from zcluster.tasks.worker.custody import HeldTask, TaskTable, Unregistered
 
 CLIENT = 7
 
@@ -12,7 +12,7 @@ def id_of(number):
 
 
 def task(number):
-    return Task(p.Assignment(id_of(number), b"f", b"context", b""))
+    return HeldTask(p.Assignment(id_of(number), b"f", b"context", b""))
 
 
 def give(custody, *numbers):
@@ -30,7 +30,7 @@ def waiting(custody):
 
 def test_runner_is_busy_until_it_has_ended_its_batch():
     """Until then it may write into the record, although all results are in the batch progress."""
-    custody = Custody()
+    custody = TaskTable()
     batch = give(custody, 1)
     custody.finish(batch, id_of(1))
     assert custody.is_busy
@@ -39,7 +39,7 @@ def test_runner_is_busy_until_it_has_ended_its_batch():
 
 
 def test_end_of_a_batch_leaves_a_revoked_task_in_its_next_batch():
-    custody = Custody()
+    custody = TaskTable()
     first = give(custody, 1, 2)
     custody.revoke(reached=first)
     assert waiting(custody) == [2]
@@ -50,7 +50,7 @@ def test_end_of_a_batch_leaves_a_revoked_task_in_its_next_batch():
 
 
 def test_task_that_was_reached_but_not_run_keeps_its_place():
-    custody = Custody()
+    custody = TaskTable()
     first, second = give(custody, 1), give(custody, 2, 3)
     custody.revoke(reached=second)
     assert not custody.hand_back(id_of(2))
@@ -62,7 +62,7 @@ def test_task_that_was_reached_but_not_run_keeps_its_place():
 
 
 def test_retry_takes_neither_the_result_nor_the_start_of_its_earlier_run():
-    custody = Custody()
+    custody = TaskTable()
     first = give(custody, 1, 2)
     assert custody.finish(first, id_of(1))
     second = give(custody, 1)
@@ -72,8 +72,8 @@ def test_retry_takes_neither_the_result_nor_the_start_of_its_earlier_run():
 
 
 def test_chunk_that_the_runner_refuses_after_its_cut_stays_cut():
-    custody = Custody()
-    custody.accept(Task(p.Assignment(id_of(1), b"f", b"context", b"", with_calls(p.CHUNK | p.DIVISIBLE, 0, 10))))
+    custody = TaskTable()
+    custody.accept(HeldTask(p.Assignment(id_of(1), b"f", b"context", b"", with_calls(p.CHUNK | p.DIVISIBLE, 0, 10))))
     batch = give(custody)
     custody.revoke(reached=batch)
     assert custody.calls_kept(id_of(1)) == 1
@@ -82,7 +82,7 @@ def test_chunk_that_the_runner_refuses_after_its_cut_stays_cut():
 
 
 def test_death_costs_only_the_task_that_was_reached():
-    custody = Custody()
+    custody = TaskTable()
     custody.lend(task(0).assignment, b"program")
     batch = give(custody, 1, 2)
     custody.register(task(3), is_unread=False)
@@ -93,7 +93,7 @@ def test_death_costs_only_the_task_that_was_reached():
 
 
 def test_late_registration_finds_its_result_after_a_further_loan():
-    custody = Custody()
+    custody = TaskTable()
     for number in (1, 2):
         custody.keep(Unregistered(b"program", p.RunResult(id_of(number), p.RETURNED, b"")))
     assert custody.register(task(1), is_unread=False).result.id == id_of(1)
@@ -101,8 +101,8 @@ def test_late_registration_finds_its_result_after_a_further_loan():
 
 
 def test_chunk_that_stops_at_its_first_ticket_does_not_regain_the_calls_that_were_cut_off():
-    custody = Custody()
-    custody.accept(Task(p.Assignment(id_of(1), b"f", b"context", b"", with_calls(p.CHUNK | p.DIVISIBLE, 4, 6))))
+    custody = TaskTable()
+    custody.accept(HeldTask(p.Assignment(id_of(1), b"f", b"context", b"", with_calls(p.CHUNK | p.DIVISIBLE, 4, 6))))
     batch = give(custody)
     custody.revoke(reached=batch)
     assert custody.calls_kept(id_of(1)) == 1

@@ -15,7 +15,7 @@ from zcluster.base.types import MS, NEVER, SECOND
 from zcluster.config import Settings
 from zcluster.tasks import protocol as p
 from zcluster.tasks.router import backend, frontend, loop, sockets
-from zcluster.tasks.router.placement import Placement
+from zcluster.tasks.router.placement import WorkerIndex
 
 
 class Peer:
@@ -124,7 +124,7 @@ def lines_run(step: Callable[[], object]) -> int:
 
 @pytest.mark.parametrize("load", [one_at_a_time, two_programs, prefetching, registered_loans, new_functions])
 def test_task_costs_about_the_same_with_128_workers_as_with_4(load, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Placement, "YIELD_NS", SECOND)
+    monkeypatch.setattr(WorkerIndex, "YIELD_NS", SECOND)
     few, many = (lines_run(load(Rig(monkeypatch, workers))) for workers in (4, 128))
     assert many <= 1.15 * few
 

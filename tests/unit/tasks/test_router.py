@@ -13,7 +13,7 @@ from zcluster.config import Settings
 from zcluster.tasks import queries
 from zcluster.tasks.protocol import ENDED, LOST, RAISED, CancelReply, Definition, Loan, Result, TaskId
 from zcluster.tasks.queries import CancelTask, GetAccounts, GetTimeline, ListTasks, Query
-from zcluster.tasks.router.accounts import FUNCTIONS_MAX, OTHERS, Accounts
+from zcluster.tasks.router.accounts import FUNCTIONS_MAX, OTHERS, FunctionStats
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
 from zcluster.tasks.router.cancellation import CANCELLED_BY_OPERATOR
 from zcluster.tasks.router.queries import Reporter
@@ -95,15 +95,15 @@ def test_a_task_that_outlives_its_program_is_known_by_its_name() -> None:
 
 
 def test_names_of_functions_take_no_room_for_ever() -> None:
-    accounts = Accounts()
-    for number in range(Accounts.NAMES_MAX + 1):
+    accounts = FunctionStats()
+    for number in range(FunctionStats.NAMES_MAX + 1):
         accounts.learn([Definition(b"%d" % number, b"", f"m:f{number}")])
     assert (accounts.name_of(b"0"), accounts.name_of(b"1")) == ("", "m:f1")
 
 
 def test_counters_of_ended_tasks_never_fall() -> None:
     """A loaned task that is claimed late is taken back from the books for a moment."""
-    accounts = Accounts()
+    accounts = FunctionStats()
     assert accounts.describe(8, 2)["returned"] == 6
     actual = accounts.describe(7, 2)
     assert (actual["returned"], actual["failed"]) == (6, 2)
@@ -129,7 +129,7 @@ def test_loaned_task_that_is_registered_after_its_answer_counts_as_one_run() -> 
 
 
 def test_functions_beyond_the_bound_are_summed_up() -> None:
-    accounts = Accounts()
+    accounts = FunctionStats()
     for number in range(FUNCTIONS_MAX + 5):
         accounts.add_all(f"m:f{number}", 1, 1_000_000_000)
     actual = accounts.functions({"m:new": 7_000_000_000})

@@ -17,7 +17,7 @@ from zcluster.tasks.cuts import with_calls
 from zcluster.tasks.failures import FailedRun, Failure
 from zcluster.tasks.queries import RecordTasks
 from zcluster.tasks.router.backend import Backend
-from zcluster.tasks.router.loans import Loans
+from zcluster.tasks.router.loans import RouterLoans
 from zcluster.tasks.router.tap import STOP, TAKE
 
 IDLE = "the worker was idle"
@@ -199,7 +199,7 @@ def test_a_result_of_a_task_that_no_worker_holds_is_noted_alone(bench):
 def test_a_loan_and_the_tasks_under_it_are_noted(bench):
     client, worker = bench.client(), bench.worker()
     recording = Recording(bench)
-    for number in range(1, Loans.IN_A_ROW + 1):
+    for number in range(1, RouterLoans.IN_A_ROW + 1):
         client.submit(number, flags=p.LOANABLE)
         worker.done(number, status=p.RETURNED | p.ANSWERED, ns=MS // 10)
     assert worker.read(p.WORK)[-1].loan == p.Loan(A, F.key, C.key)

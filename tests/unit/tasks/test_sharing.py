@@ -10,7 +10,7 @@ from tests.unit.tasks.dispatcher_bench import A, B, Bench, C, F
 from zcluster.base.types import MS, SECOND
 from zcluster.config import BALANCERS
 from zcluster.tasks.protocol import AHEAD, REPORT_DEATH, RESUBMITTED, Definition, Submission, TaskId
-from zcluster.tasks.router.lines import Lines
+from zcluster.tasks.router.lines import FairQueue
 
 TINY = MS // 100
 G = Definition(b"g" * 16, b"pickled", "m:g")
@@ -113,4 +113,4 @@ def test_policy_of_a_user_places_each_task_for_good() -> None:
 @pytest.mark.parametrize(("takes_turns", "priority"), [(True, 5), (False, 0)])
 def test_order_of_arrival_ignores_the_priority_of_a_job(takes_turns: bool, priority: int) -> None:
     job = SimpleNamespace(client=SimpleNamespace(process=1), priority=5, flags=REPORT_DEATH)
-    assert Lines(takes_turns).key_of(job)[0] == priority
+    assert FairQueue(takes_turns).key_of(job)[0] == priority

@@ -5,23 +5,23 @@ from __future__ import annotations
 import pytest
 
 from zcluster.tasks.protocol import NO_RERUN, POOLED, REPORT_DEATH, STOPPED_ON_PURPOSE, TaskId
-from zcluster.tasks.router.task import ABANDONED, ASSIGNED, Client, Task, Worker
+from zcluster.tasks.router.task import ABANDONED, ASSIGNED, Client, TaskRecord, WorkerRecord
 from zcluster.tasks.router.worker_death import judge_worker_death
 
-WORKER = Worker(1, "w", 0)
+WORKER = WorkerRecord(1, "w", 0)
 RUNNING = "worker w died while it ran the task"
 MAYBE = "worker w died; the task may have run"
 
 
-def held(*flags: int) -> dict[TaskId, Task]:
+def held(*flags: int) -> dict[TaskId, TaskRecord]:
     client = Client(1)
     for number, flag in enumerate(flags, 1):
-        client.tasks[number] = Task(TaskId(1, number), client, b"f", flags=flag)
+        client.tasks[number] = TaskRecord(TaskId(1, number), client, b"f", flags=flag)
         client.tasks[number].move(ASSIGNED, WORKER)
     return {task.id: task for task in client.tasks.values()}
 
 
-def judge(tasks: dict[TaskId, Task], running: int | None, charged: bool = True) -> dict[int, str | None]:
+def judge(tasks: dict[TaskId, TaskRecord], running: int | None, charged: bool = True) -> dict[int, str | None]:
     name = TaskId(1, running) if running is not None else None
     judged = judge_worker_death(tasks, name, charged=charged, attempts_max=2, worker="w")
     return {task.id.number: why for task, why in judged}

@@ -29,7 +29,7 @@ from zcluster.release.moved import keep_pickled_names
 from zcluster.services import backend as backends
 from zcluster.services.backend import Blueprint, Question, Reading
 from zcluster.services.routing import RoutedCall, Target
-from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.client.inputs import Dependencies, Ending
 from zcluster.tasks.options import RAY
 from zcluster.tasks.protocol import DEFAULT
 
@@ -112,7 +112,7 @@ class RayServiceCall(ResultFuture[Any], ActorFuture[Any], RoutedCall):
     def begin(self) -> RayServiceCall:
         assert self._packed is not None
         if futures := self._packed.futures:
-            Inputs(futures, self._submit).watch(futures, callbacks().call)
+            Dependencies(futures, self._submit).watch(futures, callbacks().call)
         else:
             self._submit(None)
         return self

@@ -34,7 +34,7 @@ from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.protocol import GRACE, JOB_STORE, MUST_FINISH, ONE_THREAD, REPORT_DEATH
-from zcluster.tasks.worker.spares import Order, Purpose
+from zcluster.tasks.worker.spares import Purpose, SpareRequest
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -88,7 +88,7 @@ class Fork:
 
     def order_spares(self, prepare: Callable[[], object], purposes: tuple[Purpose, ...]) -> None:
         """Start processes that prepare themselves before they are needed. Call it at most once."""
-        self._server.order_spares(Order(pickle.dumps(prepare), purposes))
+        self._server.order_spares(SpareRequest(pickle.dumps(prepare), purposes))
 
     def check_alive(self) -> None:
         """Check that the copy of this program is still running.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
-from zcluster.machines.kv.history import REVISION_BYTES, History
+from zcluster.machines.kv.history import REVISION_BYTES, ChangeHistory
 from zcluster.machines.kv.leases import Leases
 from zcluster.machines.kv.limits import LIMITS_SINCE, LoggedLimits
 from zcluster.machines.kv.quota import Quota, total_size
@@ -23,7 +23,7 @@ class Contents(NamedTuple):
     revision: int
     keys: list[list[str]]
     leases: Leases
-    changes: History
+    changes: ChangeHistory
     usage: Quota
     limits: LoggedLimits | None  # None before LIMITS_SINCE
 
@@ -44,7 +44,7 @@ def write_sections(
     yield Section(END, pair_count)
 
 
-def read_sections(version: int, sections: Iterator[Section], new_history: Callable[[int], History]) -> Contents:
+def read_sections(version: int, sections: Iterator[Section], new_history: Callable[[int], ChangeHistory]) -> Contents:
     """Read the sections of a checkpoint of this cluster version.
 
     Raises:

@@ -18,7 +18,7 @@ from zcluster.base.wire import (
     PREFIX_KEYS_MAX,
 )
 from zcluster.config import Settings
-from zcluster.machines.kv.history import BYTES_MAX, BYTES_MIN, CHANGES_MAX, REVISION_BYTES, History
+from zcluster.machines.kv.history import BYTES_MAX, BYTES_MIN, CHANGES_MAX, REVISION_BYTES, ChangeHistory
 from zcluster.machines.kv.keymap import KeyMap
 from zcluster.machines.kv.leases import LEASE_KEYS_MAX, LEASES_MAX, Leases, Tie
 from zcluster.machines.kv.limits import LoggedLimits, how_to_raise
@@ -223,6 +223,6 @@ class StoreState:
             return None
         return lambda stored: stored if stored >= floor else floor + stored[REVISION_BYTES:]
 
-    def new_history(self, revision: int) -> History:
+    def new_history(self, revision: int) -> ChangeHistory:
         """Return an empty history that begins at `revision`."""
-        return History(revision, self.limits.history_changes, self.limits.history_bytes, self.map.stored)
+        return ChangeHistory(revision, self.limits.history_changes, self.limits.history_bytes, self.map.stored)

@@ -45,7 +45,7 @@ from zcluster.base.wire import (
 )
 from zcluster.machines.api import Figures
 from zcluster.machines.kv.expiry import ExpiryOperations
-from zcluster.machines.kv.history import REVISION_BYTES, History
+from zcluster.machines.kv.history import REVISION_BYTES, ChangeHistory
 from zcluster.machines.kv.keymap import View
 from zcluster.machines.kv.leases import Leases
 from zcluster.machines.kv.limits import LIMITS_SINCE, LoggedLimits
@@ -109,7 +109,7 @@ class KvStore(FirstService):
         return self._state.leases
 
     @property
-    def changes(self) -> History:
+    def changes(self) -> ChangeHistory:
         return self._state.changes
 
     @property

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Any, Final
 
-from zcluster.machines.kv.history import REVISION_BYTES, History, Record
+from zcluster.machines.kv.history import REVISION_BYTES, ChangeHistory, Record
 from zcluster.node.kv.trail import CHANGE_BYTES, Trail
 
 ANSWER_CHANGES: Final = 2_500
@@ -76,7 +76,7 @@ class Feed:
             self.size_bytes -= sum(sizes)
         del self.records[:count]
 
-    def limit(self, history: History) -> None:
+    def limit(self, history: ChangeHistory) -> None:
         """Hold no more than the history would if it had only these keys, but all that it still has."""
         puts, size_bytes, count = self.puts, self.size_bytes, 0
         for record in self.records:
@@ -185,7 +185,7 @@ def backfill(wanted: dict[Feed, int], trail: Trail) -> Iterator[int]:
         feed.prepend(past, up_to)
 
 
-def _with_present_value(record: Record, history: History) -> Record:
+def _with_present_value(record: Record, history: ChangeHistory) -> Record:
     """Fill in a value that the trail has dropped, if the key has not changed since."""
     revision, key, _, replaced = record
     stored = history.stored_now(key)

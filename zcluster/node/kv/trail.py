@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Nanoseconds
-from zcluster.machines.kv.history import Block, History
+from zcluster.machines.kv.history import Block, ChangeHistory
 
 VALUE_BYTES_MAX: Final = 4 << 10
 SMALL_CHANGE_BYTES: Final = 512
@@ -57,7 +57,7 @@ class PackedKeys(NamedTuple):
 class Trail:
     """Continues one history into the past. `expires_at`: the time at which `extend` forgets everything."""
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: ChangeHistory) -> None:
         self.history = history
         self.evicted: list[tuple[Block, int]] = []
         history.evicted = self.evicted

@@ -36,7 +36,7 @@ import msgspec
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.errors import InvalidInput
-from zcluster.machines.kv.history import History
+from zcluster.machines.kv.history import ChangeHistory
 from zcluster.node.kv.feeds import Feed, FeedIndex, backfill
 from zcluster.node.kv.trail import Trail
 from zcluster.node.requests import Reply, Waiter
@@ -135,7 +135,7 @@ class Watches:
         asked: the open watches; the one that has been silent longest comes first.
     """
 
-    def __init__(self, watchers_max: int, history: History) -> None:
+    def __init__(self, watchers_max: int, history: ChangeHistory) -> None:
         self.watchers_max = watchers_max
         self._trail = Trail(history)
         self._closed: OrderedDict[WatchKey, int] = OrderedDict()  # the last request of recently closed watches
@@ -246,7 +246,7 @@ class Watches:
             self._index.remove(feed)
 
     # -- a turn -------------------------------------------------------------------------------------------------------
-    def follow(self, history: History, now: Nanoseconds) -> None:
+    def follow(self, history: ChangeHistory, now: Nanoseconds) -> None:
         """Take in the changes that were applied since the last turn."""
         trail = self._trail
         if history is not trail.history:  # a received checkpoint has replaced the state
@@ -277,7 +277,7 @@ class Watches:
             self._report_progress(now)
         return [self._answers.popleft() for _ in range(min(len(self._answers), ANSWERS_A_TURN))]
 
-    def _match(self, history: History) -> None:
+    def _match(self, history: ChangeHistory) -> None:
         """Add the new changes to their feeds, and answer the watches that wait for them."""
         starts: dict[Feed, int] = {}
         for block in self._trail.blocks(self._seen):
@@ -296,7 +296,7 @@ class Watches:
                         self._refuse(watch, feed.floor)
             feed.limit(history)
 
-    def _limit_memory(self, history: History) -> None:
+    def _limit_memory(self, history: ChangeHistory) -> None:
         """Above FEEDS_BYTES_MAX, drop the changes that have left the history from the largest feeds first."""
         feeds = [feed for feed in self._audiences if feed.puts]
         excess = sum(feed.memory_bytes for feed in feeds) - FEEDS_BYTES_MAX

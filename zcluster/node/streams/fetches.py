@@ -28,7 +28,7 @@ from zcluster.machines.streams.records import NO_STREAM
 from zcluster.machines.streams.service import Streams
 from zcluster.machines.streams.setbacks import corrected
 from zcluster.machines.streams.state import Head, Segment, StreamState
-from zcluster.node.duty import LeaderDuty, ReplicaView, Stage, Work
+from zcluster.node.duty import DutyResult, LeaderDuty, ReplicaView, Stage
 from zcluster.node.requests import Parked, Reply, Waiter
 
 PAGE_BYTES: Final = 1 << 20
@@ -104,7 +104,7 @@ class Fetches(LeaderDuty[Streams]):
     def next_deadline(self) -> Nanoseconds:
         return self._expire_at
 
-    def turn(self, replica: ReplicaView) -> Work | None:
+    def turn(self, replica: ReplicaView) -> DutyResult | None:
         """Answer the readers of the streams that have changed, and those whose wait is over."""
         self._sent_bytes = 0
         if not self._parked:
@@ -124,7 +124,7 @@ class Fetches(LeaderDuty[Streams]):
             replies += self._answer_all(replica, readers.requests, unchanged=readers.position == self._position(name))
         if not self._parked:
             self._expire_at = NEVER
-        return Work(replies=replies)
+        return DutyResult(replies=replies)
 
     def awaits_entries(self) -> bool:
         return bool(self._parked) and self._change_count != self.service.change_count

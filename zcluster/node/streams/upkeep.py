@@ -16,7 +16,7 @@ from zcluster.config import Settings
 from zcluster.machines.api import next_log_time
 from zcluster.machines.streams.operations import EXPIRE, LIMITS, VERSION, Limits
 from zcluster.machines.streams.service import Streams
-from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Stage, Work
+from zcluster.node.duty import DutyResult, LeaderDuty, OwnProposal, ReplicaView, Stage
 from zcluster.node.requests import Waiter
 
 AGE_CHECK: Final[Nanoseconds] = 500 * MS
@@ -59,7 +59,7 @@ class Upkeep(LeaderDuty[Streams]):
     def next_deadline(self) -> Nanoseconds:
         return self._check_at if self.service.ageing else NEVER
 
-    def turn(self, replica: ReplicaView) -> Work | None:
+    def turn(self, replica: ReplicaView) -> DutyResult | None:
         service = self.service
         ops: list[list[Any]] = []
         limits = self._limits_on_low_disk if service.streams and replica.disk_is_low else self._limits
@@ -69,7 +69,7 @@ class Upkeep(LeaderDuty[Streams]):
             self._check_at = replica.now + AGE_CHECK
             if replica.applied_index >= self._proposed and self._needs_the_time(replica):
                 ops.append([EXPIRE.code])
-        return Work([OwnProposal(wire.leader_frame(ops), self._note_proposal)]) if ops else None
+        return DutyResult([OwnProposal(wire.leader_frame(ops), self._note_proposal)]) if ops else None
 
     def _note_proposal(self, index: Index | None) -> None:
         """Keep the log index of this duty's proposal, so that no other follows until it is applied.

@@ -22,7 +22,7 @@ import msgspec
 
 from zcluster.base import wire
 from zcluster.base.types import MS, Index
-from zcluster.client.question import Question
+from zcluster.client.question import SingleReplyRequest
 from zcluster.errors import NotSupported
 from zcluster.machines.streams.blocks import decode_records
 from zcluster.machines.streams.operations import Fetch, Fetched
@@ -157,7 +157,7 @@ class StreamReader:
         self._life = promises.life
         self._random = world.random(f"reader {client.identity.decode()}")
         self._read: Read | None = None
-        self._question: Question | None = None
+        self._question: SingleReplyRequest | None = None
         self._unread: list[str] | None = None  # in the final pass
         self._is_stopped = False
 
@@ -201,7 +201,9 @@ class StreamReader:
     def _ask(self, fetch: Fetch) -> None:
         floors = self._life.floors
         self._read = read = Read(fetch, floors.now, floors.era)
-        self._question = Question(wire.FETCH, wire.encode(fetch), fetch.wait_ms * MS, partial(self._take, read))
+        self._question = SingleReplyRequest(
+            wire.FETCH, wire.encode(fetch), fetch.wait_ms * MS, partial(self._take, read)
+        )
         self._client.tell_session(self._question.ask)
 
     def _take(self, read: Read, answer: Any) -> None:

@@ -194,7 +194,7 @@ class Cluster:
             life.table_writer = SimulatedTableWriter(self.table_file, self._free_column())
             replica.publish_to(life.table_writer.column)
         self.loop.add_files(life)
-        life.incoming = transfer.Incoming(
+        life.incoming = transfer.IncomingTransfer(
             disk,
             store.checkpoints,
             self.spec.cluster_id,

@@ -37,7 +37,7 @@ from zcluster.node.files.effects import UNWRITTEN_BYTES_MAX
 from zcluster.node.files.fetch import FileReply, FileRequest
 from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.invariants import check_invariants
-from zcluster.node.loop import Inputs, Loop, Request
+from zcluster.node.loop import Loop, LoopInputs, Request
 from zcluster.node.replica import Replica
 from zcluster.sim.checkers.recovery import LogModel
 from zcluster.sim.checkers.replicas import Checkers
@@ -128,8 +128,8 @@ class Life:
         self.installing: tuple[Any, ReplicaId, int, transfer.Piece] | None = None
         self.watched: dict[ReplicaId, int] = {}
         self.clients: dict[bytes, None] = {}
-        self.sending: dict[ReplicaId, transfer.Outgoing] = {}
-        self.incoming: transfer.Incoming | None = None
+        self.sending: dict[ReplicaId, transfer.OutgoingTransfer] = {}
+        self.incoming: transfer.IncomingTransfer | None = None
         self.capture: Capture | None = None
         self.table_writer: SimulatedTableWriter | None = None
         self.is_syncing = False  # between `Loop.turn` and `Loop.after_sync`
@@ -206,7 +206,7 @@ class _Origin(NamedTuple):
 
 
 class _Environment:
-    """The `node.loop.Environment` of one process."""
+    """The `node.loop.LoopEnvironment` of one process."""
 
     def __init__(self, world: World, driver: Driver, life: Life) -> None:
         self._world = world
@@ -363,7 +363,7 @@ class Driver:
             self._begin_sync(life)
         self._end_turn(life)
 
-    def _take_inputs(self, life: Life) -> Inputs:
+    def _take_inputs(self, life: Life) -> LoopInputs:
         """Read what has arrived, as `node.server` does."""
         is_plain = not (life.file_inputs or life.pieces or life.events)
         while life.file_inputs:
@@ -379,7 +379,7 @@ class Driver:
                 life.replica.meet_peer(sender, version, shares_clock=not self._options.drift)
                 if (sender, incarnation) in self.exited:
                     life.events.append(partial(life.replica.peer_lost, sender, incarnation))
-        inputs = Inputs(self.local_time(life.node), messages, life.requests, 0, is_plain)
+        inputs = LoopInputs(self.local_time(life.node), messages, life.requests, 0, is_plain)
         life.received, life.requests, life.has_input = [], [], False
         return inputs
 
@@ -612,7 +612,7 @@ class CheckpointTransfer:
         self._push(life, to, outgoing)
         self._world.after(transfer.SILENCE_MAX + MS, self._check_silence, life, to, outgoing)
 
-    def _push(self, life: Life, to: ReplicaId, outgoing: transfer.Outgoing) -> None:
+    def _push(self, life: Life, to: ReplicaId, outgoing: transfer.OutgoingTransfer) -> None:
         """Send as many pieces as the transfer allows now. A read error ends the transfer as failed."""
         try:
             while (following := outgoing.next_piece()) is not None:
@@ -622,13 +622,13 @@ class CheckpointTransfer:
         except StorageError:
             self._end_sending(life, to, outgoing, False)
 
-    def _end_sending(self, life: Life, to: ReplicaId, outgoing: transfer.Outgoing, ok: bool) -> None:
+    def _end_sending(self, life: Life, to: ReplicaId, outgoing: transfer.OutgoingTransfer, ok: bool) -> None:
         if life.sending.get(to) is outgoing:
             del life.sending[to]
             outgoing.close()
             life.events.append(partial(life.replica.snapshot_status, to, ok))
 
-    def _check_silence(self, life: Life, to: ReplicaId, outgoing: transfer.Outgoing) -> None:
+    def _check_silence(self, life: Life, to: ReplicaId, outgoing: transfer.OutgoingTransfer) -> None:
         """End a transfer as failed if its receiver has been silent for too long, or else look again later."""
         if life.node.life is not life or life.sending.get(to) is not outgoing:
             return
@@ -640,7 +640,7 @@ class CheckpointTransfer:
             self._world.after(left + MS, self._check_silence, life, to, outgoing)
 
     def _piece_arrived(
-        self, sender: Life, to: ReplicaId, piece: transfer.Piece, data: bytes, outgoing: transfer.Outgoing
+        self, sender: Life, to: ReplicaId, piece: transfer.Piece, data: bytes, outgoing: transfer.OutgoingTransfer
     ) -> None:
         life = self._nodes[to].life
         if life is not None:
@@ -672,7 +672,7 @@ class CheckpointTransfer:
         self._network.stream(life.node.id, sender.node.id, self._answer_arrived, sender, life.node.id, outgoing, answer)
 
     def _answer_arrived(
-        self, life: Life, to: ReplicaId, outgoing: transfer.Outgoing, answer: transfer.PieceReply
+        self, life: Life, to: ReplicaId, outgoing: transfer.OutgoingTransfer, answer: transfer.PieceReply
     ) -> None:
         if life.node.life is not life or life.sending.get(to) is not outgoing:
             return

@@ -28,8 +28,8 @@ from zcluster.tasks.actor_hosting import records as a
 from zcluster.tasks.actor_hosting.files import ActorFiles
 from zcluster.tasks.hosting import Hosted, Placement
 from zcluster.tasks.running import RunningTask
-from zcluster.tasks.worker.custody import Task
-from zcluster.tasks.worker.outbox import Frames, Outbox
+from zcluster.tasks.worker.custody import HeldTask
+from zcluster.tasks.worker.outbox import Frames, ResultBuffer
 from zcluster.tasks.worker.output import OutputRelay
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, Runners
@@ -75,7 +75,7 @@ class Actors:
         worker: str,
         runners: Runners,
         relay: OutputRelay,
-        outbox: Outbox,
+        outbox: ResultBuffer,
         reactor: Reactor,
         send: Callable[[Frames], None],
     ) -> None:
@@ -129,7 +129,7 @@ class Actors:
             for descriptor in runner.descriptors:
                 self._reactor.watch(descriptor, partial(self._on_event, incarnation, runner))
             runner.output.client, runner.output.mode = recipe.task.id.client, context.options.output
-            runner.give([Task(recipe.task, recipe.buffers)], {context.key: context}, definitions)
+            runner.give([HeldTask(recipe.task, recipe.buffers)], {context.key: context}, definitions)
         except (OSError, ValueError) as error:
             self._release(incarnation)
             cause = f"{self._worker} cannot start its process: {self._runners.explain_failed_launch(error)}"

@@ -8,7 +8,7 @@ Within a group, a module imports only modules below it.
     map                   many calls in few tasks; `chunks` cuts the input
     dependants            calls that have futures among their arguments
     futures               `ClusterFuture`, the future of a single call; waiting and cancelling
-    connection            `Link`, which keeps each `call` until its result arrives; its docstring explains
+    connection            `RouterConnection`, which keeps each `call` until its result arrives; its docstring explains
                           `sent_definitions`, `cancellation`, `callbacks`, `loan` and its other parts
     session               greeting a router, and surviving its replacement
     sender                gathering calls into messages

@@ -31,7 +31,7 @@ class Call(Protocol):
     flags: int
     trace: bytes  # the carrier of the span in which it was submitted, if any
     sent: bool  # a router or a lent runner has the task, or had it
-    on_reclaimed: Callable[[Any], None] | None  # called when the router has handed the task back; see `Link.reclaim`
+    on_reclaimed: Callable[[Any], None] | None  # the router has handed the task back (`RouterConnection.reclaim`)
 
     def started(self) -> None:
         """Note that a worker is running the task."""

@@ -39,7 +39,7 @@ the workers would get the very tasks that a loop reaches next, and the loop woul
 
 
 class CancelRequest:
-    """One call of `Link.cancel`.
+    """One call of `RouterConnection.cancel`.
 
     Attributes:
         running: also end tasks that have started.

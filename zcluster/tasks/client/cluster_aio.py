@@ -19,10 +19,10 @@ from zcluster.shipping.pickling.futures import Futures
 from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.cluster import ClusterTaskBackend
-from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import reclaim_in_thread
-from zcluster.tasks.client.map import Chunk, Map
+from zcluster.tasks.client.map import Map, MapChunk
 from zcluster.tasks.protocol import KEYWORDS, Buffers, Options
 from zcluster.tasks.worker import runner
 
@@ -107,7 +107,7 @@ class LoopInbox:
             except RuntimeError:  # the loop is closed, so the calls have no waiter
                 self._finished.clear()
 
-    async def wait_for_memory(self, link: Link) -> None:
+    async def wait_for_memory(self, link: RouterConnection) -> None:
         """Wait while unfinished calls hold too much data. Waiters resume one at a time, to keep the excess small."""
         if link.is_loaded() or link.waiting.must_hold_back():
             async with self._submitting:
@@ -133,7 +133,7 @@ class ChunkSignal:
     def deliver(self) -> None:
         self._event.set()
 
-    async def wait(self, running: Map, chunk: Chunk) -> None:
+    async def wait(self, running: Map, chunk: MapChunk) -> None:
         """Wait until `chunk` is done, and keep submitting later chunks meanwhile.
 
         Raises:
@@ -211,7 +211,7 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
             running.end()
 
 
-def _flush(link: Link, inbox: LoopInbox) -> None:
+def _flush(link: RouterConnection, inbox: LoopInbox) -> None:
     inbox.flush_planned = False
     if not link.closed:
         link.flush()

@@ -20,9 +20,9 @@ from zcluster.shipping.calls import Outcome
 from zcluster.shipping.pickling.futures import Futures
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.call import Call
-from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.futures import ClusterFuture
-from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.client.inputs import Dependencies, Ending
 from zcluster.tasks.client.waiting import Dependant
 from zcluster.tasks.protocol import AHEAD, RETURNED
 from zcluster.tasks.shared_files import InFile, SharedResult
@@ -33,8 +33,10 @@ UNBOUNDED: Final = (
 )
 
 
-def put_dependant(link: Link, program: Program, call: Call, futures: Futures, gather: bool = False) -> None:
-    """Like `Link.put`, for a call with inputs. With `gather`, the call is never settled before this returns.
+def put_dependant(link: RouterConnection, program: Program, call: Call, futures: Futures, gather: bool = False) -> None:
+    """Like `RouterConnection.put`, for a call with inputs.
+
+    With `gather`, the call is never settled before this returns.
 
     Raises:
         Closed: The client is closed, or an unfinished input belongs to the parent of this forked process.
@@ -49,7 +51,7 @@ def put_dependant(link: Link, program: Program, call: Call, futures: Futures, ga
         else:
             others.append(future)
     dependant = Dependant(call, partial(_complete, link, program))
-    inputs = dependant.inputs = Inputs(
+    inputs = dependant.inputs = Dependencies(
         futures, lambda _: link.release(dependant, later=True), partial(_outcome_of, link, program)
     )
     has_foreign_input = not all(future.done() for future in others)
@@ -69,7 +71,7 @@ def put_dependant(link: Link, program: Program, call: Call, futures: Futures, ga
         raise
 
 
-def _outcome_of(link: Link, program: Program, future: Any) -> Ending:
+def _outcome_of(link: RouterConnection, program: Program, future: Any) -> Ending:
     """Return how a finished input has ended: its exception, or its outcome encoded for a task of `link`."""
     encoded = future.encoded_outcome() if type(future) is ClusterFuture else None
     shared = encoded[2] if encoded is not None and type(encoded[2]) is SharedResult else None
@@ -89,7 +91,7 @@ def _outcome_of(link: Link, program: Program, future: Any) -> Ending:
     return outcome
 
 
-def _complete(link: Link, program: Program, call: Call, results: list[Outcome]) -> None:
+def _complete(link: RouterConnection, program: Program, call: Call, results: list[Outcome]) -> None:
     """Join the inputs' results into a call's arguments. With a large input, the call goes ahead in the queue."""
     call.payload, call.buffers = program.join_results(
         call.payload, call.buffers, [result[1:] for result in results], link.files

@@ -23,7 +23,7 @@ from zcluster.shipping.traced import add_carrier
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED, Call
 from zcluster.tasks.client.callbacks import Callbacks
-from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, PENDING, TaskFuture
 from zcluster.tasks.protocol import RETURNED, Buffers, TaskId
 from zcluster.tasks.shared_files import Lent
@@ -46,7 +46,9 @@ class ClusterFuture(TaskFuture[T]):
 
     _keeps_original = True
 
-    def __init__(self, link: Link, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> None:
+    def __init__(
+        self, link: RouterConnection, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int
+    ) -> None:
         TaskFuture.__init__(self)
         self._link = link
         self.prepared = prepared
@@ -139,7 +141,7 @@ class ClusterFuture(TaskFuture[T]):
 
 
 @shielded
-def cancel_calls(link: Link, calls: Iterable[Call], running: bool = False) -> None:
+def cancel_calls(link: RouterConnection, calls: Iterable[Call], running: bool = False) -> None:
     """Cancel the calls that have not started, or with `running` all of them.
 
     The callbacks of calls that had not started run in this thread, before the function returns.
@@ -163,7 +165,7 @@ def cancel_calls(link: Link, calls: Iterable[Call], running: bool = False) -> No
         _call_back(link, callbacks)
 
 
-def _call_back(link: Link, callbacks: list[Callable[[], object]]) -> None:
+def _call_back(link: RouterConnection, callbacks: list[Callable[[], object]]) -> None:
     """Run callbacks in this thread. If a signal handler raises, leave those that have not begun to the link's."""
     remaining = deque(callbacks)
 
@@ -182,7 +184,7 @@ def _call_back(link: Link, callbacks: list[Callable[[], object]]) -> None:
 
 def stop_tasks(futures: Iterable[Future[Any]]) -> None:
     """Cancel the cluster tasks among `futures`, even running ones, with one message for each connection."""
-    by_link: dict[Link, list[Call]] = {}
+    by_link: dict[RouterConnection, list[Call]] = {}
     for future in futures:
         if isinstance(future, ClusterFuture):
             by_link.setdefault(future._link, []).append(future)
@@ -213,7 +215,9 @@ RECLAIM_INTERVAL_S: Final = 0.5
 
 
 @shielded
-def wait_for(link: Link, call: Call, timeout_s: float | None, done: Callable[[], bool] | None = None) -> bool:
+def wait_for(
+    link: RouterConnection, call: Call, timeout_s: float | None, done: Callable[[], bool] | None = None
+) -> bool:
     """Block until the call is done or `timeout_s` has passed, and return whether it is done.
 
     Args:
@@ -236,7 +240,7 @@ def wait_for(link: Link, call: Call, timeout_s: float | None, done: Callable[[],
     return _wait_and_reclaim(link, call, deadline, done or call.done)
 
 
-def _wait_and_reclaim(link: Link, call: Call, deadline: Nanoseconds, done: Callable[[], bool]) -> bool:
+def _wait_and_reclaim(link: RouterConnection, call: Call, deadline: Nanoseconds, done: Callable[[], bool]) -> bool:
     """Wait until `done()`, and run the call if the router hands it back. Return False at the deadline."""
     reclaimed: list[Call] = []
     asking = True
@@ -267,7 +271,7 @@ def _wait_and_reclaim(link: Link, call: Call, deadline: Nanoseconds, done: Calla
             _run_in_thread(link, part)
 
 
-def _wait_for_inputs(link: Link, call: Call, deadline: Nanoseconds) -> bool:
+def _wait_for_inputs(link: RouterConnection, call: Call, deadline: Nanoseconds) -> bool:
     """Wait until a dependant is submitted or done, reclaiming its inputs depth first. Return False at the deadline."""
     waiting = link.waiting
     stack = [call]
@@ -291,19 +295,19 @@ def _wait_for_inputs(link: Link, call: Call, deadline: Nanoseconds) -> bool:
     return True
 
 
-def _own_inputs(link: Link, call: Call) -> list[Call]:
+def _own_inputs(link: RouterConnection, call: Call) -> list[Call]:
     """Return the unfinished inputs on this connection. One on another is reclaimed when it gets its waiter."""
     inputs = link.waiting.inputs_of(call)
     return [one for one in inputs if type(one) is ClusterFuture and one._link is link and not one.done()]
 
 
-def _may_block_workers(link: Link) -> bool:
+def _may_block_workers(link: RouterConnection) -> bool:
     """Return False for a private cluster other than the task's own, since the wait occupies none of its workers."""
     return link.spec.directory == startup.directory or not link.spec.ephemeral
 
 
 @shielded
-def wait_for_memory(link: Link, is_loaded: Callable[[], bool]) -> None:
+def wait_for_memory(link: RouterConnection, is_loaded: Callable[[], bool]) -> None:
     """Block while unfinished calls hold too much data.
 
     Raises:
@@ -320,7 +324,7 @@ def wait_for_memory(link: Link, is_loaded: Callable[[], bool]) -> None:
             link.session.wait_to_submit(lambda: not is_loaded())
 
 
-def reclaim_in_thread(link: Link, call: Call) -> None:
+def reclaim_in_thread(link: RouterConnection, call: Call) -> None:
     """Reclaim a nested task and run it on a new thread, for waiters that do not go through `wait_for`."""
     if not _may_block_workers(link):
         return
@@ -336,11 +340,11 @@ def reclaim_in_thread(link: Link, call: Call) -> None:
                 calls += _own_inputs(link, one)
 
 
-def _run_in_thread(link: Link, call: Call) -> None:
+def _run_in_thread(link: RouterConnection, call: Call) -> None:
     threading.Thread(target=_run_here, args=(link, call), daemon=True).start()
 
 
-def _run_here(link: Link, call: Call) -> None:
+def _run_here(link: RouterConnection, call: Call) -> None:
     """Run a reclaimed task in this thread as a worker would, and settle it."""
     from zcluster.tasks.worker import nested  # only tasks need it
 

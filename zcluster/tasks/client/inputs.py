@@ -31,7 +31,7 @@ def _check_for_exception(future: Any) -> Ending:
     return _HAS_RESULT if error is None else error
 
 
-class Inputs:
+class Dependencies:
     """The inputs of one call. Safe for many threads.
 
     Args:
@@ -140,3 +140,7 @@ def _when_done(future: Any, callback: Callable[[Any], object]) -> None:
             future.get_loop().call_soon_threadsafe(future.add_done_callback, callback)
             return
         raise Unpicklable("an asyncio future among the arguments will never be done, because its event loop is closed")
+
+
+# Former name, kept for released programs.
+Inputs = Dependencies

@@ -16,7 +16,7 @@ from typing import Final
 from zcluster.errors import Closed
 from zcluster.platform.clock import monotonic
 from zcluster.tasks import protocol as p
-from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.connection import RouterConnection
 from zcluster.text.notices import notify
 
 REPEAT_S: Final = 1.0
@@ -29,7 +29,7 @@ _CAUSE: Final = "A task may have put more into a multiprocessing queue than was 
 class _Answers:
     """The answers to RETIRE, picked out of a link's output."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: RouterConnection) -> None:
         self.asked: set[str] | None = None
         self.retired: set[str] = set()
         self.unanswered = 0
@@ -47,7 +47,7 @@ class _Answers:
         return self.asked is not None and self.asked <= self.retired
 
 
-def retire(link: Link, *, unlimited: bool, briefly: bool = False) -> None:
+def retire(link: RouterConnection, *, unlimited: bool, briefly: bool = False) -> None:
     """End the runners of a link's program and wait for them. Does nothing while the link has unfinished calls.
 
     Args:

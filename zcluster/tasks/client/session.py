@@ -45,7 +45,7 @@ TOO_OLD: Final = (
 
 
 class Owner(Protocol):
-    """The parts of `Link` that its session uses."""
+    """The parts of `RouterConnection` that its session uses."""
 
     id: int
     channel: Channel
@@ -59,7 +59,7 @@ class Owner(Protocol):
     def fail_all(self, error: BaseException) -> None: ...
 
 
-class Session:
+class RouterSession:
     """A client's standing with the router. Methods need the channel's lock, unless they say otherwise.
 
     Args:
@@ -244,3 +244,7 @@ class Session:
             f"the router of {self.spec.name!r} has not answered for {ROUTER_S:g} s; the task was not submitted. "
             f"What is wrong, and what helps: {command(self.spec.path)} status"
         )
+
+
+# Former name, kept for released programs.
+Session = RouterSession

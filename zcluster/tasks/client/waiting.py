@@ -1,6 +1,6 @@
 """The calls that wait for their inputs, ahead of the connection's outbox. No I/O; needs the channel's lock.
 
-    add --> waiting --the last input is done, or one has failed--> due --`Link.release_due`--> outbox, or failed
+    add --> waiting --the last input is done, or one has failed--> due --`release_due`--> outbox, or failed
 
 The router learns of a dependant only when it can run, and then as of any other task. A finished input only queues the
 dependant, so a chain of any length completes, fails or is cancelled in one loop, without recursion.
@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.shipping.calls import Outcome
 from zcluster.tasks.client.call import Call
-from zcluster.tasks.client.inputs import Inputs
+from zcluster.tasks.client.inputs import Dependencies
 from zcluster.tasks.shared_files import LENT_BYTES_MAX, InFile, Lent
 
 WAITING_BYTES_MAX: Final = LENT_BYTES_MAX
@@ -38,7 +38,7 @@ class Dependant:
 
     __slots__ = ("call", "complete", "inputs", "on_release", "size_bytes")
 
-    inputs: Inputs
+    inputs: Dependencies
 
     def __init__(self, call: Call, complete: Complete) -> None:
         self.call: Call | None = call

@@ -11,8 +11,8 @@ from collections.abc import Hashable, Mapping
 from typing import Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
-from zcluster.tasks.router.outgoing import Outgoing
-from zcluster.tasks.router.task import Client, Task, Worker
+from zcluster.tasks.router.outgoing import ActionBuffer
+from zcluster.tasks.router.task import Client, TaskRecord, WorkerRecord
 
 LOST_STATE: Final = (
     "this program's process on {} has ended with a task of a closed client, so whatever other tasks kept there is "
@@ -27,17 +27,19 @@ class AbandonedRuns:
     """Any task may run on for this long."""
     CHECK_NS: Final = 100 * MS
 
-    def __init__(self, clients: Mapping[int, Client], out: Outgoing, spares_runners: bool) -> None:
+    def __init__(self, clients: Mapping[int, Client], out: ActionBuffer, spares_runners: bool) -> None:
         self.check_at: Nanoseconds = NEVER
         self._clients, self._out = clients, out
         self._spares_runners = spares_runners
-        self._runs: dict[Task, tuple[Hashable, Nanoseconds]] = {}  # the client's process, and the end of the grace
-        self._ending: list[Task] = []
+        self._runs: dict[
+            TaskRecord, tuple[Hashable, Nanoseconds]
+        ] = {}  # the client's process, and the end of the grace
+        self._ending: list[TaskRecord] = []
 
     def __len__(self) -> int:
         return len(self._runs)
 
-    def add(self, task: Task, client: Client, now: Nanoseconds) -> None:
+    def add(self, task: TaskRecord, client: Client, now: Nanoseconds) -> None:
         self._runs[task] = client.process, now + self.GRACE_NS
         self.check_at = min(self.check_at, now + self.GRACE_NS)
 
@@ -59,14 +61,14 @@ class AbandonedRuns:
         first_due = min((due for _, due in self._runs.values()), default=NEVER)
         self.check_at = first_due if first_due > now else now + self.CHECK_NS
 
-    def runner_ends(self, task: Task, worker: Worker) -> None:
+    def runner_ends(self, task: TaskRecord, worker: WorkerRecord) -> None:
         """Note that a task's runner ends with it, for any reason. Tell the program, once, if that may lose state."""
         if task in self._runs:
             if owner := self._owner(task, worker):
                 self._out.notify(owner, LOST_STATE.format(worker.name))
             del self._runs[task]
 
-    def _owner(self, task: Task, worker: Worker) -> Client | None:
+    def _owner(self, task: TaskRecord, worker: WorkerRecord) -> Client | None:
         """Return a client that may have state in a task's runner, if there is one."""
         process, _ = self._runs[task]
         for client in self._clients.values():

@@ -19,7 +19,7 @@ OTHERS: Final = "(others)"
 LISTED_MAX: Final = 50
 
 
-class Accounts:
+class FunctionStats:
     """The totals by function. Names outlast their definitions, because a task may outlive its program."""
 
     NAMES_MAX: Final = 4_096
@@ -80,3 +80,7 @@ class Accounts:
         """Return the metrics. They never fall, although `done` and `failed` may when a loaned task is registered."""
         self._returned, self._failed = max(self._returned, done - failed), max(self._failed, failed)
         return {"returned": self._returned, "failed": self._failed, "runs": self._times.describe()}
+
+
+# Former name, kept for released programs.
+Accounts = FunctionStats

@@ -1,7 +1,7 @@
 """The router's side of cancelling a task. Pure.
 
-A queued task is cancelled at once. For any other, the request stays in `Task.cancel` until the task has left its worker
-(`complete`), has turned out to be running (`decline`), or has a result (`Outgoing.finish`).
+A queued task is cancelled at once. For any other, the request stays in `TaskRecord.cancel` until the task has left its
+worker (`complete`), has turned out to be running (`decline`), or has a result (`ActionBuffer.finish`).
 
 A client that cancels many tasks one by one asks for a pause; see `client.cancellation`.
 """
@@ -14,9 +14,9 @@ from typing import Final
 
 from zcluster.base.types import Nanoseconds
 from zcluster.tasks import protocol as p
-from zcluster.tasks.router.outgoing import Outgoing
+from zcluster.tasks.router.outgoing import ActionBuffer
 from zcluster.tasks.router.queue import Queue
-from zcluster.tasks.router.task import AWAITING_REPORTS, DROPPED, Cancel, Client, Task, Worker
+from zcluster.tasks.router.task import AWAITING_REPORTS, DROPPED, Client, PendingCancel, TaskRecord, WorkerRecord
 
 CANCELLED_BY_OPERATOR: Final = b"the task was cancelled from outside its program"
 
@@ -24,16 +24,16 @@ CANCELLED_BY_OPERATOR: Final = b"the task was cancelled from outside its program
 class Canceller:
     """Takes the requests of clients and operators, and answers them."""
 
-    def __init__(self, clients: Mapping[int, Client], queue: Queue, out: Outgoing) -> None:
+    def __init__(self, clients: Mapping[int, Client], queue: Queue, out: ActionBuffer) -> None:
         self._clients, self._queue, self._out = clients, queue, out
         self.wanted_pauses: dict[Client, int] = {}
 
     def cancel(self, client_id: int, numbers: Iterable[int], running: bool = False, cuts: bool = False) -> None:
         """Cancel unstarted tasks, or any if `running`. Each gets a reply, at the latest with its result."""
         client = self._clients[client_id]
-        request = Cancel.UNSTARTED_CALLS if cuts else Cancel.IF_NOT_STARTED
+        request = PendingCancel.UNSTARTED_CALLS if cuts else PendingCancel.IF_NOT_STARTED
         if running:
-            request = Cancel.EVEN_IF_RUNNING
+            request = PendingCancel.EVEN_IF_RUNNING
         for number in numbers:
             task = client.tasks.get(number)
             if task is None:
@@ -44,7 +44,9 @@ class Canceller:
                 self._queue.remove(task)
                 task.move(DROPPED)
                 self._out.answer_cancel(client, number, True)
-            elif request is Cancel.IF_NOT_STARTED and task.flags & p.DIVISIBLE and len(task.worker.assigned) == 1:
+            elif (
+                request is PendingCancel.IF_NOT_STARTED and task.flags & p.DIVISIBLE and len(task.worker.assigned) == 1
+            ):
                 self._out.answer_cancel(client, number, False)  # it runs or is about to, and a recall would cut it
             elif request > task.cancel:
                 task.cancel = request
@@ -61,7 +63,9 @@ class Canceller:
         self.wanted_pauses.pop(client, None)
         self._queue.paused.pop(client, None)
 
-    def begin_pauses(self, workers: Collection[Worker], unreported: Collection[p.TaskId], now: Nanoseconds) -> None:
+    def begin_pauses(
+        self, workers: Collection[WorkerRecord], unreported: Collection[p.TaskId], now: Nanoseconds
+    ) -> None:
         """Begin and confirm the wanted pauses. This follows `hand_out`, so that workers are served between two."""
         while self.wanted_pauses:
             client, pause = self.wanted_pauses.popitem()
@@ -70,34 +74,34 @@ class Canceller:
             client.out.paused = p.Paused(pause, [one.number for one in task_ids if one.client == client.id])
             self._out.mark_client(client)
 
-    def cancel_by_operator(self, task: Task) -> None:
+    def cancel_by_operator(self, task: TaskRecord) -> None:
         """Cancel a task, even a running one, on behalf of a user other than its client. The client gets ENDED."""
-        task.cancel = Cancel.BY_OPERATOR
+        task.cancel = PendingCancel.BY_OPERATOR
         if task.worker is not None:
             self.forward(task, task.worker)
         elif task.state is not AWAITING_REPORTS:
             self._queue.remove(task)
             self.complete(task)
 
-    def forward(self, task: Task, worker: Worker) -> None:
+    def forward(self, task: TaskRecord, worker: WorkerRecord) -> None:
         """Ask a worker to hand a cancelled task back, or to end it even if it runs."""
-        if task.cancel < Cancel.EVEN_IF_RUNNING:
+        if task.cancel < PendingCancel.EVEN_IF_RUNNING:
             self._out.recall(worker, [task.id])
         else:
             self._out.end(worker, task.id)
 
-    def complete(self, task: Task) -> None:
+    def complete(self, task: TaskRecord) -> None:
         """End a cancelled task that has left its queue or worker."""
-        if task.cancel is Cancel.BY_OPERATOR:
+        if task.cancel is PendingCancel.BY_OPERATOR:
             self._out.finish(task, p.ENDED, CANCELLED_BY_OPERATOR)
         else:
             assert task.client is not None
             self._out.answer_cancel(task.client, task.id.number, True)
             task.move(DROPPED)
 
-    def decline(self, task: Task) -> None:
+    def decline(self, task: TaskRecord) -> None:
         """Note that a task has started. A request that was only for an unstarted task has come too late."""
-        if Cancel.NONE < task.cancel < Cancel.EVEN_IF_RUNNING and task.client is not None:
-            task.is_rest_cancelled |= task.cancel is Cancel.UNSTARTED_CALLS
-            task.cancel = Cancel.NONE
+        if PendingCancel.NONE < task.cancel < PendingCancel.EVEN_IF_RUNNING and task.client is not None:
+            task.is_rest_cancelled |= task.cancel is PendingCancel.UNSTARTED_CALLS
+            task.cancel = PendingCancel.NONE
             self._out.answer_cancel(task.client, task.id.number, False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zcluster.tasks.protocol import Context, Definition
-from zcluster.tasks.router.task import Client, Task, Worker
+from zcluster.tasks.router.task import Client, TaskRecord, WorkerRecord
 
 
 class DefinitionCache:
@@ -22,7 +22,7 @@ class DefinitionCache:
     def has(self, key: bytes) -> bool:
         return key in self._users
 
-    def name(self, task: Task) -> str | None:
+    def name(self, task: TaskRecord) -> str | None:
         """Return a task's display name, or None if its client has gone or an earlier router assigned it."""
         if task.context is not None and task.context.options.name:
             return task.context.options.name
@@ -70,7 +70,7 @@ class DefinitionCache:
             for name in (context.program, *context.needs):
                 self._drop(name, evicted)
 
-    def send_missing(self, worker: Worker, context: Context, function: bytes) -> None:
+    def send_missing(self, worker: WorkerRecord, context: Context, function: bytes) -> None:
         """Add to a worker's share whatever it lacks to run `function` in `context`."""
         known, out = worker.known, worker.out
         if context.key not in known:

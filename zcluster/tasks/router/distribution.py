@@ -11,11 +11,11 @@ from typing import Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.protocol import Context, Definition
-from zcluster.tasks.router.accounts import Accounts
+from zcluster.tasks.router.accounts import FunctionStats
 from zcluster.tasks.router.definitions import DefinitionCache
-from zcluster.tasks.router.outgoing import Outgoing
-from zcluster.tasks.router.placement import Durations, Placement
-from zcluster.tasks.router.task import Client, Worker
+from zcluster.tasks.router.outgoing import ActionBuffer
+from zcluster.tasks.router.placement import Durations, WorkerIndex
+from zcluster.tasks.router.task import Client, WorkerRecord
 
 
 class Distributor:
@@ -27,12 +27,12 @@ class Distributor:
     def __init__(
         self,
         clients: Mapping[int, Client],
-        workers: Mapping[int, Worker],
+        workers: Mapping[int, WorkerRecord],
         cache: DefinitionCache,
-        placement: Placement,
+        placement: WorkerIndex,
         durations: Durations,
-        accounts: Accounts,
-        out: Outgoing,
+        accounts: FunctionStats,
+        out: ActionBuffer,
     ) -> None:
         self.clean_at: Nanoseconds = NEVER
         self._clients, self._workers, self._cache = clients, workers, cache
@@ -66,7 +66,7 @@ class Distributor:
     def client_gone(self, client: Client) -> None:
         self._evict(self._cache.release(client, list(client.known)))
 
-    def worker_joined(self, worker: Worker, known: Iterable[bytes], now: Nanoseconds) -> None:
+    def worker_joined(self, worker: WorkerRecord, known: Iterable[bytes], now: Nanoseconds) -> None:
         """Note the keys that a worker has reported. Those that no client needs are evicted after CLEAN_NS."""
         self._placement.remove_runners(worker, worker.known)
         worker.known.clear()
@@ -74,7 +74,7 @@ class Distributor:
         if worker.inherited:
             self.clean_at = min(self.clean_at, now + self.CLEAN_NS)
 
-    def workers_to_retire(self, client_id: int, program: bytes) -> list[Worker]:
+    def workers_to_retire(self, client_id: int, program: bytes) -> list[WorkerRecord]:
         """Return the responsive workers that may have a runner of a program; none while another client uses it."""
         if any(program in client.known for client in self._clients.values() if client.id != client_id):
             return []

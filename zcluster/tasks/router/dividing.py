@@ -7,10 +7,10 @@ from typing import Final
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks import protocol as p
 from zcluster.tasks.cuts import calls_of, start_of, with_calls
-from zcluster.tasks.router.outgoing import Outgoing
-from zcluster.tasks.router.placement import Placement
+from zcluster.tasks.router.outgoing import ActionBuffer
+from zcluster.tasks.router.placement import WorkerIndex
 from zcluster.tasks.router.queue import Queue
-from zcluster.tasks.router.task import Cancel, Client, Task, Worker
+from zcluster.tasks.router.task import Client, PendingCancel, TaskRecord, WorkerRecord
 
 
 class Divider:
@@ -30,11 +30,11 @@ class Divider:
     that the last one overruns too, the number doubles."""
     PARTS_MAX: Final = 256
 
-    def __init__(self, placement: Placement, queue: Queue, out: Outgoing) -> None:
-        self.overdue: dict[Worker, Task] = {}
+    def __init__(self, placement: WorkerIndex, queue: Queue, out: ActionBuffer) -> None:
+        self.overdue: dict[WorkerRecord, TaskRecord] = {}
         self._placement, self._queue, self._out = placement, queue, out
 
-    def admit(self, chunk: Task, client: Client) -> None:
+    def admit(self, chunk: TaskRecord, client: Client) -> None:
         """Let a new chunk end at an error, unless its map has had one.
 
         A chunk does not name its map. But a map that guesses its sizes begins with single calls, so `map_began` is the
@@ -45,13 +45,13 @@ class Divider:
         elif chunk.function != client.failed_map:
             chunk.flags |= p.ENDS_AT_ERROR
 
-    def note_failure(self, chunk: Task) -> None:
+    def note_failure(self, chunk: TaskRecord) -> None:
         """Note that a call of a chunk has failed. Its worker reports that no later than the result."""
         chunk.has_failed_call = True
         if chunk.client is not None and chunk.id.number >= chunk.client.map_began:
             chunk.client.failed_map = chunk.function
 
-    def check(self, worker: Worker, chunk: Task, began: Nanoseconds, now: Nanoseconds) -> None:
+    def check(self, worker: WorkerRecord, chunk: TaskRecord, began: Nanoseconds, now: Nanoseconds) -> None:
         """Note that a DIVISIBLE chunk is overdue, or cut it if it has run too long to wait for an idle worker."""
         patience_ns = 0 if chunk.flags & p.PART else self.OVERDUE_NS
         busy_ns = min(max(self.BUSY_NS, self.STARTS * (began - worker.progressed_at)), self.BUSY_NS_MAX)
@@ -68,12 +68,12 @@ class Divider:
                 self._recall(worker, chunk)
         self.overdue.clear()
 
-    def _recall(self, worker: Worker, chunk: Task) -> None:
+    def _recall(self, worker: WorkerRecord, chunk: TaskRecord) -> None:
         if self._placement.may_divide():
             chunk.flags &= ~p.DIVISIBLE
             self._queue.recall(worker, [chunk.id])
 
-    def divide(self, chunk: Task, made: int, has_ended: bool) -> list[Task]:
+    def divide(self, chunk: TaskRecord, made: int, has_ended: bool) -> list[TaskRecord]:
         """Shorten a chunk to the calls that its runner makes, tell its client, and return the rest as NEW tasks."""
         client = chunk.client
         rest = calls_of(chunk.flags) - made
@@ -91,20 +91,20 @@ class Divider:
         for length in lengths:
             part_id = p.TaskId(client.id, chunk.id.number + offset)
             flags = with_calls(kept_flags, start + offset, length)
-            part = Task(part_id, client, chunk.function, chunk.context, chunk.arguments, flags, chunk.buffers)
+            part = TaskRecord(part_id, client, chunk.function, chunk.context, chunk.arguments, flags, chunk.buffers)
             part.arrival = chunk.arrival + offset
             if offset + length == made + rest:
                 part.overruns = chunk.overruns
-            if chunk.cancel >= Cancel.UNSTARTED_CALLS:
+            if chunk.cancel >= PendingCancel.UNSTARTED_CALLS:
                 part.cancel = chunk.cancel
             elif chunk.is_rest_cancelled:
-                part.cancel = Cancel.UNSTARTED_CALLS
+                part.cancel = PendingCancel.UNSTARTED_CALLS
             if client.tasks.setdefault(part_id.number, part) is part:  # a resubmitted chunk may meet its own parts
                 parts.append(part)
             offset += length
         return parts
 
-    def _lengths(self, chunk: Task, rest: int, made: int, has_ended: bool) -> list[int]:
+    def _lengths(self, chunk: TaskRecord, rest: int, made: int, has_ended: bool) -> list[int]:
         """Return the lengths of the parts.
 
         The neighbours of a slow call are often slow too, so each idle worker gets one of them, and then a share of the

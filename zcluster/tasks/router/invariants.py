@@ -14,13 +14,13 @@ from zcluster.tasks.router.task import (
     QUEUED,
     WITH_WORKER,
     State,
-    Task,
+    TaskRecord,
 )
 
 
 def check_invariants(dispatcher: Dispatcher) -> None:
     """Assert that the tasks' states agree with the containers and counters. Valid between any two events."""
-    contained: list[Task] = []
+    contained: list[TaskRecord] = []
     for task, states in _containers(dispatcher):
         assert task.state in states, f"{task.id} is {task.state.name}, but kept among the {states[0].name} tasks"
         assert (task.worker is not None) == (task.state in WITH_WORKER), f"{task.id} has the wrong worker"
@@ -35,7 +35,7 @@ def check_invariants(dispatcher: Dispatcher) -> None:
     _check_workers(dispatcher)
 
 
-def _containers(dispatcher: Dispatcher) -> Iterator[tuple[Task, tuple[State, ...]]]:
+def _containers(dispatcher: Dispatcher) -> Iterator[tuple[TaskRecord, tuple[State, ...]]]:
     """Yield each task of each container, with the states that the container allows."""
     for task in dispatcher.queue:
         yield task, (QUEUED, BACKOFF)

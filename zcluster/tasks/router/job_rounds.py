@@ -8,18 +8,18 @@ The router need not know the queues: within one, the job runner takes back the j
 
 from __future__ import annotations
 
-from zcluster.tasks.router.task import QUEUED, Task
+from zcluster.tasks.router.task import QUEUED, TaskRecord
 
 
 class JobRounds:
     """Counts the turns of jobs. The caller adds each job that it queues to `waiting`."""
 
     def __init__(self) -> None:
-        self.waiting: dict[Task, None] = {}
-        self._passed_over: list[Task] = []  # the jobs that waited when this round began
+        self.waiting: dict[TaskRecord, None] = {}
+        self._passed_over: list[TaskRecord] = []  # the jobs that waited when this round began
         self._priorities: list[int] = []  # of this round's turns
 
-    def end_turn(self, priority: int, workers: int) -> dict[Task, int]:
+    def end_turn(self, priority: int, workers: int) -> dict[TaskRecord, int]:
         """Note that jobs of this priority have had a turn. Return the jobs that rise, with their new priorities."""
         self._priorities.append(priority)
         if self._passed_over and len(self._priorities) <= workers:

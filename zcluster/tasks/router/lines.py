@@ -22,13 +22,13 @@ from zcluster.base.types import NEVER
 from zcluster.tasks.protocol import REPORT_DEATH
 from zcluster.tasks.router.job_rounds import JobRounds
 from zcluster.tasks.router.policy import LeastLoaded
-from zcluster.tasks.router.task import QUEUED, Task, Worker
+from zcluster.tasks.router.task import QUEUED, TaskRecord, WorkerRecord
 
-Line = deque[Task]
+Line = deque[TaskRecord]
 LineKey = tuple[int, Hashable]
 
 
-class Lines:
+class FairQueue:
     """The lines of all programs. A task that ends while it is here stays in its line, and is skipped by its state.
 
     Args:
@@ -48,7 +48,7 @@ class Lines:
         self._served: dict[int, LineKey] = {}
         self._workers_of: defaultdict[LineKey, LeastLoaded] = defaultdict(LeastLoaded)
 
-    def key_of(self, task: Task) -> LineKey:
+    def key_of(self, task: TaskRecord) -> LineKey:
         """Return the priority and the program of a task's line. A task without a client belongs to no program."""
         if task.client is None:
             return 0, None
@@ -68,32 +68,32 @@ class Lines:
             for task in tasks:
                 self.line_of(task).append(task)
 
-    def line_of(self, task: Task) -> Line:
+    def line_of(self, task: TaskRecord) -> Line:
         priority, program = self.key_of(task)
         if priority not in self._lines:
             self._lines[priority] = {}
             insort(self._priorities, priority)
         return self._lines[priority].setdefault(program, deque())
 
-    def insert(self, task: Task) -> None:
+    def insert(self, task: TaskRecord) -> None:
         """Put a task into its line, after those that arrived before it."""
         insort(self.line_of(task), task, key=attrgetter("arrival"))
         if task.flags & REPORT_DEATH:
             self.note_job(task)
 
-    def note_job(self, job: Task) -> None:
+    def note_job(self, job: TaskRecord) -> None:
         """Note that a job has been put into its line."""
         if self._takes_turns:
             self._rounds.waiting[job] = None
 
-    def raise_starved_jobs(self, served: Task, workers: int) -> None:
+    def raise_starved_jobs(self, served: TaskRecord, workers: int) -> None:
         """Note that a job has had its turn, and move those that `job_rounds` raises to their new lines."""
         for job, priority in self._rounds.end_turn(served.priority, workers).items():
             self.line_of(job).remove(job)
             job.raised_by += priority - job.priority
             self.insert(job)
 
-    def overtaken(self, running: list[Task]) -> Iterator[Task]:
+    def overtaken(self, running: list[TaskRecord]) -> Iterator[TaskRecord]:
         """Yield the first task of each line, if the order of arrival would have put it before a running one."""
         for lines in self._lines.values() if self._takes_turns else ():
             for line in lines.values():
@@ -101,11 +101,11 @@ class Lines:
                 if first is not None and any(self._overtakes(task, first) for task in running):
                     yield first
 
-    def _overtakes(self, task: Task, other: Task) -> bool:
+    def _overtakes(self, task: TaskRecord, other: TaskRecord) -> bool:
         are_equals = _priority_without_turns(task) == _priority_without_turns(other)
         return are_equals and task.arrival > other.arrival and self.key_of(task) != self.key_of(other)
 
-    def __iter__(self) -> Iterator[Task]:
+    def __iter__(self) -> Iterator[TaskRecord]:
         """Yield the tasks by priority, one of each program at a time."""
         for priority in reversed(self._priorities):
             entries = chain.from_iterable(zip_longest(*self._lines[priority].values()))
@@ -118,7 +118,7 @@ class Lines:
             for program, line in lines.items():
                 lines[program] = deque(task for task in line if task.state is QUEUED)
 
-    def next_turn(self, workers: Mapping[int, Worker], changed: set[int]) -> tuple[Line | None, int]:
+    def next_turn(self, workers: Mapping[int, WorkerRecord], changed: set[int]) -> tuple[Line | None, int]:
         """Return the line that has the turn, and the arrival of the oldest task in the other lines of its priority.
 
         Args:
@@ -142,7 +142,7 @@ class Lines:
         rival = second if chosen is oldest else oldest
         return chosen, rival[0].arrival
 
-    def _index(self, worker_id: int, worker: Worker | None) -> None:
+    def _index(self, worker_id: int, worker: WorkerRecord | None) -> None:
         """Count a worker for the line that it serves now, if there is one."""
         line_key = self._served.pop(worker_id, None)
         if line_key is not None:
@@ -154,7 +154,7 @@ class Lines:
             line_key = self._served[worker_id] = self.key_of(last)
             self._workers_of[line_key].add(worker_id, last.arrival)
 
-    def end_turn(self, task: Task) -> None:
+    def end_turn(self, task: TaskRecord) -> None:
         """Note that the line of this task has had its turn."""
         priority, program = self.key_of(task)
         lines = self._lines[priority]
@@ -178,6 +178,10 @@ class Lines:
         return []
 
 
-def _priority_without_turns(task: Task) -> int:
+def _priority_without_turns(task: TaskRecord) -> int:
     is_job = task.flags & REPORT_DEATH
     return 0 if is_job else task.priority
+
+
+# Former name, kept for released programs.
+Lines = FairQueue

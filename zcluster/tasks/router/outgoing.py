@@ -15,10 +15,10 @@ from typing import Final
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.protocol import LOST, RETURNED, Buffers, CancelReply, Output, Result, TaskId
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
-from zcluster.tasks.router.task import FINISHED, Client, Task, Worker
+from zcluster.tasks.router.task import FINISHED, Client, TaskRecord, WorkerRecord
 
 
-class Outgoing:
+class ActionBuffer:
     """The shares of the current turn.
 
     Attributes:
@@ -33,12 +33,18 @@ class Outgoing:
         self.done_total = 0
         self.failed_total = 0
         self.deferred_until: Nanoseconds = NEVER
-        self._workers: list[Worker] = []
+        self._workers: list[WorkerRecord] = []
         self._clients: list[Client] = []
         self._deferred: dict[int, Client] = {}
 
     def finish(
-        self, task: Task, status: int, payload: bytes, buffers: Buffers = None, defer: bool = False, calls: int = 0
+        self,
+        task: TaskRecord,
+        status: int,
+        payload: bytes,
+        buffers: Buffers = None,
+        defer: bool = False,
+        calls: int = 0,
     ) -> None:
         """Finish a task with this result. The caller has removed it from its queue or worker."""
         client, number = task.client, task.id.number
@@ -61,7 +67,7 @@ class Outgoing:
         else:
             self.mark_client(client)
 
-    def finish_unknown(self, task: Task) -> None:
+    def finish_unknown(self, task: TaskRecord) -> None:
         """Fail a task whose function or context was never sent, or was forgotten too early."""
         self.finish(task, LOST, b"its function or context was never sent to the router")
 
@@ -69,7 +75,7 @@ class Outgoing:
         client.out.cancelled.append(CancelReply(number, cancelled))
         self.mark_client(client)
 
-    def report_started(self, task: Task) -> None:
+    def report_started(self, task: TaskRecord) -> None:
         """Tell a task's client, once, that the task runs."""
         if task.client is not None and not task.start_reported:
             task.start_reported = True
@@ -88,17 +94,17 @@ class Outgoing:
             client.dirty = True
             self._clients.append(client)
 
-    def recall(self, worker: Worker, task_ids: Iterable[TaskId]) -> None:
+    def recall(self, worker: WorkerRecord, task_ids: Iterable[TaskId]) -> None:
         """Ask a worker to hand tasks back unless it has started them."""
         worker.out.recall += task_ids
         self.mark_worker(worker)
 
-    def end(self, worker: Worker, task_id: TaskId) -> None:
+    def end(self, worker: WorkerRecord, task_id: TaskId) -> None:
         """Ask a worker to hand a task back, or to end its run."""
         worker.out.end.append(task_id)
         self.mark_worker(worker)
 
-    def mark_worker(self, worker: Worker) -> None:
+    def mark_worker(self, worker: WorkerRecord) -> None:
         """Send this worker's share at the end of the turn."""
         if not worker.dirty:
             worker.dirty = True
@@ -131,3 +137,7 @@ class Outgoing:
         elif self.deferred_until == NEVER:
             self.deferred_until = now + self.DEFER_NS
         return actions
+
+
+# Former name, kept for released programs.
+Outgoing = ActionBuffer

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.protocol import CHUNK, PART
 from zcluster.tasks.router.policy import LeastLoaded, Policy
-from zcluster.tasks.router.task import Task, Worker
+from zcluster.tasks.router.task import TaskRecord, WorkerRecord
 
 
 class Durations:
@@ -34,7 +34,7 @@ class Durations:
         self._calls: dict[bytes, Nanoseconds] = {}
         self._chunks: dict[bytes, Nanoseconds] = {}
 
-    def expected(self, task: Task) -> Nanoseconds:
+    def expected(self, task: TaskRecord) -> Nanoseconds:
         if task.flags & PART:
             return self.SHORT_NS  # the measurements have misled
         return (self._chunks if task.flags & CHUNK else self._calls).get(task.function, self.SHORT_NS)
@@ -57,11 +57,11 @@ class Durations:
 class Chooser(Protocol):
     """Chooses the worker for each task. `user_policy` implements it."""
 
-    def choose(self, task: Task, expected_ns: Nanoseconds) -> Worker | None:
+    def choose(self, task: TaskRecord, expected_ns: Nanoseconds) -> WorkerRecord | None:
         """Return the worker for the first queued task, or None if the task has to wait. The next turn asks again."""
 
 
-class Placement:
+class WorkerIndex:
     """Indexes the workers by load.
 
     Args:
@@ -76,7 +76,7 @@ class Placement:
         prefetching: the workers that hold more than one task and owe no reply to a recall, by `progressed_at`.
         with_room: ids of the workers in `busy`.
         older_workers: ids of those that cannot run a part of a chunk.
-        changed: ids of the workers that `Lines` must look at again.
+        changed: ids of the workers that `FairQueue` must look at again.
     """
 
     PREFETCH_NS: Final = 2 * MS
@@ -101,7 +101,7 @@ class Placement:
         self._policy_of: dict[int, Policy] = {}
         self._runners: dict[bytes, dict[int, None]] = {}  # program -> worker ids, the least recently used first
 
-    def update(self, worker: Worker) -> None:
+    def update(self, worker: WorkerRecord) -> None:
         """Reindex a worker after its load, its loan, `progressed_at`, `recalling` or `takes_tasks` has changed."""
         worker_id, load = worker.id, len(worker.assigned)
         self.changed.add(worker_id)
@@ -163,7 +163,7 @@ class Placement:
         """Note that a worker has a runner for a program, so that `pick_idle` prefers it."""
         self._runners.setdefault(program, {})[worker_id] = None
 
-    def remove_runners(self, worker: Worker, keys: Iterable[bytes]) -> None:
+    def remove_runners(self, worker: WorkerRecord, keys: Iterable[bytes]) -> None:
         """Note that a worker has forgotten these keys. Keys of anything but a program are ignored."""
         for program in keys:
             runners = self._runners.get(program)
@@ -172,7 +172,7 @@ class Placement:
                 if not runners:
                     del self._runners[program]
 
-    def room(self, worker: Worker, duration_ns: Nanoseconds) -> int:
+    def room(self, worker: WorkerRecord, duration_ns: Nanoseconds) -> int:
         """Return how many more tasks of this duration a worker may prefetch."""
         by_time = (self.PREFETCH_NS - worker.work_ns) // max(duration_ns, 1000)
         return min(self.PREFETCH_MAX - len(worker.assigned), by_time)
@@ -186,8 +186,12 @@ class Placement:
     def may_divide(self) -> bool:
         return self.chooser is None and not self.older_workers
 
-    def fill(self, worker: Worker, task: Task) -> None:
+    def fill(self, worker: WorkerRecord, task: TaskRecord) -> None:
         """Count an assigned task as so long that no further one is put behind it."""
         task.expected_ns += self.PREFETCH_NS
         worker.work_ns += self.PREFETCH_NS
         self.update(worker)
+
+
+# Former name, kept for released programs.
+Placement = WorkerIndex

@@ -1,6 +1,6 @@
 """Load-balancing policies, which choose the worker for the next task. Pure: randomness is handed in.
 
-A policy knows the workers that may take a task now, each with its load (tasks it holds); `Placement` adds, removes
+A policy knows the workers that may take a task now, each with its load (tasks it holds); `WorkerIndex` adds, removes
 and updates them. `pick` costs O(1) or O(log n).
 
 `placement` says when `auto` overrules the policy. A user's own policy takes another path: see `user_policy`.

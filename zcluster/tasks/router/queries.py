@@ -13,7 +13,7 @@ from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.protocol import PROTOCOL
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.dispatcher import Dispatcher
-from zcluster.tasks.router.task import Task
+from zcluster.tasks.router.task import TaskRecord
 from zcluster.tasks.router.timeline import Timeline
 
 Answer = dict[str, Any]
@@ -23,7 +23,7 @@ Pids = Mapping[int, int]
 
 class _Run(NamedTuple):
     worker: str
-    task: Task
+    task: TaskRecord
     elapsed_ns: Nanoseconds
 
 
@@ -159,7 +159,7 @@ class Reporter:
                 if task is not None:
                     yield _Run(peer.name, task, max(0, now - run.began))
 
-    def _describe(self, task: Task, pids: Pids) -> Answer:
+    def _describe(self, task: TaskRecord, pids: Pids) -> Answer:
         return {
             "id": self._dispatcher.label(task),
             "function": self._dispatcher.cache.name(task),

@@ -12,16 +12,16 @@ from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.cuts import calls_of
 from zcluster.tasks.protocol import DIRECT, DIVISIBLE, IN_ORDER, LOANED, LOST, PART, REPORT_DEATH, Assignment, TaskId
 from zcluster.tasks.router.definitions import DefinitionCache
-from zcluster.tasks.router.lines import Line, Lines
-from zcluster.tasks.router.outgoing import Outgoing
-from zcluster.tasks.router.placement import Durations, Placement
-from zcluster.tasks.router.task import ASSIGNED, BACKOFF, QUEUED, Client, Task, Worker
+from zcluster.tasks.router.lines import FairQueue, Line
+from zcluster.tasks.router.outgoing import ActionBuffer
+from zcluster.tasks.router.placement import Durations, WorkerIndex
+from zcluster.tasks.router.task import ASSIGNED, BACKOFF, QUEUED, Client, TaskRecord, WorkerRecord
 
 
 class _Backoff(NamedTuple):
     due: Nanoseconds
     serial: int  # breaks ties, since tasks have no order
-    task: Task
+    task: TaskRecord
 
 
 class Queue:
@@ -51,22 +51,22 @@ class Queue:
 
     def __init__(
         self,
-        workers: Mapping[int, Worker],
-        placement: Placement,
+        workers: Mapping[int, WorkerRecord],
+        placement: WorkerIndex,
         durations: Durations,
-        out: Outgoing,
+        out: ActionBuffer,
         cache: DefinitionCache,
         takes_turns: bool,
     ) -> None:
         self.queued = 0
         self.in_backoff = 0
         self.recall_at: Nanoseconds = NEVER
-        self.check_worker: Callable[[Worker, Nanoseconds], None] = lambda worker, now: None
+        self.check_worker: Callable[[WorkerRecord, Nanoseconds], None] = lambda worker, now: None
         self.paused: dict[Client, Nanoseconds] = {}
-        self._lines = Lines(takes_turns)
+        self._lines = FairQueue(takes_turns)
         self._backoffs: list[_Backoff] = []  # a heap
         self._serial = 0
-        self._ring: deque[Worker] = deque()  # see `_deal`; the next one first
+        self._ring: deque[WorkerRecord] = deque()  # see `_deal`; the next one first
         self._is_ring_closed = False
         self._dropped = 0  # since the last sweep; an upper bound on the stale entries
         self._workers, self._placement, self._durations = workers, placement, durations
@@ -74,7 +74,7 @@ class Queue:
         # After a direct answer, the client's next task would arrive while the worker still counts as busy.
         self._kept_flags = ~0 if placement.is_auto else ~DIRECT
 
-    def extend(self, tasks: list[Task]) -> None:
+    def extend(self, tasks: list[TaskRecord]) -> None:
         """Queue one client's tasks at the ends of their lines."""
         if tasks and (client := tasks[0].client) is not None:
             is_burst = len(tasks) >= self.BURST
@@ -90,14 +90,14 @@ class Queue:
                 self._lines.note_job(task)
         self.queued += len(tasks)
 
-    def requeue(self, tasks: list[Task]) -> None:
+    def requeue(self, tasks: list[TaskRecord]) -> None:
         """Queue tasks ahead of those that arrived after them."""
         for task in tasks:
             task.move(QUEUED)
             self._lines.insert(task)
         self.queued += len(tasks)
 
-    def put_ahead(self, task: Task) -> None:
+    def put_ahead(self, task: TaskRecord) -> None:
         """Queue a new task at the front of its line. It counts as having arrived with the task that was there."""
         line = self._lines.line_of(task)
         if line:
@@ -106,7 +106,7 @@ class Queue:
         line.appendleft(task)
         self.queued += 1
 
-    def back_off(self, task: Task, now: Nanoseconds) -> None:
+    def back_off(self, task: TaskRecord, now: Nanoseconds) -> None:
         """Queue a task again once its `backoff_ns` has passed."""
         task.move(BACKOFF)
         self._serial += 1
@@ -120,23 +120,23 @@ class Queue:
             heapq.heappop(self._backoffs)
         return self._backoffs[0].due if self._backoffs else NEVER
 
-    def first(self, count: int) -> list[Task]:
+    def first(self, count: int) -> list[TaskRecord]:
         """Return the first `count` QUEUED tasks."""
         return list(islice(self._lines, count))
 
-    def __iter__(self) -> Iterator[Task]:
+    def __iter__(self) -> Iterator[TaskRecord]:
         """Yield the QUEUED tasks in their order, then the BACKOFF tasks."""
         yield from self._lines
         yield from (entry.task for entry in self._backoffs if entry.task.state is BACKOFF)
 
-    def overtaken(self, since: Nanoseconds) -> list[Task]:
-        """Return `Lines.overtaken`, if each responsive worker has been in one task since that time."""
+    def overtaken(self, since: Nanoseconds) -> list[TaskRecord]:
+        """Return `FairQueue.overtaken`, if each responsive worker has been in one task since that time."""
         workers = [worker for worker in self._workers.values() if not worker.silent]
         if not all(worker.assigned and worker.progressed_at <= since for worker in workers):
             return []
         return list(self._lines.overtaken([worker.last_task() for worker in workers]))
 
-    def remove(self, task: Task) -> None:
+    def remove(self, task: TaskRecord) -> None:
         """Stop counting a task. The caller must move it to a final state next."""
         self._dropped += 1
         if task.state is BACKOFF:
@@ -213,13 +213,13 @@ class Queue:
             if task.flags & REPORT_DEATH:
                 self._lines.raise_starved_jobs(task, len(self._workers))
 
-    def _share(self, task: Task) -> int:
+    def _share(self, task: TaskRecord) -> int:
         """Return how many of the queued tasks one worker may get at once."""
         if task.client is not None and task.client.flood >= self.FLOOD:
             return self.queued  # messages to further workers would cost more than a worker's room of tasks
         return self.queued // (2 * len(self._workers))
 
-    def _choose_worker(self, task: Task, expected_ns: Nanoseconds, overtakes: bool) -> Worker | None:
+    def _choose_worker(self, task: TaskRecord, expected_ns: Nanoseconds, overtakes: bool) -> WorkerRecord | None:
         """Return the worker for a task, if there is one. A busy worker takes only short tasks, and in order."""
         placement = self._placement
         if placement.chooser is not None:
@@ -236,7 +236,7 @@ class Queue:
         worker = self._workers[worker_id]
         return worker if _keeps_order(worker, task) else None
 
-    def _needs_ring(self, task: Task) -> bool:
+    def _needs_ring(self, task: TaskRecord) -> bool:
         """Return whether a call must be dealt, or can go to an idle worker. Replace a ring that is drained."""
         placement = self._placement
         if any(map(_holds_dealt_calls, reversed(self._ring))):
@@ -263,7 +263,7 @@ class Queue:
         if not ring or self._is_ring_closed or expected_ns >= Durations.SHORT_NS:
             return False
         assert first.context is not None
-        room: dict[Worker, int] = {}
+        room: dict[WorkerRecord, int] = {}
         while line and line[0].state is QUEUED and _are_alike(line[0], first):
             worker = ring[0]
             if worker not in room:
@@ -282,7 +282,7 @@ class Queue:
             self._placement.update(worker)
         return bool(room)
 
-    def _begin_turn(self, worker: Worker, task: Task, now: Nanoseconds) -> None:
+    def _begin_turn(self, worker: WorkerRecord, task: TaskRecord, now: Nanoseconds) -> None:
         """Prepare a worker for tasks like this one."""
         assert task.context is not None
         worker.progressed_at = max(worker.progressed_at, worker.heard) if worker.assigned else now
@@ -291,7 +291,9 @@ class Queue:
         self._cache.send_missing(worker, task.context, task.function)
         self._out.mark_worker(worker)
 
-    def _assign_batch(self, worker: Worker, count: int, line: Line, arrival_max: int, expected_ns: Nanoseconds) -> None:
+    def _assign_batch(
+        self, worker: WorkerRecord, count: int, line: Line, arrival_max: int, expected_ns: Nanoseconds
+    ) -> None:
         """Assign up to `count` tasks from the front of a line, all like the first."""
         first = line[0]
         context = first.context
@@ -307,7 +309,7 @@ class Queue:
             line.popleft()
         self._placement.update(worker)
 
-    def assign_loaned(self, worker: Worker, task: Task) -> None:
+    def assign_loaned(self, worker: WorkerRecord, task: TaskRecord) -> None:
         """Assign a task, past the queue, to the worker that may already have it under a loan."""
         assert task.context is not None
         task.flags &= ~IN_ORDER  # it cannot be recalled, so no ring may wait for it
@@ -318,7 +320,7 @@ class Queue:
         self._out.mark_worker(worker)
         self._placement.update(worker)
 
-    def recall(self, worker: Worker, task_ids: list[TaskId]) -> None:
+    def recall(self, worker: WorkerRecord, task_ids: list[TaskId]) -> None:
         """Ask a worker for tasks back. It prefetches no others until it has replied."""
         self._out.recall(worker, task_ids)
         worker.recalling = True
@@ -341,21 +343,21 @@ class Queue:
             self.recall(worker, [task.id for task in behind])
 
 
-def _holds_dealt_calls(worker: Worker) -> bool:
+def _holds_dealt_calls(worker: WorkerRecord) -> bool:
     return len(worker.assigned) > 1 and bool(worker.last_task().flags & IN_ORDER) and not worker.silent
 
 
-def _are_alike(task: Task, other: Task) -> bool:
+def _are_alike(task: TaskRecord, other: TaskRecord) -> bool:
     return task.function == other.function and task.context is other.context and task.flags == other.flags
 
 
-def _keeps_order(worker: Worker, task: Task) -> bool:
+def _keeps_order(worker: WorkerRecord, task: TaskRecord) -> bool:
     """Return whether a task belongs behind those of a busy worker."""
     last = worker.last_task()
     return last.arrival <= task.arrival and last.priority >= task.priority
 
 
-def _assign(worker: Worker, task: Task, context: bytes, flags: int, expected_ns: Nanoseconds) -> None:
+def _assign(worker: WorkerRecord, task: TaskRecord, context: bytes, flags: int, expected_ns: Nanoseconds) -> None:
     assert task.client is not None
     task.client.workers.add(worker.id)
     task.move(ASSIGNED, worker)

@@ -20,7 +20,7 @@ import msgspec
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.protocol import DIED, RETURNED, Buffers, Output, TaskId
-from zcluster.tasks.router.task import Task, Worker
+from zcluster.tasks.router.task import TaskRecord, WorkerRecord
 
 REPORT_WAIT_NS: Final = 3_000 * MS
 ORPHANS_MAX: Final = 10_000
@@ -53,8 +53,8 @@ class RouterRecovery:
     """
 
     def __init__(self) -> None:
-        self.reported: dict[TaskId, Worker] = {}
-        self.awaiting_reports: dict[TaskId, Task] = {}
+        self.reported: dict[TaskId, WorkerRecord] = {}
+        self.awaiting_reports: dict[TaskId, TaskRecord] = {}
         self._reports_until: Nanoseconds = NEVER
         self._orphans_until: Nanoseconds = NEVER
         self._expected: dict[str, TaskId | None] = {}  # workers that have not reported yet -> the task they run
@@ -77,14 +77,14 @@ class RouterRecovery:
         self._expected[name] = running
         self._reports_until = now + REPORT_WAIT_NS
 
-    def stop_expecting(self, name: str) -> list[Task]:
+    def stop_expecting(self, name: str) -> list[TaskRecord]:
         """Note that a worker has reported or died. Return the tasks that no worker can know any more."""
         self._expected.pop(name, None)
         if self._expected and self._reports_until < NEVER:
             return []
         return self._release(self._expected.values())
 
-    def overdue(self, now: Nanoseconds) -> list[Task]:
+    def overdue(self, now: Nanoseconds) -> list[TaskRecord]:
         """Expire what is past its deadline. Return the tasks that stop waiting for reports."""
         if now >= self._orphans_until:
             self._orphans_until = NEVER
@@ -95,7 +95,7 @@ class RouterRecovery:
         self._expected = {name: task_id for name, task_id in self._expected.items() if task_id is not None}
         return self._release(self._expected.values())
 
-    def _release(self, keep: Iterable[TaskId | None]) -> list[Task]:
+    def _release(self, keep: Iterable[TaskId | None]) -> list[TaskRecord]:
         """End the general wait for reports. Remove and return the waiting tasks, except those in `keep`."""
         self._reports_until = NEVER
         waiting = self.awaiting_reports

@@ -14,8 +14,8 @@ from typing import Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.protocol import SHORTAGE_PAUSES_NS
-from zcluster.tasks.router.placement import Placement
-from zcluster.tasks.router.task import Task, Worker
+from zcluster.tasks.router.placement import WorkerIndex
+from zcluster.tasks.router.task import TaskRecord, WorkerRecord
 
 REST_NS: Final = 250 * MS
 RECENT_NS: Final = 2 * REST_NS
@@ -27,12 +27,12 @@ PATIENCE_NS: Final = sum(SHORTAGE_PAUSES_NS)
 class Shortages:
     """Judges refused tasks, and keeps the workers that rest."""
 
-    def __init__(self, workers: Mapping[int, Worker], placement: Placement) -> None:
+    def __init__(self, workers: Mapping[int, WorkerRecord], placement: WorkerIndex) -> None:
         self._workers = workers
         self._placement = placement
-        self._resting: deque[tuple[Nanoseconds, Worker]] = deque()
+        self._resting: deque[tuple[Nanoseconds, WorkerRecord]] = deque()
 
-    def maybe_retry(self, task: Task, worker: Worker, now: Nanoseconds) -> bool:
+    def maybe_retry(self, task: TaskRecord, worker: WorkerRecord, now: Nanoseconds) -> bool:
         """Note a refusal. Let the worker rest or set the task's pause, or else return False: the task must fail."""
         assert task.context is not None
         program = task.context.program

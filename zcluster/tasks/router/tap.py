@@ -20,7 +20,7 @@ from zcluster.tasks.cuts import calls_of
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.frontend import Frontend
-from zcluster.tasks.router.task import BACKOFF, Task, Worker
+from zcluster.tasks.router.task import BACKOFF, TaskRecord, WorkerRecord
 from zcluster.tasks.running import LoanTotals
 from zcluster.text.formatting import shorten
 
@@ -48,8 +48,8 @@ class Tap:
         self._clients = clients
         self._dispatcher = workers.dispatcher
         self._pipes = Pipes(directory, TASK_PIPES, self._switch)
-        self._held: dict[Worker, dict[p.TaskId, Task]] = {}  # as the notes so far have it
-        self._returned: list[tuple[Task, str]] = []  # by workers in this turn, with the reason
+        self._held: dict[WorkerRecord, dict[p.TaskId, TaskRecord]] = {}  # as the notes so far have it
+        self._returned: list[tuple[TaskRecord, str]] = []  # by workers in this turn, with the reason
         self._present: set[int] = set()  # the clients
         self._loaned: dict[int, LoanTotals] = {}  # as last noted, by the worker's pid
 
@@ -79,7 +79,7 @@ class Tap:
     def _note(self, at: Nanoseconds, what: str, task_id: p.TaskId, kind: str = "", **fields: Any) -> None:
         self._pipes.write(TaskNote(at, what, task_id.client, task_id.number, kind, **fields))
 
-    def _describe(self, task: Task | None) -> dict[str, Any]:
+    def _describe(self, task: TaskRecord | None) -> dict[str, Any]:
         if task is None:
             return {}
         name = self._dispatcher.cache.name(task) or ""
@@ -143,7 +143,7 @@ class Tap:
         for to_client in actions.clients:
             self._to_client(to_client)
 
-    def _taken_away(self) -> Iterator[tuple[Task, str]]:
+    def _taken_away(self) -> Iterator[tuple[TaskRecord, str]]:
         """Yield the tasks that have left their workers without a message, each with the reason."""
         for worker, held in list(self._held.items()):
             reason = "is stopped" if worker.silent else "missed the message"
@@ -188,7 +188,7 @@ class Tap:
             self._note(now, "sent", p.TaskId(share.client, number), "Result", detail=detail)
 
 
-def _ending(status: int, task: Task | None) -> str:
+def _ending(status: int, task: TaskRecord | None) -> str:
     ending = FAILURES.get(status & ~p.ANSWERED, CALL_FAILED if task and task.has_failed_call else "returned")
     return f"{ending}, {DIRECT_COPY}" if status & p.ANSWERED else ending
 

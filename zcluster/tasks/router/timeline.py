@@ -22,7 +22,7 @@ from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.failures import FailedRun, FailureGroup
 from zcluster.tasks.protocol import ANSWERED, DIED, ENDED, RAISED, RETURNED, RunResult, TaskId
 from zcluster.tasks.router.dispatcher import Dispatcher
-from zcluster.tasks.router.task import Task
+from zcluster.tasks.router.task import TaskRecord
 
 _kind = attrgetter("function", "context.options.name")
 
@@ -140,7 +140,7 @@ class Timeline:
         dispatcher: Dispatcher,
         worker: str,
         client: int,
-        task: Task,
+        task: TaskRecord,
         status: int,
         began: Nanoseconds,
         ended: Nanoseconds,

@@ -22,7 +22,7 @@ from zcluster.base.types import SECOND, Nanoseconds
 from zcluster.config import FALLBACK_BALANCE, ClusterSpec
 from zcluster.tasks.balancing import IMPORT_S, TEXT_MAX, PolicyProcess, Question, Reply, TaskInfo, WorkerInfo
 from zcluster.tasks.router.dispatcher import Dispatcher
-from zcluster.tasks.router.task import Task, Worker
+from zcluster.tasks.router.task import TaskRecord, WorkerRecord
 from zcluster.text.escaping import escape
 from zcluster.transport.reactor import Reactor
 
@@ -33,16 +33,16 @@ WAITING_MAX: Final = 128
 
 
 class UserPolicy:
-    """The `Placement.chooser` of a cluster with `balance="module:function"`. Its replies wake `reactor`."""
+    """The `WorkerIndex.chooser` of a cluster with `balance="module:function"`. Its replies wake `reactor`."""
 
     def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, reactor: Reactor) -> None:
         self._spec, self._dispatcher, self._reactor = spec, dispatcher, reactor
         self._process: PolicyProcess | None = None
         self._imported = False
         self._seconds_left: int | None = IMPORT_S  # for the reply that is due; None if there is none
-        self._task: Task | None = None  # of the last question
-        self._offered: dict[str, Worker] = {}
-        self._chosen: Worker | None = None  # for `_task`
+        self._task: TaskRecord | None = None  # of the last question
+        self._offered: dict[str, WorkerRecord] = {}
+        self._chosen: WorkerRecord | None = None  # for `_task`
         self._last_functions: dict[str, str] = {}  # by worker name
         self._failures = 0
         self._error = ""
@@ -56,7 +56,7 @@ class UserPolicy:
         reactor.watch(self._process.socket.fileno(), lambda: None)  # every `turn` reads the socket
         dispatcher.placement.chooser = self
 
-    def choose(self, task: Task, expected_ns: Nanoseconds) -> Worker | None:
+    def choose(self, task: TaskRecord, expected_ns: Nanoseconds) -> WorkerRecord | None:
         """Return the worker that the policy has chosen for this task, or None. Ask the policy if a worker is idle."""
         if self._seconds_left is not None:
             return None
@@ -72,10 +72,10 @@ class UserPolicy:
             self._ask(task, expected_ns)
         return None
 
-    def _name(self, task: Task) -> str:
+    def _name(self, task: TaskRecord) -> str:
         return (self._dispatcher.cache.name(task) or "")[:TEXT_MAX]
 
-    def _ask(self, task: Task, expected_ns: Nanoseconds) -> None:
+    def _ask(self, task: TaskRecord, expected_ns: Nanoseconds) -> None:
         assert self._process is not None and task.context is not None
         responsive = (worker for worker in self._dispatcher.workers.values() if worker.takes_tasks)
         self._offered = {worker.name: worker for worker in sorted(responsive, key=_position)}
@@ -85,7 +85,7 @@ class UserPolicy:
         with suppress(OSError):  # if the process has died, `_receive` notices; otherwise `_tick` does
             self._process.ask(Question(about, [self._describe(worker) for worker in self._offered.values()]))
 
-    def _describe(self, worker: Worker) -> WorkerInfo:
+    def _describe(self, worker: WorkerRecord) -> WorkerInfo:
         node, last_function = worker.name.partition(".")[0], self._last_functions.get(worker.name, "")
         return WorkerInfo(worker.name, node, len(worker.assigned), worker.work_ns / SECOND, worker.done, last_function)
 
@@ -160,6 +160,6 @@ class UserPolicy:
             self._process = None
 
 
-def _position(worker: Worker) -> list[int]:
+def _position(worker: WorkerRecord) -> list[int]:
     """Sort n1.w2 before n1.w10."""
     return [int(number) for number in re.findall(r"\d+", worker.name)]

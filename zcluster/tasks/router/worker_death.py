@@ -22,15 +22,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from zcluster.tasks.protocol import NO_RERUN, POOLED, REPORT_DEATH, STOPPED_ON_PURPOSE, TaskId
-from zcluster.tasks.router.task import ASSIGNED, Task
+from zcluster.tasks.router.task import ASSIGNED, TaskRecord
 
 LossReason = str | None
 """The text that tells a client why its task is lost, or None if the task runs again."""
 
 
 def judge_worker_death(
-    held: Mapping[TaskId, Task], running: TaskId | None, *, charged: bool, attempts_max: int, worker: str
-) -> list[tuple[Task, LossReason]]:
+    held: Mapping[TaskId, TaskRecord], running: TaskId | None, *, charged: bool, attempts_max: int, worker: str
+) -> list[tuple[TaskRecord, LossReason]]:
     """Charge the running task, and return a verdict for each ASSIGNED task, in the order of `held`.
 
     Args:
@@ -41,7 +41,7 @@ def judge_worker_death(
         worker: the worker's name.
     """
     started = True
-    verdicts: list[tuple[Task, LossReason]] = []
+    verdicts: list[tuple[TaskRecord, LossReason]] = []
     for task_id, task in held.items():
         is_running = task_id == running
         if task.state is ASSIGNED:
@@ -62,7 +62,7 @@ def judge_worker_death(
     return verdicts
 
 
-def judge_process_death(task: Task, attempts_max: int, worker: str, how: str) -> LossReason:
+def judge_process_death(task: TaskRecord, attempts_max: int, worker: str, how: str) -> LossReason:
     """Charge a task whose runner has died, and return the verdict. `how` is the worker's description."""
     if task.flags & (NO_RERUN | REPORT_DEATH):
         return f"worker {worker} died while it ran the task: {how}"
@@ -70,7 +70,7 @@ def judge_process_death(task: Task, attempts_max: int, worker: str, how: str) ->
     return None if reason is None else f"{reason}: {how}"
 
 
-def _charge(task: Task, attempts_max: int, worker: str) -> LossReason:
+def _charge(task: TaskRecord, attempts_max: int, worker: str) -> LossReason:
     """Count a death against a task, and use up a retry if it has one. Return why it is given up, or None."""
     task.deaths += 1
     task.attempt += 1

@@ -4,8 +4,8 @@ Purpose: keep user code away from the process that talks to the router, so that 
 run and nothing else. Not the purpose: choosing a worker or deciding on a rerun (the router's job), or decoding
 functions and arguments (`shipping`, inside the runner).
 
-    router --WORK--> Custody -Runners.feed-> RunnerProcess --Batch--> Runner      one runner for each program
-    router <--DONE-- Outbox <--Worker------- RunnerProcess <--results, output--
+    router --WORK--> TaskTable --Runners.feed--> RunnerProcess --Batch--> Runner      one runner for each program
+    router <--DONE-- ResultBuffer <--Worker------ RunnerProcess <--results, output--
 
     zygote --fork--> template, with a program's imports --fork--> runner
 
@@ -40,7 +40,7 @@ Read in this order:
 Invariants:
   * Apart from actors, at most one runner of a worker is busy, so one running-task record (`tasks.running`) is enough to
     tell which task was running when a process died.
-  * The worker holds each task in exactly one place: a table of `Custody`, or (as a result) the outbox.
+  * The worker holds each task in exactly one place: a table of `TaskTable`, or (as a result) the outbox.
   * A task's output reaches the client before its result, or with it.
   * The worker has one thread, never runs user code and never unpickles.
 """

@@ -34,7 +34,7 @@ from zcluster.errors import LimitReached
 from zcluster.platform import peers
 from zcluster.shipping import payload
 from zcluster.tasks.worker import runner, zygote
-from zcluster.tasks.worker.spares import Order, Purpose, Spare, purpose_of
+from zcluster.tasks.worker.spares import Purpose, Spare, SpareRequest, purpose_of
 
 if TYPE_CHECKING:
     from zcluster.shipping.program import Program
@@ -81,7 +81,7 @@ class ForkServer:
                 ' A Pool needs context=multiprocessing.get_context("spawn") for that'
             ) from None
 
-    def order_spares(self, order: Order) -> None:
+    def order_spares(self, order: SpareRequest) -> None:
         """Have the server start spares. It takes only one order."""
         with suppress(OSError):  # the first request reports a server that has died
             self._orders.sendall(msgspec.msgpack.encode(order))
@@ -167,7 +167,7 @@ class _Server(zygote.Forker):
         self._reactor.unwatch(self._orders.fileno())
         with suppress(msgspec.DecodeError, OSError):  # the program has ended, or a fork was refused
             with self._orders.makefile("rb") as stream:
-                order = msgspec.msgpack.decode(stream.read(), type=Order)
+                order = msgspec.msgpack.decode(stream.read(), type=SpareRequest)
             for purpose in order.purposes:
                 self._fork_spare(purpose, order.preparation)
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from zcluster.base.types import Nanoseconds
 from zcluster.tasks import protocol as p
-from zcluster.tasks.worker.custody import Task, needs_own_batch
+from zcluster.tasks.worker.custody import HeldTask, needs_own_batch
 
 BATCH_MAX: Final = 256
 BATCH_BYTES: Final = 48 << 10
@@ -16,7 +16,7 @@ TASK_OVERHEAD_BYTES: Final = 100
 """Approximate size of a task in a message, without its arguments."""
 
 
-class Inbox:
+class DefinitionStore:
     """Everything that the router has sent ahead of the tasks.
 
     Attributes:
@@ -37,7 +37,7 @@ class Inbox:
             if context.options.timeout_ns:
                 self.timed_contexts[context.key] = context.options.timeout_ns
 
-    def forget(self, keys: list[bytes], given: Iterable[Task]) -> None:
+    def forget(self, keys: list[bytes], given: Iterable[HeldTask]) -> None:
         """Drop definitions and contexts. The `given` tasks may outlive their client, and keep their timeouts."""
         for key in keys:
             self.definitions.pop(key, None)
@@ -45,22 +45,22 @@ class Inbox:
         for key in self.timed_contexts.keys() - self.contexts.keys() - {task.assignment.context for task in given}:
             del self.timed_contexts[key]
 
-    def timeout_ns(self, task: Task) -> Nanoseconds:
+    def timeout_ns(self, task: HeldTask) -> Nanoseconds:
         """Return the timeout of a task; 0 if it has none."""
         return self.timed_contexts.get(task.assignment.context, 0)
 
-    def display_name(self, task: Task) -> str:
+    def display_name(self, task: HeldTask) -> str:
         """Return the task's `name` option, or else the name of its function."""
         function = self.definitions.get(task.assignment.function)
         context = self.contexts.get(task.assignment.context)
         return (context.options.name if context else "") or (function.name if function else "")
 
-    def next_batch(self, waiting: Iterable[Task], program: bytes) -> list[Task]:
+    def next_batch(self, waiting: Iterable[HeldTask], program: bytes) -> list[HeldTask]:
         """Return the first waiting tasks, as far as they can go to the program's runner in one message.
 
         A task that has buffers or `needs_own_batch` travels alone. A chunk whose calls have tickets comes last.
         """
-        batch: list[Task] = []
+        batch: list[HeldTask] = []
         size, checked_context = 0, None
         for task in islice(waiting, BATCH_MAX):
             assignment = task.assignment
@@ -77,3 +77,7 @@ class Inbox:
             if alone or assignment.flags & p.DIVISIBLE:
                 break
         return batch
+
+
+# Former name, kept for released programs.
+Inbox = DefinitionStore

@@ -13,9 +13,9 @@ from typing import Final
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import ClusterSpec, command
 from zcluster.tasks import protocol as p
-from zcluster.tasks.worker.custody import Task
-from zcluster.tasks.worker.inbox import Inbox
-from zcluster.tasks.worker.outbox import Outbox
+from zcluster.tasks.worker.custody import HeldTask
+from zcluster.tasks.worker.inbox import DefinitionStore
+from zcluster.tasks.worker.outbox import ResultBuffer
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
 from zcluster.tasks.worker.runners import Runners
 
@@ -24,10 +24,10 @@ START_POLL_NS: Final = 10 * MS
 MEMORY_POLL_NS: Final = 100 * MS
 
 
-class Limits:
+class LimitEnforcer:
     """Watches the worker's current runner, and ends a run that passes a limit or is cancelled."""
 
-    def __init__(self, spec: ClusterSpec, inbox: Inbox, outbox: Outbox, runners: Runners) -> None:
+    def __init__(self, spec: ClusterSpec, inbox: DefinitionStore, outbox: ResultBuffer, runners: Runners) -> None:
         self._spec = spec
         self._memory_bytes_max = spec.settings.worker_memory_bytes  # 0 means no limit
         self._custody = runners.custody
@@ -85,7 +85,7 @@ class Limits:
         if timeout_ns and now >= began + timeout_ns:
             self._interrupt(runner, task, timed_out(timeout_ns))
 
-    def _interrupt(self, runner: RunnerProcess, task: Task, ending: Ending) -> None:
+    def _interrupt(self, runner: RunnerProcess, task: HeldTask, ending: Ending) -> None:
         """Interrupt a task, unless the runner may have gone on to another one, which the signal would hit."""
         self._runners.revoke_unstarted()
         runner.loan.revoke()
@@ -136,3 +136,7 @@ def over_memory(used: int, limit: int, spec: ClusterSpec, *, is_used: bool) -> E
 
 def timed_out(timeout_ns: Nanoseconds) -> Ending:
     return Ending(p.TIMED_OUT, f"the task was ended after its timeout of {timeout_ns / 1e9:g} s")
+
+
+# Former name, kept for released programs.
+Limits = LimitEnforcer

@@ -25,7 +25,7 @@ from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shared_files import Lent
 from zcluster.tasks.worker import startup, zygote
-from zcluster.tasks.worker.custody import Task
+from zcluster.tasks.worker.custody import HeldTask
 from zcluster.tasks.worker.limits import timed_out
 from zcluster.tasks.worker.runner_process import RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import LEAVE_NS
@@ -85,7 +85,7 @@ def _run_in_extra_runner(
             connection = opened.enter_context(zygote.connect(path))  # the zygote exits with its last connection
             runner.start(connection, spec, "")
             task = p.Assignment(task_id, prepared.function.key, context.key, data, flags, len(buffers or ()))
-            runner.give([Task(task, buffers)], {context.key: context}, definitions)
+            runner.give([HeldTask(task, buffers)], {context.key: context}, definitions)
             return _supervise(runner, record, context.options.timeout_ns)
     except OSError as error:
         return Outcome(p.LOST, f"{startup.worker_name} cannot start a process for the task: {error}".encode(), None)

@@ -34,7 +34,7 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
     frames: Frames
 
 
-class Outbox:
+class ResultBuffer:
     """Collects the content of DONE messages, sends them with `send`, and keeps them until they are acknowledged.
 
     Attributes:
@@ -116,3 +116,7 @@ class Outbox:
         """Return the tasks whose results are here, sent or not, oldest first."""
         messages = (p.unpack(bytes(sent.frames[0]))[1] for sent in self.unacknowledged)
         return [*(result.id for done in messages for result in done.results), *(result.id for result in self._results)]
+
+
+# Former name, kept for released programs.
+Outbox = ResultBuffer

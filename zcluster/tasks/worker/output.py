@@ -1,7 +1,7 @@
 """The output of tasks: from a runner's stdout and stderr to the worker's log and to the client.
 
 runner --pipes--> OutputPipes.read --whole lines--> OutputRelay --> the worker's own stdout and stderr
-                                                                --> Outbox, unless the task's options say "log"
+                                                                --> ResultBuffer, unless the task's options say "log"
 
 The output of a deployed module goes only to the log of the job runners.
 """
@@ -19,9 +19,9 @@ from zcluster.system import log_streams
 from zcluster.system.run_files import append_to_log
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import FailedRun, Failure, log_entry
-from zcluster.tasks.worker.custody import Task
-from zcluster.tasks.worker.inbox import Inbox
-from zcluster.tasks.worker.outbox import Outbox
+from zcluster.tasks.worker.custody import HeldTask
+from zcluster.tasks.worker.inbox import DefinitionStore
+from zcluster.tasks.worker.outbox import ResultBuffer
 from zcluster.tasks.worker.runner_protocol import BatchProgress
 
 READ_BYTES: Final = 64 << 10
@@ -30,7 +30,7 @@ STDOUT: Final = 1
 STDERR: Final = 2
 
 
-class Lines(NamedTuple):
+class OutputLines(NamedTuple):
     stream: int
     data: bytes
 
@@ -67,7 +67,7 @@ class OutputPipes:
         self._partial_lines[stream] = bytearray()
         return writing
 
-    def read(self, *, partial: bool = False) -> list[Lines]:
+    def read(self, *, partial: bool = False) -> list[OutputLines]:
         """Return the whole lines that have arrived. `partial`: also an unfinished line, as at the end of a task."""
         output = []
         for descriptor, events in self._poll.poll(0):
@@ -84,7 +84,7 @@ class OutputPipes:
         for stream, pending in self._partial_lines.items():
             end = len(pending) if partial or len(pending) >= READ_BYTES else pending.rfind(b"\n") + 1
             if end:
-                output.append(Lines(stream, bytes(pending[:end])))
+                output.append(OutputLines(stream, bytes(pending[:end])))
                 del pending[:end]
         return output
 
@@ -97,13 +97,13 @@ class OutputPipes:
 class OutputRelay:
     """Writes output and failed runs to the worker's log, and queues them for the router."""
 
-    def __init__(self, worker: str, inbox: Inbox, outbox: Outbox, jobs_log: Path) -> None:
+    def __init__(self, worker: str, inbox: DefinitionStore, outbox: ResultBuffer, jobs_log: Path) -> None:
         self._jobs_log = jobs_log
         self._worker = worker
         self._inbox = inbox
         self._outbox = outbox
 
-    def forward(self, pipes: OutputPipes, output: list[Lines], writer: Task | None) -> None:
+    def forward(self, pipes: OutputPipes, output: list[OutputLines], writer: HeldTask | None) -> None:
         """Pass on output of the task `writer`. If that is None, the output goes where the previous output went."""
         if writer is not None:
             context = self._inbox.contexts.get(writer.assignment.context)
@@ -120,9 +120,13 @@ class OutputRelay:
                     lines = b"".join(f"{self._worker} | ".encode() + line for line in lines.splitlines(keepends=True))
                 self._outbox.add_output(pipes.client, p.Output(self._worker, stream, lines))
 
-    def report_failure(self, task: Task | None, run: FailedRun, name: str = "") -> None:
+    def report_failure(self, task: HeldTask | None, run: FailedRun, name: str = "") -> None:
         """Log a failed run and queue it for the router. `name` is shown if there is no `task`."""
         failure = Failure(name if task is None else self._inbox.display_name(task), run)
         with suppress(OSError):
             log_streams.write(STDERR, log_entry(failure, datetime.now().isoformat(timespec="milliseconds")))
         self._outbox.add_failure(failure)
+
+
+# Former name, kept for released programs.
+Lines = OutputLines

@@ -21,9 +21,9 @@ from zcluster.config import ClusterSpec, command
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker import zygote
-from zcluster.tasks.worker.custody import Custody, Task
-from zcluster.tasks.worker.inbox import Inbox
-from zcluster.tasks.worker.outbox import Outbox
+from zcluster.tasks.worker.custody import HeldTask, TaskTable
+from zcluster.tasks.worker.inbox import DefinitionStore
+from zcluster.tasks.worker.outbox import ResultBuffer
 from zcluster.tasks.worker.runner_process import RunnerProcess
 from zcluster.transport.limits import SHORTAGES
 from zcluster.transport.reactor import Reactor
@@ -55,8 +55,8 @@ class Runners:
         spec: ClusterSpec,
         worker: str,
         record: RunningTask,
-        inbox: Inbox,
-        outbox: Outbox,
+        inbox: DefinitionStore,
+        outbox: ResultBuffer,
         reactor: Reactor,
         on_event: Callable[[RunnerProcess], None],
         zygote_connection: socket.socket | None,
@@ -64,7 +64,7 @@ class Runners:
         self.active: OrderedDict[bytes, RunnerProcess] = OrderedDict()
         self.leaving: dict[RunnerProcess, Nanoseconds] = {}
         self.current: RunnerProcess | None = None
-        self.custody = Custody()
+        self.custody = TaskTable()
         self.router_knows_shortages = False
         self.socket_directory = spec.socket_directory if spec.settings.transport == "ipc" else ""
         self._spec = spec
@@ -135,7 +135,7 @@ class Runners:
         for batch in self.current.take_unread():
             self.custody.end_batch(batch)
 
-    def running(self) -> tuple[Task | None, Nanoseconds]:
+    def running(self) -> tuple[HeldTask | None, Nanoseconds]:
         """Return the given task that the current runner is in or has just ended, and when it began."""
         reached = 0 if self.current is None else self.current.reached()
         run = self._record.run()
@@ -143,7 +143,7 @@ class Runners:
             return None, 0
         return self.custody.running(reached, run.id), run.began
 
-    def likely_writer(self, runner: RunnerProcess) -> Task | None:
+    def likely_writer(self, runner: RunnerProcess) -> HeldTask | None:
         """Return the task that has probably written a runner's latest output: the running one, or else the next one."""
         if runner is not self.current:
             return None
@@ -156,7 +156,7 @@ class Runners:
                 return self.custody.loan
         return next(iter(given.values()), None)
 
-    def refuse(self, tasks: Iterable[Task], text: str) -> None:
+    def refuse(self, tasks: Iterable[HeldTask], text: str) -> None:
         """Report waiting tasks as DIED because no runner can take them. The router decides whether they run again."""
         for task in list(tasks):
             self.custody.hand_back(task.assignment.id)

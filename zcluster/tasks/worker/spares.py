@@ -17,7 +17,7 @@ Purpose = Literal["tasks", "actor", "own"]
 """A runner serves a worker's tasks, is an actor on a worker, or is one of its program's own processes."""
 
 
-class Order(NamedTuple):
+class SpareRequest(NamedTuple):
     """Asks for one spare for each entry of `purposes`. `preparation` is a pickled function; only spares load it."""
 
     preparation: bytes
@@ -38,3 +38,7 @@ def purpose_of(record: int) -> Purpose:
     if os.fstat(record).st_nlink:  # only the record of a worker's tasks is a file that the router reads
         return "tasks"
     return "actor" if ".w" in worker_of(record) else "own"
+
+
+# Former name, kept for released programs.
+Order = SpareRequest

@@ -8,7 +8,7 @@ from tests.unit.tasks.simulation import stubs
 from tests.unit.tasks.simulation.kernel import kernel
 from tests.unit.tasks.simulation.scenario import FAULTS, Scenario
 from zcluster.pool.batching import Batcher
-from zcluster.pool.traffic import PoolFunction, Traffic
+from zcluster.pool.traffic import PoolFunction, PoolSubmitter
 from zcluster.tasks import protocol as p
 
 FEATURES = ("large", "output", "poison", "raise")
@@ -63,7 +63,7 @@ class PoolScenario(Scenario):
                 result, error = (value, None) if is_success else (None, value)
                 self.world.oracle.on_outcome(unfinished.pop(index), result, error)
 
-        traffic = Traffic(client.link, PoolProgram(client.program), None)
+        traffic = PoolSubmitter(client.link, PoolProgram(client.program), None)
         batcher = Batcher(traffic, PoolFunction(calls[0].function, traffic.program), SimpleNamespace(receive=receive))
         traffic.complete(batcher.read(call.number for call in calls), is_lazy=True)
         traffic.is_closed = True

@@ -34,12 +34,12 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks.client import cancellation
 from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.cluster import ClusterTaskBackend
-from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.futures import cancel_calls
 from zcluster.tasks.client.retirement import retire
 from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.router.invariants import check_invariants
-from zcluster.tasks.router.loans import Loans
+from zcluster.tasks.router.loans import RouterLoans
 from zcluster.tasks.router.loop import Router
 from zcluster.tasks.running import FINISH, Run
 from zcluster.tasks.worker import custody, loop
@@ -58,7 +58,7 @@ class Machine:
     queue_max: int = 100_000
     attempts_max: int = 3
     tasks_per_runner: int = 0
-    loan_after: int = Loans.IN_A_ROW
+    loan_after: int = RouterLoans.IN_A_ROW
     loan_again_after: int = 0  # so many tasks later, a worker that is lent is offered again
     keys_max: int = SentDefinitions.KEYS_MAX
     chunk_result_bytes: int = CHUNK_RESULT_BYTES
@@ -90,7 +90,7 @@ class Client:
         self.futures = {}
         self._oracle = kernel.observer
         self._backend = ClusterTaskBackend(kernel.machine.spec, stubs.Program(program))
-        self.link = self._backend.link = Link(kernel.machine.spec)
+        self.link = self._backend.link = RouterConnection(kernel.machine.spec)
 
     @property
     def is_gone(self):
@@ -181,8 +181,8 @@ class World:
         kernel.boot(seed, machine, is_traced)
         kernel.log(machine)
         system.PLATFORM.REORDERS_STORES = machine.is_arm
-        Loans.IN_A_ROW = machine.loan_after
-        Loans.IN_A_ROW_AGAIN = machine.loan_after + machine.loan_again_after
+        RouterLoans.IN_A_ROW = machine.loan_after
+        RouterLoans.IN_A_ROW_AGAIN = machine.loan_after + machine.loan_again_after
         SentDefinitions.KEYS_MAX = machine.keys_max
         cancellation.SERIES_MIN = 1  # the series of a scenario are short
         stubs.calls.CHUNK_RESULT_BYTES = machine.chunk_result_bytes

@@ -40,7 +40,7 @@ from zcluster.adapters.results import CallbackThread, ResultFuture, input_error,
 from zcluster.errors import ActorDied, CallCycle, NotSupported
 from zcluster.platform.clock import monotonic
 from zcluster.release.moved import keep_pickled_names
-from zcluster.tasks.client.inputs import Inputs
+from zcluster.tasks.client.inputs import Dependencies
 from zcluster.tasks.options import RAY
 
 T = TypeVar("T")
@@ -172,7 +172,7 @@ class Channel:
         """Queue the packed call of a `Method`."""
         call: CallFuture[Any] = CallFuture(self.identity, retries)
         if packed.futures:
-            inputs = Inputs(packed.futures, lambda failure: self._prepare(call, packed, input_error(failure)))
+            inputs = Dependencies(packed.futures, lambda failure: self._prepare(call, packed, input_error(failure)))
             inputs.watch(packed.futures, callbacks().call)
             call.add_done_callback(lambda _: inputs.abandon())
             call.add_done_callback(partial(callbacks().call, partial(_advance_after_inputs, self.identity.id)))
