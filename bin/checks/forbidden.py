@@ -1,28 +1,25 @@
 #!/usr/bin/env python3
-"""Things that may not be in the code: stubs, debug output, hidden randomness.
+"""Things that may not be in the code, and for which ruff has no rule.
 
-Everywhere: notes to finish something later, and `raise NotImplementedError`. In the library (the `zcluster` package):
-`print` outside the command line, the module-level functions of `random` (a seeded `random.Random` is handed in
-instead), `breakpoint`, and outside `platform` the paths and calls that differ by kernel. In its docstrings: a section
-that runs on from the text, and the usual phrases that restate an exception's name and give no cause.
+Everywhere: `raise NotImplementedError`. In the library (the `zcluster` package): the module-level functions of `random`
+(a seeded `random.Random` is handed in instead), and outside `platform` the paths and calls that differ by kernel. In
+its docstrings: a note to finish something later, a section that runs on from the text, and the usual phrases that
+restate an exception's name and give no cause.
 """
 
 from __future__ import annotations
 
 import ast
-import io
 import re
 import sys
-import tokenize
 from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from sources import python_files
 
-# Spelled in pieces, so that this file passes its own check.
-_LATER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK")) + r")\b")
-_SUSPECT = re.compile(r"NotImplemented|print\(|breakpoint|random\.(?!Random\b)")
+_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
+_SUSPECT = re.compile(r"NotImplemented|random\.(?!Random\b)")
 _KERNEL = re.compile(
     r"""["'](/proc|/sys|/dev/shm)\b|\bos\.(fsync|fdatasync|waitid|pipe2|sched_[gs]etaffinity|posix_fallocate)\b"""
     r"|\.(pidfd_\w+|epoll\(|eventfd\w*|memfd_create|prctl|prlimit|sigwaitinfo|SIGRTMIN|SOCK_SEQPACKET|F_OFD_\w+)"
@@ -35,18 +32,6 @@ _NO_CAUSE = re.compile(
 )
 _NOT_DONE = {"NotImplementedError", "NotImplemented"}
 _RANDOM_ALLOWED = {"Random", "SystemRandom"}
-_PRINT_ALLOWED = ("cli",)
-
-
-def check_comments(path: Path, text: str) -> Iterator[str]:
-    if not _LATER.search(text):
-        return  # to look for comments takes long
-    for token in tokenize.generate_tokens(io.StringIO(text).readline):
-        if token.type in (tokenize.COMMENT, tokenize.STRING):
-            found = _LATER.search(token.string)
-            # In a string only at the start of a docstring's line would be a note; a comment always is one.
-            if found and (token.type == tokenize.COMMENT or token.string.startswith(('"""', "'''"))):
-                yield f"{path}:{token.start[0]}: {found[0]}: finish it or file an issue"
 
 
 def _name(node: ast.expr | None) -> str:
@@ -64,17 +49,10 @@ def check_stubs(path: Path, tree: ast.Module) -> Iterator[str]:
             yield f"{path}:{node.lineno}: a stub: raise {_name(node.exc)}"
 
 
-def check_library(path: Path, tree: ast.Module, package_path: tuple[str, ...]) -> Iterator[str]:
-    may_print = bool(package_path) and package_path[0] in _PRINT_ALLOWED
+def check_randomness(path: Path, tree: ast.Module) -> Iterator[str]:
     for node in ast.walk(tree):
-        if not isinstance(node, ast.Call):
-            continue
-        name = _name(node)
-        if name == "print" and not may_print:
-            yield f"{path}:{node.lineno}: print in library code; only the command line prints"
-        elif name == "breakpoint":
-            yield f"{path}:{node.lineno}: breakpoint left in"
-        elif name.startswith("random.") and name.removeprefix("random.") not in _RANDOM_ALLOWED:
+        name = _name(node) if isinstance(node, ast.Call) else ""
+        if name.startswith("random.") and name.removeprefix("random.") not in _RANDOM_ALLOWED:
             yield f"{path}:{node.lineno}: {name} uses global state; pass a random.Random"
 
 
@@ -89,6 +67,7 @@ def check_docstrings(path: Path, text: str) -> Iterator[str]:
     if path.parts[0] != "zcluster":
         return
     for pattern, complaint in (
+        (_LATER, "a note for later; finish it or file an issue"),
         (_RUN_ON_SECTION, "a section runs on; put its heading on a line of its own, after an empty one"),
         (_NO_CAUSE, "this only restates the exception; name the cause, or delete the line"),
     ):
@@ -99,18 +78,14 @@ def check_docstrings(path: Path, text: str) -> Iterator[str]:
 
 def check_file(path: Path) -> Iterator[str]:
     text = path.read_text(encoding="utf-8")
-    yield from check_comments(path, text)
     yield from check_kernel_calls(path, text)
     yield from check_docstrings(path, text)
     if not _SUSPECT.search(text):
         return  # parsing takes long
     tree = ast.parse(text, str(path))
     yield from check_stubs(path, tree)
-    parts = path.parts
-    if "zcluster" in parts and "tests" not in parts:
-        inside = parts[len(parts) - parts[::-1].index("zcluster") :]
-        if inside:  # empty for bin/zcluster, a script
-            yield from check_library(path, tree, inside)
+    if path.parts[0] == "zcluster":
+        yield from check_randomness(path, tree)
 
 
 def main(roots: list[str]) -> int:

@@ -1,4 +1,4 @@
-"""The maps of the source, from pyproject.toml and the first sentence of each package's docstring."""
+"""The maps of the source, from bin/checks/imports.toml and the first sentence of each package's docstring."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from tables import ROOT
 from tables.markdown import names, table
 
 PACKAGE = ROOT / "zcluster"
-PROJECT = (ROOT / "pyproject.toml").read_text()
-ARCHITECTURE = tomllib.loads(PROJECT)["tool"]["architecture"]
+IMPORTS = (ROOT / "bin" / "checks" / "imports.toml").read_text()
+ARCHITECTURE = tomllib.loads(IMPORTS)["tool"]["architecture"]
+CONTRACTS = tomllib.loads(IMPORTS)["tool"]["importlinter"]["contracts"]
 
 
-class Wing(NamedTuple):
-    """A row of the map: the wing's packages and loose modules that belong to the core, and its others."""
+class Layer(NamedTuple):
+    """A row of the map: the layer's packages and loose modules that belong to the core, and its others."""
 
     name: str
     purpose: str
@@ -24,20 +25,20 @@ class Wing(NamedTuple):
     others: list[str]
 
 
-def wings() -> list[Wing]:
-    """Return the wings from the top down, as the first import contract of pyproject.toml and its comments give them."""
-    layers = PROJECT.partition("\nlayers = [\n")[2].partition("\n]")[0]
+def layers() -> list[Layer]:
+    """Return the layers from the top down, as the first import contract and its comments give them."""
+    lines = IMPORTS.partition("\nlayers = [\n")[2].partition("\n]")[0]
     found = []
-    for name, purpose, layer in re.findall(r'# (\w+): (.*)\n *"(.*)"', layers):
-        members = layer.split(" : ")
+    for name, purpose, line in re.findall(r'# ([\w ]+): (.*)\n *"(.*)"', lines):
+        members = line.split(" : ")
         in_core = [member for member in members if member in ARCHITECTURE["core"]]
-        found.append(Wing(name, purpose, in_core, [member for member in members if member not in in_core]))
+        found.append(Layer(name, purpose, in_core, [member for member in members if member not in in_core]))
     return found
 
 
-def wing_table() -> str:
-    rows = [(f"**{wing.name}**", wing.purpose, names(wing.core), names(wing.others)) for wing in wings()]
-    return table(("wing", "purpose", "core", "other packages"), rows)
+def layer_table() -> str:
+    rows = [(f"**{layer.name}**", layer.purpose, names(layer.core), names(layer.others)) for layer in layers()]
+    return table(("layer", "purpose", "core", "other packages"), rows)
 
 
 def link(path: str) -> str:
@@ -61,19 +62,19 @@ def part_table() -> str:
 
 def package_tables() -> str:
     parts = []
-    for wing in reversed(wings()):
+    for layer in reversed(layers()):
         rows = []
-        for name in wing.core + wing.others:
+        for name in layer.core + layer.others:
             is_package = (PACKAGE / name / "__init__.py").exists()
             file = f"{name}/__init__.py" if is_package else f"{name}.py"
             rows.append((f"[`{name}/`]({file})" if is_package else link(file), summary(file)))
-        heading = f"### {wing.name[0].upper()}{wing.name[1:]}: {wing.purpose}"
+        heading = f"### {layer.name[0].upper()}{layer.name[1:]}: {layer.purpose}"
         parts.append(f"{heading}\n\n{table(('package', 'purpose'), rows)}")
     return "\n\n".join(parts)
 
 
 TABLES = {
-    ("docs/internals/architecture.md", "wings"): wing_table,
+    ("docs/internals/architecture.md", "layers"): layer_table,
     ("zcluster/README.md", "parts"): part_table,
     ("zcluster/README.md", "packages"): package_tables,
 }

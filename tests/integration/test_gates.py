@@ -7,6 +7,7 @@ import importlib
 import importlib.machinery
 import importlib.util
 import inspect
+import json
 import os
 import pkgutil
 import re
@@ -63,8 +64,6 @@ def test_sizes_fail_on_a_long_function(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("print('x')\n", "print in library code"),
-        ("breakpoint()\n", "breakpoint left in"),
         ('"""Read it. Raises: OSError."""\n', "1: a section runs on"),
         ('"""Read it.\n    Raises:\n        OSError: It is missing.\n"""\n', "2: a section runs on"),
         ('"""Read it.\n\nRaises:\n    InvalidInput: The input is invalid.\n"""\n', "4: this only restates"),
@@ -83,8 +82,22 @@ def test_forbidden_things_are_found(tmp_path: Path, text: str, complaint: str) -
     assert complaint in output
 
 
-def test_forbidden_leaves_the_command_line_and_seeded_randomness_alone(tmp_path: Path) -> None:
-    plant(tmp_path, "cli/a.py", "print('x')\n")
+@pytest.mark.parametrize(
+    ("file", "text", "rules"),
+    [
+        ("zcluster/node/a.py", "print('x')\n", ["T201"]),
+        ("zcluster/cli/a.py", "print('x')\n", []),
+        ("tests/a.py", "breakpoint()\n", ["T100"]),
+        ("tests/a.py", "x = 1  # TODO later\n", ["FIX002"]),
+    ],
+)
+def test_ruff_finds_debug_output_and_notes_for_later(file: str, text: str, rules: list[str]) -> None:
+    command = [sys.executable, "-m", "ruff", "check", "--no-cache", f"--stdin-filename={file}", "--output-format=json"]
+    done = subprocess.run(command, cwd=ROOT, input=text, capture_output=True, text=True, check=False)
+    assert [problem["code"] for problem in json.loads(done.stdout)] == rules
+
+
+def test_forbidden_leaves_seeded_randomness_alone(tmp_path: Path) -> None:
     plant(tmp_path, "node/b.py", "import random\ngenerator = random.Random(7)\nx = generator.random()\n")
     assert run_check(FORBIDDEN, tmp_path) == (0, "")
 
@@ -288,6 +301,12 @@ def test_the_plain_run_reports_all_its_parts_and_fails_with_any(tmp_path: Path, 
     *calls, verdict = done.stdout.splitlines()
     assert [call.split()[-1] for call in calls] == PLAIN_PARTS
     assert done.returncode == 1 and verdict.startswith("bin/test: failed")
+
+
+def test_the_plain_run_ends_with_the_total_of_its_parts(tmp_path: Path) -> None:
+    last = 'case "$*" in *--ignore=tests/unit) echo "4 passed, 1 skipped in 61.50s (0:01:01)"; exit; esac'
+    done = run_bin_test(tmp_path, f'{last}; echo "10 passed, 2 deselected in 3.10s"')
+    assert done.stdout.splitlines()[-1] == "24 passed, 1 skipped in 61.50s"
 
 
 def test_the_watchdog_ends_a_silent_run_but_not_a_long_one(tmp_path: Path) -> None:

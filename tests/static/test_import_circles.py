@@ -1,4 +1,4 @@
-"""No modules import each other in a circle. The contracts of pyproject.toml add only the order of the layers."""
+"""No modules import each other in a circle. The import contracts add only the order of the layers."""
 
 import graphlib
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 import sys
-import tomllib
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -67,20 +66,20 @@ def test_every_package_and_loose_module_is_on_the_map_once() -> None:
     package = ROOT / "zcluster"
     names = [path.parent.name for path in package.glob("*/__init__.py")]
     names += [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
-    wings = import_from_bin("tables.layout").wings()
-    assert sorted(name for wing in wings for name in wing.core + wing.others) == sorted(names)
-    core = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["architecture"]["core"]
-    assert sorted(name for wing in wings for name in wing.core) == sorted(core)
+    layers = import_from_bin("tables.layout").layers()
+    assert sorted(name for layer in layers for name in layer.core + layer.others) == sorted(names)
+    core = import_from_bin("tables.layout").ARCHITECTURE["core"]
+    assert sorted(name for layer in layers for name in layer.core) == sorted(core)
 
 
 def test_the_contract_of_the_core_names_every_package() -> None:
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    contracts = import_from_bin("tables.layout").CONTRACTS
     (contract,) = [each for each in contracts if each["name"] == "the core needs no other package"]
-    wings = import_from_bin("tables.layout").wings()
-    core = {f"zcluster.{name}" for wing in wings for name in wing.core}
+    layers = import_from_bin("tables.layout").layers()
+    core = {f"zcluster.{name}" for layer in layers for name in layer.core}
     on_demand = {f"zcluster.{name}" for name in ("__main__", "admin", "api", "bench", "cli", "connecting", "status")}
     assert set(contract["source_modules"]) == core - on_demand
-    assert set(contract["forbidden_modules"]) == {f"zcluster.{name}" for wing in wings for name in wing.others}
+    assert set(contract["forbidden_modules"]) == {f"zcluster.{name}" for layer in layers for name in layer.others}
 
 
 @pytest.mark.parametrize("page", [report.PAGE, report.README], ids=lambda page: page.name)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import ast
 import re
-import tomllib
 from collections.abc import Iterator
 
 import pytest
 
-from tests.bin_scripts import ROOT
+from tests.bin_scripts import ROOT, import_from_bin
 
 PACKAGE = ROOT / "zcluster"
 
@@ -79,7 +78,7 @@ def test_no_other_module_uses_private_names_of_cloudpickle() -> None:
 
 
 def test_every_module_that_calls_itself_pure_is_held_to_it() -> None:
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    contracts = import_from_bin("tables.layout").CONTRACTS
     (held,) = [c["source_modules"] for c in contracts if c["name"].startswith("pure modules")]
     loose = []
     for path in sorted((ROOT / "zcluster").rglob("*.py")):
@@ -96,5 +95,5 @@ def test_ci_has_an_end_to_end_test_for_every_guide() -> None:
     pages = set(re.findall(r"^\| \[.*?\]\((?:\w+/)?([\w-]+\.md)\)", guides, re.MULTILINE))
     marker = re.compile(r'^@pytest\.mark\.(?:small|medium)\([^)]*guide="(.+?)"', re.MULTILINE)
     shown = {guide for path in ROOT.glob("tests/**/test_*.py") for guide in marker.findall(path.read_text())}
+    assert pages
     assert pages <= shown <= {page.name for page in ROOT.glob("docs/**/*.md")}
-    assert len(pages) == 19

@@ -40,8 +40,8 @@ WITH_OTHER_PACKAGES = ("admin", "cli")
 def copy_core(copy: Path) -> None:
     """Copy the package, and delete all that the map of the architecture lists outside the core."""
     shutil.copytree(PACKAGE, copy)
-    for wing in import_from_bin("tables.layout").wings():
-        for name in wing.others:
+    for layer in import_from_bin("tables.layout").layers():
+        for name in layer.others:
             if (copy / name).is_dir():
                 shutil.rmtree(copy / name)
             else:
@@ -96,7 +96,7 @@ def test_the_unit_tests_of_the_core_need_no_other_package_but_the_simulator(tmp_
     copy_core(tmp_path / "zcluster")
     shutil.copytree(ROOT / "tests", tmp_path / "tests")
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
-    core = {name for wing in import_from_bin("tables.layout").wings() for name in wing.core}
+    core = {name for layer in import_from_bin("tables.layout").layers() for name in layer.core}
     folders = [f"tests/unit/{name}" for name in sorted(core - {*WITH_OTHER_PACKAGES})]
     folders = [folder for folder in folders if (ROOT / folder).is_dir()]
 
