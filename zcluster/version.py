@@ -17,7 +17,7 @@ import os
 import time
 from contextlib import suppress
 
-RELEASE = "0.11.0"
+RELEASE = "0.12.0"
 UNKNOWN = "0.1.0"
 """Stands for the version of a process that reports none. The releases up to 0.3.0 all printed this one."""
 _BUILT = ""
