@@ -1,7 +1,7 @@
-"""Programs on `zcluster.Pool` and on `multiprocessing.Pool`, each with two workers, measured as in `programs`.
+"""Programs on the pool of `zcluster.multiprocessing` and on the standard one, with two workers, as in `programs`.
 
-Both pools are warm and fork. Only `ten_pools` times a whole program, beside standard pools that spawn.
-`ordinary` has the loads of the page, which are short and pass no `chunksize`.
+Both pools are warm and fork, except in `forkserver`. Only `ten_pools` times a whole program, beside standard pools that
+spawn. `ordinary` and `forkserver` have the loads of the page, which are short and pass no `chunksize`.
 """
 
 from __future__ import annotations
@@ -61,28 +61,37 @@ RECORDS = """
 def rate(user): return {**user, "score": user["id"] / 7}
 def run(pool): return pool.map(rate, [{"id": number, "name": f"user {number}"} for number in range(30_000)])
 """
-COMPUTING_MAP = "map of 64 calls that compute, ms"
-RECORDS_MAP = "map of 30,000 dicts, ms"
-TINY_IMAP = "imap of 2,000 tiny calls, ms"
-APPLY_LOOP = "200 calls of apply in a row, ms"
+ARRAYS = """
+import numpy
+images = [numpy.full((1000, 1000), float(number)) for number in range(16)]
+def invert(image): return 255 - image
+def run(pool): return [float(image.sum()) for image in pool.map(invert, images)]
+"""
+OPTIMIZING = """
+from benchmarks import pool_loops
+def run(pool): return pool_loops.{}(20, pool, 40, lambda: None).tolist()
+"""
 ORDINARY = {
-    COMPUTING_MAP: COMPUTING,
-    RECORDS_MAP: RECORDS,
-    TINY_IMAP: RETURNING.format("list(pool.imap(double, range(2_000)))"),
-    APPLY_LOOP: RETURNING.format("[pool.apply(double, [number]) for number in range(200)]"),
+    "map of 64 calls that compute, ms": COMPUTING,
+    "map of 30,000 dicts, ms": RECORDS,
+    "map of 16 arrays of 8 MB, ms": ARRAYS,
+    "imap of 2,000 tiny calls, ms": RETURNING.format("list(pool.imap(double, range(2_000)))"),
+    "200 calls of apply in a row, ms": RETURNING.format("[pool.apply(double, [number]) for number in range(200)]"),
+    "40 steps of SciPy, ms": OPTIMIZING.format("evolve"),
+    "40 steps of emcee, ms": OPTIMIZING.format("sample"),
+    "40 steps of cma, ms": OPTIMIZING.format("adapt"),
 }
 ORDINARY_REPEATS = 3
 
 
 def pool_source(system: str, start_method: str) -> dict[str, str]:
     """Return the modules that a script imports, and the expression for its pool."""
-    module = "zcluster" if system == OWN else "multiprocessing.pool"
-    pool = f"{module}.Pool(2, context=multiprocessing.get_context({start_method!r}))"
-    return {"imports": f"multiprocessing.pool, {module}", "pool": pool}
+    module = "zcluster.multiprocessing" if system == OWN else "multiprocessing"
+    return {"imports": f"multiprocessing.pool, {module}", "pool": f"{module}.get_context({start_method!r}).Pool(2)"}
 
 
-def warm_ms(source: str, system: str, repeats: float) -> float:
-    main = WARM_MAIN.format(repeats=max(1, round(repeats)), thread=THREAD, **pool_source(system, "fork"))
+def warm_ms(source: str, system: str, repeats: float, start_method: str = "fork") -> float:
+    main = WARM_MAIN.format(repeats=max(1, round(repeats)), thread=THREAD, **pool_source(system, start_method))
     return 1000 * float(run_script(source + main)[1])
 
 
@@ -90,8 +99,9 @@ def warm(load: Load, system: str, scale: float) -> Figures:
     return {load.title: warm_ms(load.source, system, REPEATS * scale)}
 
 
-def ordinary(system: str, scale: float) -> Figures:
-    return {title: warm_ms(source, system, ORDINARY_REPEATS * scale) for title, source in ORDINARY.items()}
+def ordinary(start_method: str, system: str, scale: float) -> Figures:
+    repeats = ORDINARY_REPEATS * scale
+    return {title: warm_ms(source, system, repeats, start_method) for title, source in ORDINARY.items()}
 
 
 def ten_pools(system: str, scale: float) -> Figures:
@@ -105,7 +115,8 @@ EXPERIMENTS = {
         name: Experiment(partial(warm, load), (OWN, STANDARD), targets=[beside(load.title, STANDARD, load.target)])
         for name, load in LOADS.items()
     },
-    "ordinary": Experiment(ordinary, (OWN, STANDARD)),
+    "ordinary": Experiment(partial(ordinary, "fork"), (OWN, STANDARD)),
+    "forkserver": Experiment(partial(ordinary, "forkserver"), (OWN, STANDARD)),
     "ten_pools": Experiment(ten_pools, (OWN, STANDARD), targets=[beside(TEN, STANDARD, 1.8)]),
 }
 

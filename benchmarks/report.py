@@ -121,7 +121,7 @@ def summary(run: Run, outcomes: Outcomes) -> str:
     text = markdown(cells, [f"On {cores}, with every write synced.", link])
     if plot_of(outcomes):
         path = f"docs/reference/{PLOT.name}"
-        text += f"\n\n`zcluster {sweep.COMMAND} --svg {PLOT.name}` draws one round of the coroutines' writes:<br>"
+        text += f"\n\n`zcluster {sweep.COMMAND} --svg {PLOT.name}` draws the coroutines' writes:<br>"
         text += f'<a href="{path}"><img src="{path}" width="520" alt="Throughput and latency by callers"></a>'
     return text
 

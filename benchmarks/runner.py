@@ -24,8 +24,8 @@ from benchmarks.scorecard import OWN, QUICK_SCALE, Experiment, Figures, Outcome
 from benchmarks.tables import HEADLINES
 
 LOGS = ROOT / "build" / "benchmarks"
-LIMIT_S = 180
-"""For one measurement. The longest, that of the README's plot, takes up to two minutes."""
+LIMIT_S = 480
+"""For one measurement. The longest, that of the README's plot, takes up to six minutes."""
 PAGE_LIMIT_S = 120
 """For one measurement of the page's tables. The longest is that of Ray, most of which is its start."""
 TRIES = 3

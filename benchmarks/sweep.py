@@ -11,7 +11,7 @@ from benchmarks import loads
 from benchmarks.scorecard import Experiment, Figures, measure_one
 
 NAME = "sweep.puts"
-COMMAND = "bench sweep --engine raft,paxos --callers-max 16384"
+COMMAND = "bench sweep --engine raft,paxos --callers-max 16384 --rounds 3"
 
 
 def plot(system: str, scale: float) -> Figures:

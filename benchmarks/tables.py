@@ -141,7 +141,7 @@ class Variants(NamedTuple):
 
 _ETCD, _REDIS, _RAFT = {ETCD: "etcd"}, {REDIS: "Redis"}, {OWN: ""}
 _POOL = {tasks.POOL: "pool"}
-_STANDARD = {ported.STANDARD: "standard"}
+_STANDARD = {ported.STANDARD: ""}
 _STREAMS = _REDIS | {streams.JETSTREAM: "JetStream"}
 _SQL = {PLAIN_SQL: "SQL"}
 _POSTGRES = hosts.ONE_ON_POSTGRES
@@ -151,7 +151,7 @@ WEB_ON_ONE = WEB._replace(label="the same on one node", peers=_REDIS, own=ONE_NO
 CROWD = Row("puts per second, 1,000 callers", "store.callers", store.PUTS[1_000], _ETCD | _REDIS)
 OUTAGE = Row("failover, killed leader, ms", "failover.kill", failover.OUTAGE, _ETCD)
 HUNG_OUTAGE = Row("failover, hung leader, ms", "failover.hang", failover.HUNG_OUTAGE, _ETCD)
-START = Row("the start of a pool, ms", "tasks.start", tasks.START, {tasks.POOL: "fork", tasks.SPAWNING_POOL: "spawn"})
+START = Row("the start of a pool, ms", "tasks.start", tasks.START, tasks.START_METHODS)
 SUBMITS = Row("tasks per second", "tasks.submits", tasks.SUBMITS, _POOL)
 MAP = Row("items per second with `map`", "tasks.map", tasks.MAP, _POOL)
 BACKLOG = Row("jobs per second", "jobs.backlog", jobs.BACKLOG, {jobs.HUEY: "huey", jobs.CELERY_SOLO: "Celery"})
@@ -202,14 +202,16 @@ TABLES: dict[str, Loads | Variants] = {
             Speeds("hung leader, ms", HUNG_OUTAGE.experiment, HUNG_OUTAGE.title, without=(ONE_NODE,)),
         ],
     ),
-    "tasks": Loads(
-        "Tasks",
-        [
-            SUBMITS,
-            Row("a round trip, µs", "tasks.submits", tasks.ROUND_TRIP, _POOL),
-            MAP,
-            *(Row(f"`Pool`: {title}", "ported.ordinary", title, _STANDARD) for title in ported.ORDINARY),
-        ],
+    "tasks": Loads("Tasks", [SUBMITS, Row("a round trip, µs", "tasks.submits", tasks.ROUND_TRIP, _POOL), MAP]),
+    "fork": Loads(
+        "A ported pool, under fork",
+        [Row(title, "ported.ordinary", title, _STANDARD) for title in ported.ORDINARY],
+        ("zcluster", "standard, `fork`"),
+    ),
+    "forkserver": Loads(
+        "A ported pool, under forkserver",
+        [Row(title, "ported.forkserver", title, _STANDARD) for title in ported.ORDINARY],
+        ("zcluster", "standard, `forkserver`"),
     ),
     "policies": Variants(
         {f"{OWN}-{policy}": f"`{policy}`" for policy in ("auto", "round_robin", "least_loaded")}
@@ -268,7 +270,6 @@ TABLES: dict[str, Loads | Variants] = {
 NOTES = {
     "durability.power_cut": "Each round has one simulated cut. The column counts acknowledged writes.",
     "failover.hang": "SIGSTOP makes the leader hang, and both systems wait for their default election timeouts.",
-    "ported.ordinary": "The rows of `Pool` compare it with `multiprocessing.Pool`. Both fork, and get no `chunksize`.",
 }
 """What a table's caption says if it shows an experiment."""
 
@@ -288,7 +289,7 @@ HEADLINES = (
     HUNG_OUTAGE._replace(label="failover, hung leader (default timeouts), ms"),
     SUBMITS._replace(label="tasks/s", peers={tasks.POOL: tasks.POOL}),
     MAP._replace(label="with `map`", peers={tasks.POOL: f"{tasks.POOL} (best `chunksize`)"}),
-    START._replace(label="a pool's start, ms", peers={tasks.POOL: "`fork`", tasks.SPAWNING_POOL: "`spawn`"}),
+    START._replace(label="a pool's start, ms", peers={tasks.POOL: "`fork`", tasks.FORKSERVER_POOL: "`forkserver`"}),
     BACKLOG._replace(
         label="durable jobs/s", peers={jobs.CELERY_SOLO: "Celery (Redis, `solo`)", jobs.HUEY: "huey (SQLite)"}
     ),

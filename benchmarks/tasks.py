@@ -20,6 +20,8 @@ from zcluster.bench.workload import noop
 
 POOL = "ProcessPoolExecutor"
 SPAWNING_POOL = f"{POOL}-spawn"
+FORKSERVER_POOL = f"{POOL}-forkserver"
+START_METHODS = {POOL: "fork", FORKSERVER_POOL: "forkserver", SPAWNING_POOL: "spawn"}
 POOL_CHUNKS = (512, 2048, 8192)
 
 START = "from the start of a pool until its first result, ms"
@@ -73,7 +75,7 @@ def start(system: str, scale: float) -> Figures:
     if system == OWN:
         source = START_SCRIPT.format(module="zcluster", name="Executor", arguments=WORKERS)
     else:
-        context = f"multiprocessing.get_context({'spawn' if system == SPAWNING_POOL else 'fork'!r})"
+        context = f"multiprocessing.get_context({START_METHODS[system]!r})"
         source = START_SCRIPT.format(module="concurrent.futures", name=POOL, arguments=f"{WORKERS}, {context}")
     return {START: 1000 * float(run_script(source)[1])}
 
@@ -194,7 +196,7 @@ def growing_data(system: str, scale: float) -> Figures:
 
 SYSTEMS = (OWN, POOL)
 EXPERIMENTS = {
-    "start": Experiment(start, (POOL, OWN, SPAWNING_POOL)),
+    "start": Experiment(start, (POOL, OWN, FORKSERVER_POOL, SPAWNING_POOL)),
     "submits": Experiment(
         submits,
         SYSTEMS,
