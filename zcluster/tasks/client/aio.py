@@ -54,7 +54,7 @@ def _as_future(awaitable: Awaitable[T] | Future[T]) -> asyncio.Future[T]:
 
 
 async def gather(awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
-    """Return the results in order. If one fails or the wait is cancelled, cancel the others."""
+    """Return the results in order. If an awaitable fails or the wait is cancelled, cancel the other awaitables."""
     futures = [_as_future(awaitable) for awaitable in awaitables]
     try:
         return await asyncio.gather(*futures)

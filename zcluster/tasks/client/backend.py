@@ -65,7 +65,10 @@ class RunningMap(Protocol):
     items_done: int
 
     def results(self) -> Iterator[Any]:
-        """Yield the results in order, and raise the first failure in its place. Call this once."""
+        """Yield the results in order, and raise the exception of the first failed call when it is reached.
+
+        Call this method only once.
+        """
 
 
 class TaskBackend(Protocol):
@@ -73,7 +76,7 @@ class TaskBackend(Protocol):
 
     @property
     def name(self) -> str:
-        """The name in `TaskOption.backends` and in messages."""
+        """The backend's name, as it appears in `TaskOption.backends` and in error messages."""
 
     @property
     def address(self) -> str:
@@ -87,10 +90,10 @@ class TaskBackend(Protocol):
         """Return how many tasks can run at the same time."""
 
     def sibling(self, program: Program | None) -> TaskBackend:
-        """Return a backend on the same workers whose tasks are awaited, cancelled and closed separately.
+        """Return another backend on the same workers. Its tasks are awaited, cancelled and closed separately.
 
         Args:
-            program: sets up the processes that run its tasks. None means this process's own program.
+            program: sets up the processes that run the new backend's tasks. None means this process's own program.
 
         Raises:
             NotSupported: If the backend cannot set up its processes.
@@ -117,7 +120,7 @@ class TaskBackend(Protocol):
         """Start a map whose arguments have been checked."""
 
     def scatter(self, value: object) -> Any:
-        """Send a value to the workers once, and return a handle that arrives in a task as the value."""
+        """Send a value to the workers once, and return a handle. A task that is passed the handle gets the value."""
 
     def cancel(self, running: bool) -> None:
         """Cancel all tasks that have not started, or with `running` all tasks.
@@ -138,7 +141,10 @@ class TaskBackend(Protocol):
 
 
 class AsyncTaskBackend(TaskBackend, Protocol):
-    """A backend that also serves coroutines. A separate protocol, so that blocking programs never import asyncio."""
+    """A backend that also serves coroutines.
+
+    It is a separate protocol so that blocking programs never import asyncio.
+    """
 
     async def run(
         self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int

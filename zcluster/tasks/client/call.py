@@ -15,13 +15,14 @@ if TYPE_CHECKING:
 NOT_PREPARED: Final[Any] = None
 """Replaces `Call.prepared` when the call is done, to release the data of its context."""
 COMPACT_MIN: Final = 64
-"""The outbox is compacted when it has this many more removed calls than half its length."""
+"""The outbox is compacted when the number of removed calls in it exceeds half its length plus this constant."""
 
 
 class Call(Protocol):
-    """One task in flight. Futures and chunks implement this, and release the task's data when they are settled.
+    """One task in flight.
 
-    `started` and the `settle` methods are called with the channel's lock held.
+    Futures and chunks implement this protocol, and release the task's data when they complete. The connection completes
+    a call with one of the `settle` methods. These methods and `started` are called with the channel's lock held.
     """
 
     number: int
@@ -29,15 +30,16 @@ class Call(Protocol):
     payload: bytes
     buffers: Buffers
     flags: int
-    trace: bytes  # the carrier of the span in which it was submitted, if any
-    sent: bool  # a router or a lent runner has the task, or had it
-    on_reclaimed: Callable[[Any], None] | None  # the router has handed the task back (`RouterConnection.reclaim`)
+    trace: bytes  # the trace context of the span in which the task was submitted, if any
+    sent: bool  # the task has been sent to a router or to a lent runner
+    # Called when the router has handed the task back (`RouterConnection.reclaim`).
+    on_reclaimed: Callable[[Any], None] | None
 
     def started(self) -> None:
         """Note that a worker is running the task."""
 
     def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
-        """Take the result."""
+        """Complete the call with its result, which is still encoded."""
 
     def settle_error(self, error: BaseException) -> None:
         """Fail with `error`, because no result will come."""
@@ -46,21 +48,24 @@ class Call(Protocol):
         """Note that the task was taken back and will not run."""
 
     def done(self) -> bool:
-        """Return whether the call is settled. Cheap, and safe in any thread."""
+        """Return whether the call has completed. This is cheap, and safe in any thread."""
 
 
 class Divisible(Call, Protocol):
-    """A chunk that the router may cut; see `tasks.cuts`."""
+    """A chunk that the router may split into several tasks; see `tasks.cuts`."""
 
     def divide(self, cut: Cut) -> None:
-        """Await the last calls as tasks of their own."""
+        """Apply a split by the router: track the chunk's last calls as separate tasks, each with its own result."""
 
     def repeat_singly(self) -> None:
-        """Submit each call again, alone."""
+        """Resubmit each call of the chunk as a separate task."""
 
 
 class AwaitedNumbers:
-    """The numbers of unfinished tasks, and of the parts that the router may have cut off before the client knows."""
+    """The numbers of the tasks whose results the client still expects.
+
+    They include the numbers of all parts that the router may have split off a chunk without the client knowing yet.
+    """
 
     def __init__(self, calls: dict[int, Call]) -> None:
         self._calls = calls
@@ -74,11 +79,15 @@ class AwaitedNumbers:
 
 
 class CallTable:
-    """The unfinished calls of a connection. Needs the channel's lock; the containers are never replaced.
+    """The unfinished calls of a connection. Needs the channel's lock.
+
+    Its two containers are changed in place and never replaced, so other objects may keep references to them.
 
     Attributes:
-        unfinished: by number. Each keeps its payload until it has a result, so that it can be submitted again.
-        outbox: calls to be sent, in order. A removed call stays here until it is skipped or compacted away.
+        unfinished: the calls, by task number. Each keeps its payload until it has a result, so that it can be submitted
+            again.
+        outbox: calls to be sent, in order. A removed call stays here until `pop_batch` skips it or a compaction drops
+            it.
     """
 
     def __init__(self) -> None:
@@ -109,7 +118,8 @@ class CallTable:
         self._removed += 1
         outbox = self.outbox
         if self._removed > COMPACT_MIN + len(outbox) // 2:
-            # Append before removing: waiters check without the lock whether the outbox is empty.
+            # Append before removing, so that the outbox never looks empty to the waiters, which check it without the
+            # lock.
             old_length = len(outbox)
             outbox.extend([waiting for waiting in outbox if waiting.number in self.unfinished])
             for _ in range(old_length):

@@ -21,23 +21,26 @@ WAIT_NS_MAX: Final = 50 * MS
 QUICK_NS: Final = MS // 2
 SLOW_SHARE: Final = 0.05
 RECENT_NS: Final = 2 * SECOND
-"""No result waits while callbacks, beyond QUICK_NS each, have recently taken more than SLOW_SHARE of the time."""
+"""`wait_if_quick` does not wait while callbacks have taken more than SLOW_SHARE of about the last RECENT_NS. The first
+QUICK_NS of each callback is not counted."""
 
 
 class Callbacks:
     """Runs callbacks in the order in which their futures finished.
 
-    Callbacks are user code and may be slow, so they get their own thread. A result waits only for quick ones.
+    Callbacks are user code and may be slow, so they get their own thread. A caller that asks for a future's result
+    waits for that future's callbacks only if callbacks have been quick.
 
     Attributes:
-        here: while the holder of the lock sets this to a list, callbacks are appended to it, for that thread to run.
+        here: a thread that holds the channel's lock may set this to a list. `put` then appends callbacks to the list
+            instead of queueing them, and that thread runs them itself.
     """
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._queue: queue.SimpleQueue[Callable[[], object] | None] = timed_queue()
         self._unfinished = 0
-        self._began_at: Nanoseconds = NEVER  # of the running callback
+        self._began_at: Nanoseconds = NEVER  # when the running callback began
         self._slow_until: Nanoseconds = 0
         self._thread: threading.Thread | None = None
         self.here: list[Callable[[], object]] | None = None
@@ -59,11 +62,14 @@ class Callbacks:
             self._queue.put(None)
 
     def done(self) -> bool:
-        """Return whether all callbacks have finished, apart from the one that is calling this."""
+        """Return whether all callbacks have finished. A callback that calls this method does not count itself."""
         return self._unfinished <= (threading.current_thread() is self._thread)
 
     def wait_if_quick(self, calling_back: threading.Lock, timeout_s: float | None) -> None:
-        """Wait until a future's callbacks release this lock, unless callbacks have been slow. Call it without locks."""
+        """Wait until a future's callbacks have run and released `calling_back`, unless callbacks have been slow.
+
+        The caller must hold no lock.
+        """
         now = monotonic_ns()
         wait_s = (min(now, self._began_at) + WAIT_NS_MAX - now) / 1e9
         if timeout_s is not None:
@@ -76,7 +82,7 @@ class Callbacks:
             self._note_duration(now)
 
     def _note_duration(self, began_at: Nanoseconds) -> None:
-        """Count a callback, or a wait in vain, that ends now."""
+        """Record how long a callback or a timed-out wait has just taken, to decide whether callbacks are slow."""
         now = monotonic_ns()
         if (excess_ns := min(now - began_at, WAIT_NS_MAX) - QUICK_NS) > 0:
             slow_until = max(self._slow_until, now - RECENT_NS) + int(excess_ns / SLOW_SHARE)
@@ -102,7 +108,7 @@ class Callbacks:
             finally:
                 self._note_duration(self._began_at)
                 self._began_at = NEVER
-                del callback  # it holds the future, and with it perhaps the last reference to an executor
+                del callback  # the callback refers to its future, which may hold the last reference to an executor
                 with self._channel.lock:
                     self._unfinished -= 1
                     if not self._unfinished:

@@ -4,12 +4,13 @@
     a call that the router has       CANCEL --> reply "cancelled": it has not started and never will
                                                 reply "not cancelled", or a result: too late
 
-Cancelling futures in a loop would cost a round trip each. So during a long series the client asks the router for short
-pauses, in which its queued tasks stay where they are. It then knows without asking that such a task has not started:
+Cancelling futures in a loop would cost a round trip each. So during a long series of cancellations the client asks the
+router for short pauses, during which the router assigns none of the client's queued tasks to a worker. The client then
+knows without asking that a queued task has not started:
 
     CANCEL(pause) --> `Paused` ... calls are cancelled without messages ... CANCEL(those calls, resume)
 
-Those calls are never submitted again, so the next router cannot start them either.
+Calls that were cancelled during a pause are never resubmitted, so a replacement router cannot start them either.
 """
 
 from __future__ import annotations
@@ -29,13 +30,14 @@ if TYPE_CHECKING:
 
 SERIES_MIN: Final = 32
 SERIES_GAP_NS: Final = 5 * MS
-"""Pauses begin after SERIES_MIN cancellations, if the program has spent less than this between each and the next."""
+"""Pauses begin after SERIES_MIN consecutive cancellations that were each less than SERIES_GAP_NS apart."""
 PAUSE_NS: Final = 5 * MS
 CONFIRM_NS: Final = 50 * MS
-"""A pause ends PAUSE_NS after its confirmation, or after this time without one."""
+"""A pause ends PAUSE_NS after the router confirms it, or after CONFIRM_NS if no confirmation arrives."""
 PROLONGED_NS: Final = 100 * MS
-"""A task that a worker has still costs a round trip. Such waits prolong a pause, but not beyond this length. Otherwise
-the workers would get the very tasks that a loop reaches next, and the loop would never overtake them."""
+"""The maximum length of a prolonged pause. Cancelling a task that a worker already holds needs a round trip even during
+a pause, and the pause is prolonged for that wait. Otherwise the workers would receive exactly the tasks that the
+cancelling loop reaches next, and the loop would never overtake the workers."""
 
 
 class CancelRequest:
@@ -46,7 +48,7 @@ class CancelRequest:
         in_event_loop: the caller runs an event loop, and must not wait.
         unanswered: number of replies that are still to come.
         returned: the caller has stopped waiting.
-        taken: the calls that were taken back before that.
+        taken: the calls that were taken back before the caller stopped waiting.
     """
 
     __slots__ = ("in_event_loop", "returned", "running", "taken", "unanswered")
@@ -59,12 +61,15 @@ class CancelRequest:
         self.taken: list[Call] = []
 
     def is_abandoned(self) -> bool:
-        """Return whether the caller timed out and was told that the tasks go on, so a late reply must not cancel."""
+        """Return whether the caller timed out and was told that its tasks were not cancelled.
+
+        A late reply from the router must then not cancel the tasks.
+        """
         return self.returned and not (self.in_event_loop or self.running)
 
 
 class Pause:
-    """The pauses of one connection. Needs the channel's lock.
+    """Asks the router to pause the queued tasks of one connection, and tracks the pause. Needs the channel's lock.
 
     Attributes:
         end_at: when the connection must call `end`; NEVER unless a pause has been asked for.
@@ -75,12 +80,16 @@ class Pause:
         self.end_at: Nanoseconds = NEVER
         self.cancelled: set[int] = set()
         self._channel, self._sender = channel, sender
-        self._number = 0  # of the latest pause
+        self._number = 0  # the sequence number of the latest pause
         self._confirmed_at: Nanoseconds = 0
-        self._at_workers: set[int] | None = None  # None unless the router has confirmed the present pause
+        # The tasks that workers may hold; None unless the router has confirmed the current pause.
+        self._at_workers: set[int] | None = None
 
     def ask(self) -> None:
-        """Before a round trip, ask for a pause or prolong the present one. A router may ignore it."""
+        """Before a cancellation's round trip, request a pause or prolong the current one.
+
+        A router may ignore the request.
+        """
         if self._at_workers is not None:
             self.end_at = max(self.end_at, self._confirmed_at + PROLONGED_NS)
         elif self.end_at == NEVER:
@@ -97,18 +106,21 @@ class Pause:
             self._channel.kick()
 
     def end_soon(self, now: Nanoseconds) -> None:
-        """After a round trip, let a prolonged pause go on for at most PAUSE_NS."""
+        """After a round trip, shorten a prolonged pause so that it ends within PAUSE_NS."""
         if self._at_workers is not None and self.end_at > now + PAUSE_NS:
             self.end_at = now + PAUSE_NS
             self._channel.kick()
 
     def covers(self, number: int) -> bool:
-        """Return whether the task certainly waits in the router until `end`."""
+        """Return whether the task is certain to stay in the router's queue until `end` is called."""
         at_workers = self._at_workers
         return at_workers is not None and number not in at_workers and not self._sender.loans.has_carried(number)
 
     def end(self) -> None:
-        """Cancel and resume in one message. Each new connection repeats it, in case it was lost."""
+        """End the pause with one message, which cancels the calls in `cancelled` and resumes the other tasks.
+
+        The session calls this again after each reconnection, in case the message was lost.
+        """
         self.end_at, self._at_workers = NEVER, None
         cancel = p.Cancel(list(self.cancelled), False, resume=True)
         if self._number and not self._sender.send_frame(p.pack(p.CANCEL, cancel)):
@@ -119,7 +131,8 @@ class Cancellations:
     """The cancellations of one connection. All methods but `wait` need the channel's lock.
 
     Attributes:
-        pending: tasks whose CANCEL has no reply yet -> the request; None if reclaimed.
+        pending: maps the number of each task whose CANCEL has no reply yet to its request, or to None if the task is
+            being reclaimed.
     """
 
     def __init__(self, channel: Channel, table: CallTable, sender: Sender) -> None:
@@ -129,13 +142,17 @@ class Cancellations:
         self._table = table
         self._calls = table.unfinished
         self._sender = sender
-        self._series = 0  # cancellations in a row; a gap only halves it, since another thread may be the cause
+        # The number of consecutive cancellations. A gap only halves it, since another thread may have caused the gap.
+        self._series = 0
         self._series_until: Nanoseconds = 0
-        self._last_number = 0  # of the newest call at the start of the series
+        self._last_number = 0  # the number of the newest call at the start of the series
 
     # -- asking -------------------------------------------------------------------------------------------------------
     def reclaim(self, call: Call, then: Callable[[Call], None], request: CancelRequest | None = None) -> None:
-        """Take a call back unless it has started, and then call `then(call)`. With a `request`, it is for good."""
+        """Take a call back unless it has started, and if that succeeds, call `then(call)`.
+
+        Pass a `request` if the call is being cancelled, rather than taken back to run in the client.
+        """
         if call.done() or call.number not in self._calls:
             return
         if self._take_unsent(call):
@@ -145,13 +162,14 @@ class Cancellations:
         self._ask([call.number], request)
 
     def cancel(self, calls: Collection[Call], running: bool, last_number: int) -> CancelRequest:
-        """Take back the unsent calls, and ask the router for the others. Pass the result to `wait`.
+        """Take back the unsent calls, and ask the router to cancel the others. Pass the returned request to `wait`.
 
         Args:
-            last_number: that of the connection's newest call.
+            last_number: the number of the connection's newest call.
         """
         request = CancelRequest(running)
-        # Cancelling a call that is newer than the series ends the series, so the pauses always come to an end.
+        # Cancelling a call that was submitted after the series began ends the series, so pauses cannot continue
+        # forever.
         if any(call.number > self._last_number for call in calls):
             self._series, self._series_until, self._last_number = 0, 0, last_number
         goes_on = monotonic_ns() < self._series_until
@@ -174,7 +192,10 @@ class Cancellations:
         return request
 
     def wait(self, request: CancelRequest, timeout_s: float) -> list[Call]:
-        """Wait for the replies, unless in an event loop, and return the calls taken back. Call it without the lock."""
+        """Wait for the router's replies, and return the calls that were taken back.
+
+        In an event loop, this method does not wait. Call it without the lock.
+        """
         if request.unanswered and not request.in_event_loop:
             self._channel.wait(lambda: request.unanswered <= 0, timeout_s)
         with self._channel.lock:
@@ -204,12 +225,13 @@ class Cancellations:
         return True
 
     def _ask(self, numbers: list[int], request: CancelRequest | None) -> None:
-        """Send CANCEL for these tasks. `request` is None if they are reclaimed."""
+        """Send CANCEL for these tasks. `request` is None if the tasks are being reclaimed rather than cancelled."""
         if not numbers:
             return
         self._sender.loans.register(numbers)
         for number in numbers:
-            self.stop_waiting(number)  # the reply goes to the latest request; an earlier one need not wait
+            # The reply will go to the new request, so an earlier request must stop waiting for it.
+            self.stop_waiting(number)
             self.pending[number] = request
         if request is not None:
             request.unanswered += len(numbers)
@@ -217,16 +239,18 @@ class Cancellations:
 
     # -- replies ------------------------------------------------------------------------------------------------------
     def stop_waiting(self, number: int) -> CancelRequest | None:
-        """Expect no reply for a task any longer, and return the request that was waiting for one."""
+        """Stop expecting a reply for a task, and return the request that was waiting for the reply."""
         request = self.pending.pop(number, None)
         if request is not None:
             request.unanswered -= 1
         return request
 
     def on_reply(self, reply: p.CancelReply) -> None:
-        """Apply the router's reply for one task. A task that came back goes to its reclaimer or its request.
+        """Apply the router's reply to a CANCEL for one task.
 
-        It is sent again if neither wants it, and settled as cancelled here if `cancel` has stopped waiting.
+        A task that the router has handed back is passed to its `on_reclaimed` callback, or else added to its request.
+        If `cancel` has already returned, the task is completed as cancelled here. If the task has no callback and its
+        request is missing or abandoned, the task is submitted again.
         """
         self.pause.cancelled.discard(reply.number)
         request = self.stop_waiting(reply.number)

@@ -1,7 +1,7 @@
 """The cluster backend for coroutines.
 
-All calls made in one iteration of an event loop leave in one frame. All results that the connection receives together
-reach the loop in one wake-up.
+All calls made in one iteration of an event loop are sent in one frame. All results that the connection receives
+together reach the loop in one wake-up.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Deliverable(Protocol):
 
 
 class LoopInbox:
-    """Finished calls on their way to one event loop."""
+    """Passes finished calls from the connection to one event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -108,7 +108,10 @@ class LoopInbox:
                 self._finished.clear()
 
     async def wait_for_memory(self, link: RouterConnection) -> None:
-        """Wait while unfinished calls hold too much data. Waiters resume one at a time, to keep the excess small."""
+        """Wait while unfinished calls hold too much data.
+
+        Waiting coroutines resume one at a time, so that they exceed the limit as little as possible.
+        """
         if link.is_loaded() or link.waiting.must_hold_back():
             async with self._submitting:
                 while link.is_loaded() or link.waiting.must_hold_back():
@@ -149,7 +152,7 @@ class ChunkSignal:
 
 
 class AsyncClusterTaskBackend(ClusterTaskBackend):
-    """An `AsyncTaskBackend` for a cluster. Several event loops may use it, in turn or at the same time."""
+    """An `AsyncTaskBackend` for a cluster. Several event loops may use it, consecutively or concurrently."""
 
     _inbox: LoopInbox | None = None
 

@@ -1,7 +1,8 @@
-"""`wait` and `as_completed`, with the results of those in `concurrent.futures`, for `Client`.
+"""The `wait` and `as_completed` of `Client`, which give the same results as those of `concurrent.futures`.
 
-The standard ones hold the conditions of all futures in code that a signal handler can interrupt. A handler that raised
-there would leave a condition locked, and the connection would hang when it completes that future.
+The standard functions hold the condition locks of all futures in code that a signal handler can interrupt. A handler
+that raised an exception there would leave a condition locked, and the connection would deadlock when it completed that
+future.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ F = TypeVar("F", bound=Future[Any])
 
 
 def _condition_of(future: Future[Any]) -> threading.Condition:
-    """Return a future's condition, and let a finalizer find out whether this thread holds it."""
+    """Return a future's condition, and record it so that a finalizer can check whether this thread holds it."""
     condition = future._condition
     if not latest_condition.is_held():
         latest_condition.is_held = cast("Any", condition)._is_owned
@@ -32,11 +33,11 @@ def _condition_of(future: Future[Any]) -> threading.Condition:
 
 
 class _Waiter:
-    """Collects futures as they finish. A future calls its `add_...` methods, as those of a standard waiter.
+    """Collects futures as they finish. Futures call its `add_...` methods, as they do with a standard waiter.
 
     Attributes:
-        finished: The futures that are done, in that order.
-        has_failure: One of them has raised an exception.
+        finished: The futures that are done, in the order in which they finished.
+        has_failure: One of the futures has finished with an exception.
     """
 
     def __init__(self, futures: Iterable[Future[Any]], timeout: float | None) -> None:
@@ -66,7 +67,7 @@ class _Waiter:
 
     @shielded
     def attach(self) -> list[Future[Any]]:
-        """Begin to collect. Return the futures that are done already."""
+        """Register this waiter with each unfinished future. Return the futures that are done already."""
         done = []
         for future in self.futures:
             with _condition_of(future):
@@ -84,10 +85,11 @@ class _Waiter:
                 self.detach_from(future)
         finally:
             if not self._is_reentered:
-                latest_condition.is_held = bool  # another thread's exception may have left the condition locked
+                # An exception that another thread raised in this one may have left the condition locked.
+                latest_condition.is_held = bool
 
     def detach_from(self, future: Future[Any]) -> None:
-        with _condition_of(future), suppress(ValueError):  # it was done before `attach`
+        with _condition_of(future), suppress(ValueError):  # the future was done before `attach`
             future._waiters.remove(cast("Any", self))
 
     def sleep(self, needed: int, until_failure: bool = False) -> bool:
@@ -112,7 +114,7 @@ class _Waiter:
 
 
 def wait(futures: Iterable[F], timeout: float | None, return_when: str) -> tuple[set[F], set[F]]:
-    """Return the futures that are done and the others.
+    """Wait as `concurrent.futures.wait` does, and return the sets of finished and of unfinished futures.
 
     Raises:
         InvalidInput: `return_when` is none of the three constants of `concurrent.futures`.

@@ -1,12 +1,15 @@
-"""Submit a call that has futures among its arguments: hand it the result of each *input* when that is done.
+"""Submit a call that has futures among its arguments, and pass it their results.
 
-    input                                its result reaches the dependant
-    a task of the same connection        as it arrived: the pickle, or the name of its shared file
-    a task of another connection         the same, from that connection's `relays`; a shared file gets a second name
-    any other future                     pickled from `result()`, once for all dependants that overlap
+The futures are the call's *inputs*, and the call is their *dependant*.
+
+    input                            how its result reaches the dependant
+    a task of the same connection    as it arrived: the pickle, or the name of its shared file
+    a task of another connection     likewise, on that connection's `relays` thread; a shared file is hard-linked
+    any other future                 pickled from `result()`; dependants that are alive together share a large pickle
 
 A dependant waits in its client (`waiting`), which owns the results and keeps each call's arguments until the call has
-ended. So the death of a runner, a worker or the router costs no finished input, and the router needs no graph.
+ended. So no finished input is lost when a runner, a worker or the router dies, and the router needs no dependency
+graph.
 """
 
 from __future__ import annotations
@@ -36,11 +39,11 @@ UNBOUNDED: Final = (
 def put_dependant(link: RouterConnection, program: Program, call: Call, futures: Futures, gather: bool = False) -> None:
     """Like `RouterConnection.put`, for a call with inputs.
 
-    With `gather`, the call is never settled before this returns.
+    With `gather`, the call is never completed before this function returns.
 
     Raises:
         Closed: The client is closed, or an unfinished input belongs to the parent of this forked process.
-        Unpicklable: Raised for an input that can never be done.
+        Unpicklable: An input can never finish, because its event loop is closed.
     """
     own, others = [], []
     for future in futures:
@@ -92,7 +95,10 @@ def _outcome_of(link: RouterConnection, program: Program, future: Any) -> Ending
 
 
 def _complete(link: RouterConnection, program: Program, call: Call, results: list[Outcome]) -> None:
-    """Join the inputs' results into a call's arguments. With a large input, the call goes ahead in the queue."""
+    """Add the inputs' results to a call's arguments.
+
+    A call with a large input is queued ahead of the others of its priority, so that the input is freed sooner.
+    """
     call.payload, call.buffers = program.join_results(
         call.payload, call.buffers, [result[1:] for result in results], link.files
     )

@@ -1,6 +1,7 @@
 """The futures of a cluster's tasks, and how to wait for them and cancel them.
 
-`result` and `exception` need no condition (see `task_future`), because they drive the connection in the calling thread.
+`result` and `exception` need no condition variable (see `task_future`), because they drive the connection in the
+calling thread.
 """
 
 from __future__ import annotations
@@ -36,12 +37,13 @@ CANCEL_WAIT_S = 2.0
 
 
 class ClusterFuture(TaskFuture[T]):
-    """The future of one task on a cluster, and the `Call` that the connection carries for it."""
+    """The future of one task on a cluster. It also serves as the task's `Call` in the connection."""
 
     backend: TaskBackend | None
     """Keeps the backend, and so its connection, alive as long as the future."""
     arguments: Any
-    """Kept alive until the task ends, as in `concurrent.futures`: they may own a socket, a file or a proxy."""
+    """The call's function and arguments. As in `concurrent.futures`, they are kept alive until the task ends, because
+    they may own a socket, a file or a proxy."""
     on_reclaimed: Callable[[Any], None] | None = None
 
     _keeps_original = True
@@ -74,7 +76,7 @@ class ClusterFuture(TaskFuture[T]):
         self.has_started = True
 
     def add_dependant(self, on_done: Callable[[Any], None]) -> None:
-        """Call `on_done(self)` when the pending future is settled, with the lock held."""
+        """Call `on_done(self)`, with the channel's lock held, when this pending future completes."""
         if self._dependants is None:
             self._dependants = []
         self._dependants.append(on_done)
@@ -94,7 +96,7 @@ class ClusterFuture(TaskFuture[T]):
             raise TimeoutError()
 
     def _on_first_waiter(self) -> None:
-        """Inside a task, ask for this subtask back and run it here, so that waiting for it cannot deadlock."""
+        """If the caller is itself a task, reclaim this subtask and run it on its behalf, to prevent a deadlock."""
         if runner.inside and self._state is PENDING:
             # Use another thread, because the caller may hold the conditions of other futures.
             threading.Thread(target=reclaim_in_thread, args=(self._link, self), daemon=True).start()
@@ -103,7 +105,10 @@ class ClusterFuture(TaskFuture[T]):
         return self._link.channel.is_entered()
 
     def encoded_outcome(self) -> tuple[int, bytes, Buffers] | None:
-        """Return how the task has ended, as it arrived; None if only `result` or `exception` has it."""
+        """Return the task's outcome in the encoded form in which it arrived.
+
+        Return None if the outcome is available only through `result` or `exception`.
+        """
         encoded = self._outcome or self._original
         if encoded is None and self._state is FINISHED and self._result is None and self._exception is None:
             return RETURNED, payload.NONE, None
@@ -115,7 +120,7 @@ class ClusterFuture(TaskFuture[T]):
         return self._state is CANCELLED
 
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
-        """Add the callback, and send the calls that are being gathered, since this one may be among them."""
+        """Add the callback, and flush the outbox, since this future's call may still be buffered there."""
         super().add_done_callback(fn)
         if self._link.outbox and self._state is PENDING and not self._link.channel.is_entered():
             self._link.flush()
@@ -156,7 +161,7 @@ def cancel_calls(link: RouterConnection, calls: Iterable[Call], running: bool = 
             try:
                 for call in taken_back:
                     call.settle_cancelled()
-                if link.waiting.due:  # their dependants
+                if link.waiting.due:  # the calls that depend on the cancelled ones
                     link.release_due()
                     link.flush()
             finally:
@@ -166,7 +171,7 @@ def cancel_calls(link: RouterConnection, calls: Iterable[Call], running: bool = 
 
 
 def _call_back(link: RouterConnection, callbacks: list[Callable[[], object]]) -> None:
-    """Run callbacks in this thread. If a signal handler raises, leave those that have not begun to the link's."""
+    """Run callbacks in this thread. If a signal handler raises, pass the remaining ones to the callback thread."""
     remaining = deque(callbacks)
 
     def call_all() -> None:
@@ -210,7 +215,7 @@ def gather(futures: Iterable[Future[T]]) -> list[T]:
 #     started     --> its result will arrive. The request is repeated, because the task is requeued if its worker dies
 #
 # A reclaimed task runs without the channel's lock, and on another thread if the wait has a time limit; see `nested`.
-# If the awaited task still waits for its inputs, the waiting task does the same with those first.
+# If the awaited task is still waiting for its inputs, the waiting task first reclaims those inputs in the same way.
 RECLAIM_INTERVAL_S: Final = 0.5
 
 
@@ -221,7 +226,7 @@ def wait_for(
     """Block until the call is done or `timeout_s` has passed, and return whether it is done.
 
     Args:
-        done: replaces `call.done`, for a caller that other events may wake too.
+        done: the condition to wait for instead of `call.done`, for a caller that also waits for other events.
 
     Raises:
         Closed: The connection is closed, or belongs to the process from which this one was forked.
@@ -287,7 +292,7 @@ def _wait_for_inputs(link: RouterConnection, call: Call, deadline: Nanoseconds) 
         elif inputs := _own_inputs(link, top):
             stack += reversed(inputs)
             continue
-        else:  # it is due, or its inputs are not this connection's
+        else:  # the call is about to be released, or its inputs belong to another connection
             left_s = None if deadline == NEVER else max(0.0, (deadline - monotonic_ns()) / 1e9)
             in_time = link.channel.wait(lambda: top not in waiting.calls or is_over(), left_s)  # noqa: B023
         if not in_time:
@@ -296,13 +301,19 @@ def _wait_for_inputs(link: RouterConnection, call: Call, deadline: Nanoseconds) 
 
 
 def _own_inputs(link: RouterConnection, call: Call) -> list[Call]:
-    """Return the unfinished inputs on this connection. One on another is reclaimed when it gets its waiter."""
+    """Return those unfinished inputs of a call that are tasks of this connection.
+
+    An input from another connection is reclaimed separately, when its future gets its first waiter.
+    """
     inputs = link.waiting.inputs_of(call)
     return [one for one in inputs if type(one) is ClusterFuture and one._link is link and not one.done()]
 
 
 def _may_block_workers(link: RouterConnection) -> bool:
-    """Return False for a private cluster other than the task's own, since the wait occupies none of its workers."""
+    """Return whether waiting for a task of `link` may occupy a worker that the awaited task needs.
+
+    The answer is False only if `link` leads to a private cluster other than the one that runs the current task.
+    """
     return link.spec.directory == startup.directory or not link.spec.ephemeral
 
 
@@ -345,7 +356,7 @@ def _run_in_thread(link: RouterConnection, call: Call) -> None:
 
 
 def _run_here(link: RouterConnection, call: Call) -> None:
-    """Run a reclaimed task in this thread as a worker would, and settle it."""
+    """Run a reclaimed task in this thread as a worker would, and complete its call."""
     from zcluster.tasks.worker import nested  # only tasks need it
 
     task_id = TaskId(link.id, call.number)

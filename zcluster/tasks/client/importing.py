@@ -1,4 +1,4 @@
-"""Join a client's connection with the processes of a `Pool` or an `Executor` that has `import_script=True`."""
+"""Start the runner processes for a `Pool` or an `Executor` that has `import_script=True`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ def start_runners(spawner: Spawner, backend: TaskBackend) -> None:
         NotSupported: The cluster runs in another container.
         Exception: See `Spawner.start`.
     """
-    assert isinstance(backend, ClusterTaskBackend)  # the others have refused the program
+    assert isinstance(backend, ClusterTaskBackend)  # the other backends have already refused this program
     link = backend.open()
 
     def fail_all(error: errors.Error) -> None:
         with link.channel.lock:
-            link.session.refused = copy(error)  # a refusal raises it at once, so it does not show who has seen `error`
+            # Refused calls raise a copy. The spawner checks `error.__traceback__` to learn whether the program has seen
+            # `error` itself.
+            link.session.refused = copy(error)
             link.fail_all(error)
 
     try:

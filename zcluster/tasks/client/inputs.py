@@ -1,7 +1,8 @@
-"""Wait for the futures among a call's arguments. Tasks and actors share this, on a cluster, on Dask and on Ray.
+"""Wait for the futures among a call's arguments. Tasks and actors use this module, on a cluster, Dask and Ray.
 
-The futures are the call's *inputs*, and the call is their *dependant*. It is ready when every input has a result, or as
-soon as one has failed or was cancelled. `shipping.pickling.futures` finds the inputs while the arguments are pickled.
+The futures are the call's *inputs*, and the call is their *dependant*. The call is ready when every input has a result,
+or as soon as one input has failed or was cancelled. `shipping.pickling.futures` finds the inputs while the arguments
+are pickled.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from zcluster.tasks.protocol import ENDED, RETURNED
 from zcluster.transport import liveness
 
 Ending = Outcome | BaseException
-"""How an input has ended: with an exception, or with an outcome of any status that is still encoded."""
+"""How an input has ended: either an exception, or a still encoded `Outcome`, which may have any status."""
 
 CANCELLED_INPUT: Final = Outcome(ENDED, b"", None)
 _HAS_RESULT: Final = Outcome(RETURNED, b"", None)
@@ -35,13 +36,15 @@ class Dependencies:
     """The inputs of one call. Safe for many threads.
 
     Args:
-        on_ready: called at most once, with `failure`, by the thread that reports the deciding input.
-        read: returns how a finished input has ended. The default leaves a result in its future.
+        on_ready: called at most once, with `failure` as its argument, when all inputs have a result or one has failed.
+            It runs in the thread that reports that last or failed input.
+        read: returns the outcome of a finished input. The default only checks for an exception, and does not fetch the
+            result.
 
     Attributes:
-        unfinished: the inputs that have not been read, each with its position.
-        results: what `read` has returned for the inputs with a result, by position.
-        failure: how the first input without a result has ended; CANCELLED_INPUT if it was cancelled.
+        unfinished: maps each input that has not been read yet to its position among the inputs.
+        results: the value that `read` returned for each successful input, by position.
+        failure: the outcome of the first input that failed; CANCELLED_INPUT if that input was cancelled.
     """
 
     __slots__ = ("_forks", "_lock", "_on_ready", "_read", "failure", "results", "unfinished")
@@ -61,31 +64,32 @@ class Dependencies:
         self._forks = liveness.forks
 
     def watch(self, futures: Iterable[Any], call_soon: Callable[..., None] | None = None) -> None:
-        """Arrange for `on_done` to be called for each of these inputs; at once for those that are done.
+        """Arrange for `on_done` to be called when each of these inputs finishes, or at once if it already has.
 
         Args:
-            call_soon: runs a function with its argument on another thread, so that a long chain cannot recurse.
+            call_soon: runs a function with its argument on another thread, so that a long chain of dependent calls does
+                not overflow the stack.
 
         Raises:
-            Unpicklable: Raised for an input that can never be done.
+            Unpicklable: An input can never finish, because its event loop is closed.
         """
         on_done = self.on_done if call_soon is None else partial(call_soon, self.on_done)
         for future in futures:
             _when_done(future, on_done)
 
     def on_done(self, future: Any) -> None:
-        """Take an input that is done, and call `on_ready` if it was the deciding one."""
+        """Record a finished input, and call `on_ready` if it is the last input or the first to fail."""
         on_ready = self._on_ready
         if on_ready is not None and self._forks == liveness.forks and self.take(future):
             on_ready(self.failure)
 
     def take(self, future: Any) -> bool:
-        """Like `on_done`, but return whether the input was the deciding one, instead of calling `on_ready`."""
+        """Like `on_done`, but instead of calling `on_ready`, return whether this input has made the call ready."""
         if self._on_ready is None:
             return False
         try:
             ending = CANCELLED_INPUT if future.cancelled() else self._read(future)
-        except Exception as error:  # a callback has no caller to tell
+        except Exception as error:  # this runs as a callback, so there is no caller to raise the error to
             ending = error
         with self._lock:
             if self._on_ready is None:
@@ -101,14 +105,20 @@ class Dependencies:
             return True
 
     def abandon(self) -> None:
-        """Stop waiting, and drop the inputs and their results. An unfinished input keeps this object alive."""
+        """Stop waiting, and drop the references to the inputs and their results.
+
+        They must be dropped explicitly, because the callback of an unfinished input keeps this object alive.
+        """
         with self._lock:
             self._on_ready = None
         self.unfinished, self.results, self._read = {}, [], _check_for_exception
 
 
 class _Relay:
-    """A waiter of a future, as `concurrent.futures.wait` installs one. It is notified with the channel's lock held."""
+    """Passes a callback to a future's `relays` thread when the future finishes.
+
+    It is installed as a waiter, like those of `concurrent.futures.wait`, and is notified with the channel's lock held.
+    """
 
     def __init__(self, callback: Callable[[Any], object]) -> None:
         self._callback = callback
@@ -121,9 +131,10 @@ class _Relay:
 
 
 def _when_done(future: Any, callback: Callable[[Any], object]) -> None:
-    """Call `callback(future)` once a future of `concurrent.futures` or `asyncio` is done; at once if it is.
+    """Call `callback(future)` when a future of `concurrent.futures` or `asyncio` finishes, or at once if it has.
 
-    A future with `relays` has it called there, because its done-callbacks may be waiting for the dependant.
+    If the future has a `relays` thread, the callback runs there, because the future's done-callbacks may be blocked
+    waiting for the dependent call.
     """
     if isinstance(future, TaskFuture) and future.relays is not None:
         with future._condition:
@@ -132,11 +143,11 @@ def _when_done(future: Any, callback: Callable[[Any], object]) -> None:
                 return
         callback(future)
     elif isinstance(future, Future):
-        Future.add_done_callback(future, callback)  # a subclass may take further locks
+        Future.add_done_callback(future, callback)  # bypass any override, which may take further locks
     elif future.done():
         callback(future)
     else:
-        with suppress(RuntimeError):  # its loop is closed
+        with suppress(RuntimeError):  # the future's event loop is closed
             future.get_loop().call_soon_threadsafe(future.add_done_callback, callback)
             return
         raise Unpicklable("an asyncio future among the arguments will never be done, because its event loop is closed")

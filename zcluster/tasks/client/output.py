@@ -1,7 +1,7 @@
 """Showing the output of tasks before their results, without holding the channel's lock.
 
-Showing output can block and can run user code, so it happens outside the lock. A router update that carries output
-waits until that output has been shown, and all later updates wait behind it.
+Showing output can block and can run user code, so it happens outside the lock. A router update that carries output is
+applied only after that output has been shown, and all later updates are queued behind that update.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class OutputQueue:
         self._apply = apply
         self._send = send
         self._updates: deque[tuple[p.Update, Iterable[p.Buffers]]] = deque()
-        self._unacknowledged_bytes = 0  # shown since the last OUTPUT_READ
+        self._unacknowledged_bytes = 0  # the bytes of output shown since the last OUTPUT_READ
 
     def put(self, update: p.Update, buffers: Iterable[p.Buffers]) -> None:
         """Show the update's output and then apply it, after all earlier ones. Needs the lock."""
@@ -60,7 +60,7 @@ class OutputQueue:
             self._apply(*self._updates.popleft())
 
     def _drain(self) -> None:
-        """Show the output of each waiting update without the lock, and then apply the update with it."""
+        """Show the output of each queued update without the lock, and then apply the update with the lock held."""
         channel = self._channel
         while True:
             with channel.lock:

@@ -34,7 +34,8 @@ class TaskFacade(Generic[B]):
     def __init__(self, backend: B) -> None:
         self.backend = backend
         self.task_options = DEFAULT
-        self._owner: TaskFacade[B] | None = None  # set in a view: the facade that closes the backend
+        # In a view (see `options`), the original facade, which closes the backend.
+        self._owner: TaskFacade[B] | None = None
         self._closed = False
 
     def options(self, **options: Unpack[TaskOptions]) -> Self:
@@ -51,21 +52,22 @@ class TaskFacade(Generic[B]):
         return view
 
     def scatter(self, value: T) -> T:
-        """Send `value` to the workers once. The returned handle stands for it in the arguments of any task."""
+        """Send `value` to the workers once, and return a handle that any task can be passed in place of the value."""
         handle: T = self.backend.scatter(value)
         return handle
 
     def close(self) -> None:
         """Disconnect. Idempotent.
 
-        Unfinished futures fail with Closed. If there are none, the call waits briefly for the runners' clean-up.
+        Unfinished futures fail with Closed. If no future is unfinished, the call waits briefly for the runners'
+        clean-up.
         """
         self._closed = True
         if self._owner is None:
             self.backend.close()
 
     def _open_backend(self) -> B:
-        """Return the backend, or raise Closed if this facade or its owner is closed. This opens nothing."""
+        """Return the backend, or raise Closed if this facade or its owner is closed. This opens no connection."""
         if self._closed or (self._owner is not None and self._owner._closed):
             raise Closed("this pool is closed; make a new client with zcluster.connect()")
         return self.backend
@@ -100,7 +102,7 @@ class TaskPool(TaskFacade[TaskBackend]):
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]:
         """Run `function(*args, **kwargs)` on a worker, at least once. Blocks while the router's queue is full.
 
-        A future among the arguments stands for its result, and the task starts when that future is done.
+        A future among the arguments is replaced by its result, and the task starts when that future is done.
 
         The keyword `rerun=False` is not passed to the function. With it, a task whose worker dies fails with WorkerDied
         instead of running again.
@@ -123,7 +125,10 @@ class TaskPool(TaskFacade[TaskBackend]):
     def submit_calls(
         self, function: Callable[..., T], arguments: Sequence[tuple[Any, ...]], flags: int = 0
     ) -> Iterator[TaskFuture[T]]:
-        """Yield the future of a call for each tuple. Unlike in `map`, each is a task, but they may share a message."""
+        """Submit a call for each tuple of arguments, and yield its future.
+
+        Unlike in `map`, each call is a separate task, but several tasks may share a message.
+        """
         backend = self._open_backend()
         if len(arguments) > 1 and isinstance(backend, ClusterTaskBackend):
             return backend.submit_together(function, arguments, self.task_options, flags)
@@ -159,10 +164,10 @@ class TaskPool(TaskFacade[TaskBackend]):
         self.backend.finish()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Accept no more tasks. A view does nothing else.
+        """Accept no more tasks. On a view returned by `options`, this neither waits, cancels nor disconnects.
 
         Args:
-            wait: wait for the pending tasks, then disconnect. Otherwise they go on until `close`.
+            wait: wait for the pending tasks, then disconnect. With False, the tasks continue until `close`.
             cancel_futures: first cancel the tasks that have not started.
         """
         self._closed = True

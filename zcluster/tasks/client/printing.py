@@ -10,7 +10,7 @@ from typing import Any
 
 
 def show_output(worker: str, stream: int, lines: bytes) -> None:
-    """Write whole lines of a task to the same stream of this program."""
+    """Write whole lines of a task's output to the corresponding stream of this program."""
     _write(sys.stdout if stream == 1 else sys.stderr, lines)
 
 
@@ -20,7 +20,7 @@ def show_output_on_stderr(worker: str, stream: int, lines: bytes) -> None:
 
 
 def _write(target: Any, lines: bytes) -> None:
-    if target is None:  # as under pythonw, or closed by a daemon
+    if target is None:  # the stream is None under pythonw, or after a daemon has closed it
         return
     try:
         target.write(lines.decode())

@@ -1,4 +1,4 @@
-"""Large arrays that many calls get as an argument: sent to each worker once, yet private to each call.
+"""Send a large array that many calls share to each worker only once, yet give each call a private copy.
 
 A worker keeps the data in a file in memory. Each call maps that file copy-on-write.
 """
@@ -54,7 +54,7 @@ class RepeatedArrays:
 
 
 class _Outgoing:
-    """Arrives as a `_MemoryFile` with these data."""
+    """Wraps an array's data for sending. Unpickling it produces a `_MemoryFile` with that data."""
 
     def __init__(self, data: memoryview) -> None:
         self._data = data

@@ -1,11 +1,12 @@
-"""Waiting for a program's runners to end in order, so that queues are flushed and clean-up handlers finish.
+"""Shutting a program's runners down gracefully, so that queues are flushed and clean-up handlers finish.
 
     client --RETIRE--> router --RETIRE_FOR--> workers: ask the program's runners to exit
            <--RETIRING, the workers asked--'     |
            <--the runners' last output, RETIRED--'
 
-The router keeps no state for this. The client repeats its request every second, and each answer replaces the list of
-workers, so a worker that has died or is stopped drops out. Runners that another client of the program uses go on.
+The router keeps no state for this. The client repeats its request every second, and each answer replaces the client's
+list of workers to wait for, so a worker that has died or is stopped drops out. Runners that another client of the
+program uses keep running.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from zcluster.text.notices import notify
 
 REPEAT_S: Final = 1.0
 UNANSWERED_MAX: Final = 3
-"""Requests in a row that the router may leave unanswered."""
+"""The client gives up after this many consecutive requests without an answer from the router."""
 NOTICE_S: Final = 10.0
 _CAUSE: Final = "A task may have put more into a multiprocessing queue than was read"
 
 
 class _Answers:
-    """The answers to RETIRE, picked out of a link's output."""
+    """Collects the answers to RETIRE, which arrive among the connection's task output."""
 
     def __init__(self, link: RouterConnection) -> None:
         self.asked: set[str] | None = None
@@ -48,7 +49,7 @@ class _Answers:
 
 
 def retire(link: RouterConnection, *, unlimited: bool, briefly: bool = False) -> None:
-    """End the runners of a link's program and wait for them. Does nothing while the link has unfinished calls.
+    """End the runners of a connection's program, and wait for them. Does nothing while any call is unfinished.
 
     Args:
         unlimited: wait as `ProcessPoolExecutor` does, also for the threads and processes that tasks have started.

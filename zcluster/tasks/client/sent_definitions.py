@@ -73,7 +73,8 @@ class SentDefinitions:
     def forget(self, calls: Iterable[Call]) -> list[bytes]:
         """Forget old entries that `calls` do not need, and return their keys.
 
-        At most half of each bound stays in use. If the calls need more, the bound rises to twice their need.
+        At most half of KEYS_MAX and of BYTES_MAX stays in use. If the calls need more than that, the limit is raised to
+        twice the amount that they need.
         """
         kept: set[bytes] = set() if self.program is None else {self.program.key}
         for prepared in {id(call.prepared): call.prepared for call in calls}.values():

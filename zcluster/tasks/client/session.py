@@ -1,10 +1,11 @@
-"""The reconnecting half of a client's connection: it greets each router, and gives up when none will come.
+"""The part of a client's connection that registers with each new router, and fails the calls if no router answers.
 
     router --WHO-->  HELLO, and all unfinished calls again  --> UPDATE    the router has accepted this client
                      (repeated after HELLO_NS)              --> REFUSED   all calls fail, until another router accepts
 
-Unfinished calls also fail if no router has ever answered within ROUTER_S, or if there has been none for that long and
-the cluster's files show why. If the cluster was removed and created again, the session follows to the new one.
+Unfinished calls also fail if the first router does not answer within ROUTER_S. After a router has answered, they fail
+if there has been no router for that long and the cluster's files show the reason. If the cluster was removed and
+created again, the session connects to the new cluster.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from zcluster.transport.sockets import Security
 ANSWERS: Final = 1
 """The key of the channel's socket for direct answers."""
 CHECK_CLUSTER_NS: Final = 1_000 * MS
-"""While tasks are in flight: the interval between checks whether the cluster is gone or was replaced."""
+"""The interval at which a client with tasks in flight checks whether the cluster is gone or was replaced."""
 HELLO_NS: Final = 1_000 * MS
 """HELLO is repeated after this time without a reply."""
 ROUTER_S: Final = 30.0
@@ -60,16 +61,18 @@ class Owner(Protocol):
 
 
 class RouterSession:
-    """A client's standing with the router. Methods need the channel's lock, unless they say otherwise.
+    """The state of a client's registration with the router.
+
+    Methods need the channel's lock, unless they say otherwise.
 
     Args:
-        is_forked: see `Hello`.
+        is_forked: the program's runners are forks of this process; see `Hello.forked`.
 
     Attributes:
         refused: if set, new calls fail with this error.
         was_accepted: some router has sent an update.
         may_retire: a router has accepted this client, and RETIRE has not been sent to it yet.
-        check_at: the next check whether the cluster is gone or was replaced; NEVER while no call is unfinished.
+        check_at: when to check next whether the cluster is gone or was replaced; NEVER while no call is unfinished.
     """
 
     def __init__(self, link: Owner, spec: ClusterSpec, is_forked: bool) -> None:
@@ -81,20 +84,21 @@ class RouterSession:
         self._give_up_at: Nanoseconds = NEVER  # set while waiting for the first router
         self._hello_again_at: Nanoseconds = NEVER  # set while waiting for the reply to HELLO
         self._refused_by_router = False  # `refused` lasts only until another router accepts this client
-        self.incarnation = 0  # of the router that sent the last WHO
-        self.knows_pools = False  # likewise
-        self._was_asked = False  # for the last HELLO
+        self.incarnation = 0  # the incarnation of the router that sent the last WHO
+        self.knows_pools = False  # whether that router supports the tasks of a `Pool`
+        self._was_asked = False  # whether a router has sent WHO for the last HELLO
         self._is_forked = is_forked
         self._link, self._channel, self._sender = link, link.channel, link.sender
 
     # -- greeting -----------------------------------------------------------------------------------------------------
     def on_who(self, who: p.Who) -> None:
-        """Greet the router that asks, unless it has refused this client or a greeting is on its way."""
+        """Answer WHO with HELLO, unless this router has refused the client or a HELLO is already on its way to it."""
         is_same_router, self.incarnation = who.incarnation == self.incarnation, who.incarnation
         self.knows_pools = who.knows_pools
         if self._refused_by_router and is_same_router:
-            return  # it would only refuse again
-        # A greeting that no router has asked for may be on its way to this one. Tasks must not be resubmitted twice.
+            return  # the router would only refuse again
+        # A HELLO that was sent without a preceding WHO may be on its way to this router. Sending another one would
+        # resubmit the tasks twice.
         if self._hello_again_at == NEVER or (self._was_asked and not is_same_router):
             self._introduce()
         self._was_asked = True
@@ -126,12 +130,15 @@ class RouterSession:
         self._sender.direct_flag = 0
         if endpoint is not None:
             self._channel.remove(ANSWERS)
-            with suppress(OSError):  # then answers come through the router
+            with suppress(OSError):  # without the socket, answers come through the router
                 self._channel.listen(ANSWERS, endpoint)
                 self._sender.direct_flag = p.DIRECT
 
     def open_files(self) -> None:
-        """Make the directory of shared files, unless the router cannot see this client and would remove them."""
+        """Create the directory for shared files, unless the router cannot see this process.
+
+        A router in another PID namespace would take the client for dead, and remove its files.
+        """
         if self.spec.settings.transport == "ipc" and not outsiders.is_unseen_by(self.spec.path, "router"):
             self._link.files.open(self.spec.directory, self.spec.socket_directory)
 
@@ -145,24 +152,27 @@ class RouterSession:
             self.refused, self._refused_by_router = None, False
 
     def on_refused(self, refused: p.Refused) -> None:
-        """Fail all calls and refuse new ones, unless the cluster was created again and can be followed."""
+        """Fail all calls and refuse new ones. If the cluster was recreated, connect to the new cluster instead."""
         self._hello_again_at = NEVER
         if self._follow_successor():
             return
         text = refused.text
-        if refused.protocol < p.PROTOCOL:  # the text of an older router names a harsher remedy
+        if refused.protocol < p.PROTOCOL:  # an older router's message recommends a more drastic remedy than necessary
             text = TOO_OLD.format(command(self.spec.path))
         if self.refused is None or self._refused_by_router:
             self.refused, self._refused_by_router = Conflict(text), True
         self._link.fail_all(self.refused)
 
     def close(self) -> None:
-        """Stop greeting."""
+        """Stop repeating HELLO."""
         self._hello_again_at = NEVER
 
     # -- a missing router ---------------------------------------------------------------------------------------------
     def watch(self, is_submitted: bool) -> None:
-        """Start the deadlines for a new call. `is_submitted`: it needs a router now, and does not wait for inputs."""
+        """Start the timers that detect a missing router or cluster, for a new call.
+
+        `is_submitted` is True if the call needs a router now, and False if it still waits for its inputs.
+        """
         if self.check_at == NEVER:
             self.check_at = monotonic_ns() + CHECK_CLUSTER_NS
             self._channel.kick()
@@ -183,7 +193,7 @@ class RouterSession:
             self._introduce()
 
     def _check_cluster(self, now: Nanoseconds) -> None:
-        """Run the periodic check: sweep shared files, greet again if needed, and fail calls if the cluster is gone."""
+        """Run the periodic check: clean up shared files, resend HELLO if needed, fail calls if the cluster is gone."""
         link = self._link
         link.files.sweep(AwaitedNumbers(link.calls))
         self.check_at = NEVER if link.is_idle() else now + CHECK_CLUSTER_NS
@@ -236,7 +246,7 @@ class RouterSession:
         return sender.disconnected_at is not None and monotonic_ns() - sender.disconnected_at >= ROUTER_S * 1e9
 
     def _ping(self) -> bool:
-        """Send PING, and return whether the socket took it. No reply is awaited."""
+        """Send PING, and return whether the socket accepted it. No reply is awaited."""
         return self._sender.send_frame(p.pack(p.PING))
 
     def _no_router(self) -> Timeout:

@@ -1,6 +1,7 @@
-"""The types of `submit` and `map`. Those of `map` check the function against up to four iterables.
+"""The static types of `submit` and `map`.
 
-Python can only express this with overloads. They are written here once for blocking maps and once for async maps.
+The types of `map` check the function's parameters against up to four iterables. Python can only express this with
+overloads, which are written here once for blocking maps and once for async maps.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`Executor.map` for an executor whose `submit` was overridden: as in concurrent.futures, each call goes through it."""
+"""`Executor.map` for a subclass that overrides `submit`. As in concurrent.futures, every task goes through `submit`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ def submitting_map(
     buffersize: int | None,
     progress: bool,
 ) -> Iterator[Any]:
-    """Submit one task for each chunk, `buffersize` ahead of the results or all at once, and yield results in order."""
+    """Submit one task for each chunk, and return an iterator of the results in order.
+
+    At most `buffersize` chunks are submitted ahead of the consumed results. With None, all are submitted at once.
+    """
     deadline = None if timeout is None else monotonic() + timeout
     chunks = Chunker(zip(*iterables, strict=False), chunksize)
     submissions = ((submit(partial(_call_each, function), chunk), len(chunk)) for chunk in chunks)

@@ -10,10 +10,10 @@ says how to wait (`_wait`), how to cancel, and on which threads callbacks run:
 A connection completes a future with `settle`, `settle_error` or `settle_cancelled`, while it holds its channel's lock.
 Other code uses the standard `set_result` and `set_exception`.
 
-A standard future creates a lock and a condition, which takes longer than sending a task. This one creates its condition
-only when a standard method first needs it. `futures_lock` guards that creation, and the state of a future that
-has no condition. Once a future has one, the condition guards its state and its waiters, as the standard library
-expects. A channel's lock is always taken before a condition.
+A standard future creates a lock and a condition, which takes longer than sending a task. A `TaskFuture` creates its
+condition only when a standard method first needs it. `futures_lock` guards that creation, and the state of a future
+that has no condition. Once a future has a condition, the condition guards the future's state and waiters, as the
+standard library expects. A channel's lock is always taken before a condition.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
     `result` raises the task's own exception, or WorkerDied, TaskTimeout, CancelledError or Closed.
 
-    Among the arguments of another task, the future stands for its result, and that task starts when it is done.
+    If the future is passed as an argument to another task, that task starts when the future is done, and receives its
+    result.
     """
 
     _INTERNAL = (
@@ -68,19 +69,21 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
     """The process that runs the call has reported its start."""
     is_unwanted = False
     on_unwanted: Callable[[], None] | None = None
-    """`cancel(running=True)` sets `is_unwanted` and calls this, if the future is running and its class has no
-    `cancel` of its own."""
+    """`cancel(running=True)` sets `is_unwanted` and calls this function, if the future is running and its class does
+    not override `cancel`."""
 
     _outcome: tuple[int, bytes, Buffers] | None = None
     """The arguments of `settle`, until they are decoded."""
     _keeps_original: ClassVar[bool] = False
     _original: tuple[int, bytes, Buffers] | None = None
-    """With `_keeps_original`: `_outcome` after decoding, if the program can change the value."""
+    """If `_keeps_original` is set, this keeps the encoded outcome after it has been decoded, because the program may
+    change the decoded value. It stays None for a simple immutable result, such as a number."""
     _before_use: tuple[Callable[[Any], None], ...] = ()
-    """Are called with the decoded result before the program can change it. They must not raise."""
+    """Functions that are called with the decoded result before the program can change it. They must not raise."""
     _made_condition: threading.Condition | None = None
     _calling_back: threading.Lock | None = None
-    """Set and locked from the completion until the thread of `callbacks` has run those of this future."""
+    """A lock that is held from the future's completion until the `callbacks` thread has run its done-callbacks. It is
+    None at all other times."""
 
     # Class-level defaults for the attributes that the standard constructor would set.
     _state = PENDING
@@ -90,10 +93,11 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
     _done_callbacks: Any = ()
 
     def __init__(self) -> None:
-        """Leave out the standard constructor. This one only saves time, so a subclass need not call it.
+        """Skip the standard constructor, and set only the attributes that completion will change.
 
-        CPython fixes the layout of a class's instances while it makes the first thirty. If those are all still pending,
-        an attribute that is first set at completion makes every later future allocate a dictionary.
+        This is only an optimization, so a subclass need not call it. CPython fixes the attribute layout of a class
+        while it creates the first thirty instances. If those futures are all still pending, an attribute that is first
+        set at completion makes every later future allocate a dictionary.
         """
         self._state = PENDING
         self._outcome = self._result = self._exception = self._made_condition = None
@@ -117,19 +121,23 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
     # -- for subclasses to override -----------------------------------------------------------------------------------
     @property
     def callbacks(self) -> Callbacks | None:
-        """The thread that runs the done-callbacks after `settle`. None means the settling thread."""
+        """The thread that runs the done-callbacks after `settle`. With None, the caller of `settle` runs them."""
         return None
 
     @property
     def relays(self) -> Callbacks | None:
-        """The thread that tells dependants of the outcome. None means that a done-callback does."""
+        """The thread that passes the outcome to calls that depend on this future. With None, a done-callback does."""
         return None
 
     def _on_first_waiter(self) -> None:
         """React to the first use of the condition, by `wait`, `as_completed` or a callback."""
 
     def _is_held_up_here(self) -> bool:
-        """Return whether this thread was interrupted in code that must go on before the future can complete."""
+        """Return whether waiting for the future in this thread would deadlock.
+
+        That is so if a finalizer or signal handler has interrupted code that must finish before the future can
+        complete.
+        """
         return holds_up_futures()
 
     def _wait(self, timeout: float | None) -> None:
@@ -147,17 +155,17 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         The call waits briefly for the router's answer. Inside an event loop it does not wait, so the future may still
         become cancelled after False was returned.
 
-        Cancelling changes neither the order nor the attempts of other tasks. To spare a long loop of such calls the
-        round trips, the router pauses this program's queued tasks for 5 ms at a time, or up to 100 ms while the loop
-        asks for tasks that workers already have. Other programs wait when the paused tasks have the turn. If this
-        program is stopped or holds the GIL at that moment, its tasks wait until it continues, and other programs pass
-        them after about a second.
+        Cancelling changes neither the order nor the attempts of other tasks. To save the round trips in a long loop of
+        `cancel` calls, the router pauses this program's queued tasks for 5 ms at a time, or for up to 100 ms while the
+        loop cancels tasks that workers already have. Other programs' tasks also wait while a paused task is the next to
+        be assigned. If this program is stopped or holds the GIL during a pause, its tasks wait until it continues, and
+        other programs' tasks overtake them after about a second.
 
         Args:
             running: also stop the task if it is running. Other tasks are not affected.
 
         Raises:
-            NotSupported: Raised where Dask or Ray cannot cancel in this way.
+            NotSupported: The backend is Dask or Ray, and cannot cancel in this way.
         """
         if super().cancel():
             return True
@@ -168,17 +176,17 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
     @shielded
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
-        """Call `fn(future)` when the future is done, or at once if it is.
+        """Call `fn(future)` when the future finishes, or at once if it is already done.
 
-        On a cluster, the callbacks of a connection's futures run on one thread of their own, in the order in which the
-        futures finish. `result`, `exception`, and a client's `wait` and `as_completed` let quick callbacks finish
-        first, so a count of progress is complete:
+        On a cluster, the callbacks of a connection's futures run on one dedicated thread, in the order in which the
+        futures finish. `result`, `exception`, and a client's `wait` and `as_completed` wait for quick callbacks before
+        they return, so that a progress counter that the callbacks update is up to date:
 
         * Such a call waits at most 50 ms, and not at all for a callback that has run longer than that.
         * No call waits while callbacks take more than 5% of the time, not counting the first 0.5 ms of each.
         * In an event loop, `result` and `exception` of a future that is already done do not wait.
         * The `wait` and `as_completed` of `concurrent.futures` do not wait for callbacks. `Executor.shutdown` waits for
-          all.
+          all callbacks.
         """
         with self._condition:
             if not self.done():
@@ -188,7 +196,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
     # -- completion, with the channel's lock held ---------------------------------------------------------------------
     def settle(self, status: int, data: bytes, buffers: list[Any] | None) -> None:
-        """Take the outcome as it has arrived. Like the other `settle` methods, do nothing if the future is done."""
+        """Complete the future with an encoded outcome. Like all `settle` methods, do nothing if it is already done."""
         if status == ENDED:
             self.settle_cancelled()
         elif self._state is PENDING:
@@ -241,7 +249,10 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
                 calling_back.release()
 
     def _let_callbacks_finish(self, timeout: float | None, has_blocked: bool) -> None:
-        """Give the callbacks of a done future a moment. An event loop is held up only by a call that `has_blocked`."""
+        """Wait briefly for the callbacks of a finished future.
+
+        In an event loop, wait only if the caller has already blocked for the result (`has_blocked`).
+        """
         calling_back, callbacks = self._calling_back, self.callbacks
         if calling_back and callbacks and not self._is_held_up_here() and (has_blocked or not in_event_loop()):
             callbacks.wait_if_quick(calling_back, timeout)
@@ -302,7 +313,8 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
             status, data, buffers = encoded
             before_use = self._before_use
             if before_use and type(buffers) is list:
-                # Two threads may decode at once. The slower must not read memory that the program already has.
+                # Two threads may decode at once. Copy the buffers, so that the slower thread does not read memory that
+                # the program is already changing through the faster thread's result.
                 buffers = list[Any](map(bytearray, buffers))
             decoded = run_users_code(payload.outcome, status, data, buffers)
             if before_use and decoded[1] is None:

@@ -1,9 +1,10 @@
-"""The calls that wait for their inputs, ahead of the connection's outbox. No I/O; needs the channel's lock.
+"""The calls that wait for their inputs before they enter the connection's outbox. No I/O; needs the channel's lock.
 
     add --> waiting --the last input is done, or one has failed--> due --`release_due`--> outbox, or failed
 
-The router learns of a dependant only when it can run, and then as of any other task. A finished input only queues the
-dependant, so a chain of any length completes, fails or is cancelled in one loop, without recursion.
+Such a call is a *dependant*. The router learns of it only when it can run, and then treats it like any other task. A
+finished input only appends its dependant to `due`, so a chain of any length completes, fails or is cancelled in one
+loop, without recursion.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from zcluster.tasks.client.inputs import Dependencies
 from zcluster.tasks.shared_files import LENT_BYTES_MAX, InFile, Lent
 
 WAITING_BYTES_MAX: Final = LENT_BYTES_MAX
-"""With this many bytes in waiting calls, a program waits before it submits further dependants."""
+"""Once the waiting calls hold this many bytes, submitting another call with inputs blocks."""
 CALL_BYTES: Final = 1024
 """The memory that a waiting call takes besides its arguments."""
 
@@ -29,7 +30,7 @@ Complete = Callable[[Call, list[Outcome]], None]
 
 
 class Dependant:
-    """A call and its inputs. Once the call has left the table, this record refers to neither.
+    """A call and its inputs. Once the call has left `WaitingCalls`, this record refers to neither.
 
     Attributes:
         on_release: called when the call has been submitted.
@@ -50,14 +51,15 @@ class Dependant:
 
 
 class WaitingCalls:
-    """The dependants of one connection.
+    """The calls of one connection that wait for their inputs (the *dependants*).
 
     Attributes:
-        calls: all of them, in the order of their submission. Never replaced.
-        due: those that can be submitted, or must fail. May include some that have been removed.
-        copies: the large results that were pickled or adopted for dependants, as long as one of those holds them.
+        calls: all dependants, in the order of their submission. The dictionary is never replaced.
+        due: the dependants that can be submitted now, or must fail. It may include some that have been removed.
+        copies: the large results of futures from outside this connection that were copied or linked into this client's
+            shared files, by future. An entry lasts as long as a dependant refers to it.
         release_at: when the connection must call `release_due`.
-        size_bytes: of all of them.
+        size_bytes: the memory that all dependants take together.
     """
 
     def __init__(self) -> None:
@@ -69,7 +71,10 @@ class WaitingCalls:
         self._with_foreign_inputs: set[Dependant] = set()
 
     def add(self, call: Call, dependant: Dependant, has_foreign_input: bool) -> None:
-        """Keep a call. A *foreign* input is an unfinished future that is not a task of this connection."""
+        """Add a call that waits for its inputs.
+
+        A *foreign* input is an unfinished future that is not a task of this connection.
+        """
         self.calls[call] = dependant
         self.size_bytes += dependant.size_bytes
         if has_foreign_input:
@@ -79,9 +84,10 @@ class WaitingCalls:
         return self.size_bytes >= WAITING_BYTES_MAX
 
     def must_hold_back(self) -> bool:
-        """Return whether further dependants should wait.
+        """Return whether submitting further dependants should block, because the waiting ones hold too much memory.
 
-        They never wait behind a foreign input, because the submitting thread may be the one that will complete it.
+        Submitting never blocks while a dependant has a foreign input (see `add`), because the submitting thread may be
+        the one that will complete that input.
         """
         return self.is_over_limit() and not self._with_foreign_inputs
 
@@ -95,7 +101,7 @@ class WaitingCalls:
         return [] if dependant is None else list(dependant.inputs.unfinished)
 
     def remove(self, call: Call) -> bool:
-        """Forget a call, and release its inputs. Return whether it was waiting."""
+        """Remove a call, and drop its references to its inputs. Return whether the call was waiting."""
         dependant = self.calls.pop(call, None)
         if dependant is None:
             return False
