@@ -1,4 +1,4 @@
-"""Unix datagram sockets, for small messages between a client and the processes that serve it.
+"""Unix datagram sockets: a fast path for small messages between a client and the processes that serve it.
 
 A datagram goes straight from one event loop to the other, whereas a ZeroMQ message passes through an I/O thread at
 each end. A round trip takes about a sixth of the time and CPU. Replicas do not use datagrams among themselves.
@@ -6,12 +6,12 @@ each end. A round trip takes about a sixth of the time and CPU. Replicas do not 
     store   `DatagramLink` --offer, over the connection--> `links.ClientSocket` --accepted--> both sides may use it
     tasks   `DatagramSender` --> `DatagramReceiver`: direct results and loans
 
-A receiver needs one descriptor for any number of senders. ZeroMQ would accept a connection from each, and aborts the
-program when it runs out of descriptors.
+A receiver needs one descriptor for any number of senders. ZeroMQ would accept a connection from each sender, and it
+aborts the program when it runs out of descriptors.
 
 Delivery is not guaranteed: a message that the receiver cannot take at once is not sent. Addresses have ZeroMQ's form,
-`ipc://PATH`. Garbage collection closes the descriptor silently, as with ZeroMQ's sockets, but leaves the socket file:
-a forked child may drop an object that its parent still uses. `remove_abandoned` removes such files later.
+`ipc://PATH`. Garbage collection closes the descriptor silently, as with ZeroMQ's sockets. It does not remove the socket
+file, because a forked child may drop an object that its parent still uses. `remove_abandoned` removes such files later.
 """
 
 from __future__ import annotations
@@ -33,21 +33,22 @@ from zcluster.platform.clock import monotonic_ns
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
 LARGE_BYTES_MAX: Final = 257 << 10
-"""The largest datagram that can be received, usually and by a `LargeReceiver`."""
+"""A `DatagramReceiver` takes datagrams of up to DATAGRAM_BYTES_MAX, and a `LargeReceiver` of up to LARGE_BYTES_MAX."""
 SMALL_BYTES_MAX: Final = 60 << 10
 """The largest message that is sent as a datagram."""
 UNREAD_BYTES: Final = 2 << 20
 """The size of the send buffer. Datagrams count against it until they are read, and the default holds only three large
 ones. The system may grant less (net.core.wmem_max); a sender with a full buffer falls back to its connection."""
 KEEP_ORDER: Final[Nanoseconds] = 20 * MS
-"""After a message had to take the connection, later ones take it too for this long, so that they do not overtake it.
-The result of the last such message ends this time early: the server has then read all of them."""
+"""After a message had to be sent over the ZeroMQ connection, later messages also use the connection for this long, so
+that no datagram overtakes it. The period ends early when the result of the last such message arrives, because the
+server has then read all of them."""
 PROMPT: Final[Nanoseconds] = 50 * MS
-"""An answer that is read this soon after its request has not waited for a stalled client."""
+"""If an answer is read within this time after its request was sent, the client cannot have been stalled for long."""
 DIRECT: Final = ".direct"
 """The suffix that turns the endpoint of a ZeroMQ socket into that of its datagram socket."""
 OFFER: Final = (1 << 64) - 1
-"""The request number of an offer."""
+"""The request number of the message in which a client offers its datagram address to a server."""
 ACCEPTED: Final = wire.pack_head(wire.RESULT, OFFER)
 _NAME: Final = re.compile(rb"[0-9a-f]{16}")
 BINDING_S: Final = 1.0
@@ -61,7 +62,7 @@ _SCHEME: Final = "ipc://"
 class _Datagrams:
     def __init__(self) -> None:
         self._socket = platform.datagram_socket()
-        with suppress(OSError):  # Linux grants less in silence, macOS refuses
+        with suppress(OSError):  # Linux silently grants a smaller buffer, but macOS raises an error
             self._socket.setsockopt(SOL_SOCKET, SO_SNDBUF, UNREAD_BYTES)
 
     def __del__(self) -> None:
@@ -70,7 +71,9 @@ class _Datagrams:
 
 
 class DatagramReceiver(_Datagrams):
-    """A socket that receives datagrams at an endpoint. `fileno` is readable (level-triggered) while any wait.
+    """A socket that receives datagrams at an endpoint.
+
+    `fileno` is level-triggered: it is readable as long as any datagram is waiting.
 
     Raises:
         OSError: No descriptor is free, or the name is in use.
@@ -128,7 +131,10 @@ class DatagramReceiver(_Datagrams):
 
 
 class LargeReceiver(DatagramReceiver):
-    """Receives datagrams of up to LARGE_BYTES_MAX. Allocating that much for each would take longer than a copy."""
+    """Receives datagrams of up to LARGE_BYTES_MAX into a reused buffer.
+
+    Copying a datagram out of that buffer is faster than allocating the maximum size for each datagram.
+    """
 
     def __init__(self, endpoint: str) -> None:
         super().__init__(endpoint)
@@ -153,20 +159,20 @@ class DatagramLink(DatagramReceiver):
     """A client's datagram socket, connected to one server: it receives from no other sender.
 
     Attributes:
-        accepted: the server has got the `offer`, and answered here.
+        accepted: the server has received the `offer`, and has confirmed it on this socket.
         fd: the descriptor, until `close`.
 
     Raises:
-        OSError: The server takes no datagrams, or there is no descriptor.
+        OSError: The server accepts no datagrams, or no descriptor is free.
     """
 
     def __init__(self, server: str) -> None:
-        """`server`: the endpoint of the connection."""
+        """Connect to the datagram socket of the server whose ZeroMQ endpoint is `server`."""
         path = server.removeprefix(_SCHEME) + DIRECT
         self._name = os.urandom(8).hex()
         self.accepted = False
         self._keep_until: Nanoseconds = 0
-        self._keep_until_head = b""  # the head of the result that ends that time
+        self._keep_until_head = b""  # the head of the result that ends the KEEP_ORDER period early
         self._latest_number = b""  # the request number of the last datagram, as in its head
         self._prompt_until: Nanoseconds = 0
         super().__init__(_client_path(path, self._name))
@@ -178,11 +184,11 @@ class DatagramLink(DatagramReceiver):
             raise
 
     def offer(self) -> tuple[bytes, bytes]:
-        """Return the message that registers this socket, to be sent over the connection."""
+        """Return the message that registers this socket with the server. Send it over the ZeroMQ connection."""
         return wire.pack_head(wire.DATAGRAMS, OFFER), self._name.encode()
 
     def send(self, parts: Sequence[bytes | bytearray | memoryview]) -> bool | None:
-        """Return True if the message was sent, False if it must take the connection, None if the server is gone."""
+        """Return True if the message was sent, False if it must go through ZeroMQ, and None if the server is gone."""
         now = monotonic_ns()
         size_bytes = 0
         for part in parts:
@@ -198,7 +204,7 @@ class DatagramLink(DatagramReceiver):
             except BlockingIOError:
                 pass
             except OSError as error:
-                if error.errno not in (errno.ENOBUFS, errno.EMSGSIZE):  # how macOS says that there is no room
+                if error.errno not in (errno.ENOBUFS, errno.EMSGSIZE):  # macOS reports a full buffer with these errors
                     return None
         self._keep_until = now + KEEP_ORDER
         self._keep_until_head = _result_head(parts[0])
@@ -209,8 +215,9 @@ class DatagramLink(DatagramReceiver):
 
         An empty head means that the server has forgotten this client.
 
-        A prompt answer to the latest request ends the list, which saves a lone caller a receive that would fail. If the
-        client was stalled, all messages are read, so that no request times out while its answer is waiting here.
+        Reading stops at the answer to the latest request if it comes within PROMPT. This saves a client with only one
+        request in flight a system call that would find nothing. If the client was stalled for longer, all messages are
+        read, so that no request times out while its answer is waiting in the socket.
         """
         messages: list[list[bytes]] = []
         while len(messages) < limit and (message := self.receive()) is not None:
@@ -240,12 +247,14 @@ def open_receiver(endpoint: str) -> DatagramReceiver | None:
 def remove_abandoned(directory: str, prefixes: tuple[str, ...]) -> None:
     """Remove the socket files that no process has open any more.
 
-    The kernel refuses a datagram connection only to a file without a socket. So this test is exact, also for processes
-    in other containers, and it does not disturb a listener, which is of the wrong type.
+    The kernel refuses a datagram connection (ECONNREFUSED) only if no socket is bound to the file. So this test is
+    exact, also for processes in other containers. It does not disturb a listening socket, because connecting to a
+    socket of another type fails with a different error.
 
     Args:
         directory: a cluster's directory of sockets.
-        prefixes: of the names to examine. Such a name must never be bound a second time.
+        prefixes: only files whose names start with one of these are examined. Such a name must never be bound a second
+            time.
     """
     with suppress(OSError):
         for name in os.listdir(directory):
@@ -262,7 +271,7 @@ def _is_abandoned(path: str) -> bool:
             probe.connect(path)
     except ConnectionRefusedError:
         return True
-    except OSError:  # it is in use, or that cannot be told
+    except OSError:  # the socket is in use, or its state cannot be determined
         return False
     return False
 
@@ -275,7 +284,7 @@ class DatagramSender(_Datagrams):
     """
 
     def send(self, endpoint: str, message: bytes) -> bool:
-        """Return whether the message was sent. It is not if the receiver is missing or its queue is full."""
+        """Send a message. Return False if the receiver is missing or its queue is full."""
         try:
             self._socket.sendto(message, endpoint.removeprefix(_SCHEME))
         except OSError:

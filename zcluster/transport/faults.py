@@ -1,18 +1,19 @@
-"""Faults of the network that a replica puts between itself and its peers, because it was asked to. PURE.
+"""Network faults that a replica injects, on request, between itself and its peers. Pure.
 
-    loop  -- outward --> [ rules ] --> links to peers        cut: nothing passes      slow: it passes later
-    loop  <-- inward --- [ rules ] <-- links from peers      flaky: lost, or twice
+    loop  -- outward --> [ rules ] --> links to peers        cut: drop all messages     slow: delay them
+    loop  <-- inward --- [ rules ] <-- links from peers      flaky: drop or duplicate some
 
-A replica does this to itself, so no privileges are needed, and the real sockets, processes and clocks go on as ever.
-Clients are not concerned: it is the network among the replicas that has the fault.
+Because the replica filters its own messages, no privileges are needed, and the real sockets, processes and clocks work
+as usual. The faults affect only the network among the replicas, and never a client's connection.
 
-A rule says what happens to messages of one direction, to or from one peer or all of them, until a moment that is part
-of the rule: so it ends even if the command that set it has exited. Rules live in memory and go with the process; what a
-replica holds against a peer goes with *that peer's* process too (`forget`), so a restarted node has a whole network.
-A *persistent* rule names no process, and its order is also kept in a file, which a starting replica applies first.
+A rule applies to the messages of one direction, to or from one peer or all peers. Each rule contains its own expiry
+time, so it ends even if the command that set it has exited. Rules are kept in memory, and are lost when the replica's
+process exits. A rule that names a peer is also removed when that peer's process exits (`forget`), so a restarted node
+has a fault-free network. A *persistent* rule is not tied to a process: it is also stored in a file, which a starting
+replica applies before it handles any message.
 
-Not here: the sockets (`links`), who is told what when a cluster is cut in two (`admin.faults`). While there is no
-rule, `active` is False and nothing here is called.
+The sockets are in `links`, and `admin.faults` decides which rules each replica gets for a partition. While there are no
+rules and no delayed messages, `FaultyNetwork.active` is False, and messages bypass this module.
 """
 
 from __future__ import annotations
@@ -38,23 +39,30 @@ Direction = Literal["in", "out"]
 KINDS: Final[tuple[Kind, ...]] = ("cut", "slow", "flaky")
 ALL_PEERS: Final = 0
 STORED_ORDER: Final = "run/fault.{node}.{kind}"
-"""The file with a node's persistent rules of one kind, as an `Order`. A stopped cluster starts without such files."""
+"""The path of the file that holds a node's persistent rules of one kind, as an `Order`. These files do not survive a
+stop of the whole cluster."""
 
 DELAY_MAX: Final[Nanoseconds] = 10_000 * MS
 RULES_MAX: Final = 256
 HELD_MAX: Final = 10_000
-"""Messages under way in a direction; what comes on top is lost, as in a switch whose buffers are full."""
+"""The maximum number of delayed messages per direction. Further ones are dropped, as in a switch with full buffers."""
 SECOND_COPY_LATE: Final[Nanoseconds] = 50 * MS
-"""A message that comes twice comes again up to this much later, hence also out of order."""
+"""The second copy of a duplicated message arrives up to this much later than the first, and so possibly out of
+order."""
 
 Probability = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Rule(msgspec.Struct, frozen=True, array_like=True):
-    """peer: a replica id, or ALL_PEERS. until: on the machine's monotonic clock; the rule is over then.
+    """One fault that applies to the messages to or from a peer.
 
-    `delay` counts if kind is "slow"; `loss` and `duplicate`, the shares of messages, if it is "flaky". `pid` and
-    `start_ticks` name the peer's process at the time of the order; 0: not known.
+    Attributes:
+        kind: "cut" drops all messages, as in a partition. "slow" delays them, and "flaky" drops or duplicates some.
+        peer: a replica id, or ALL_PEERS.
+        until: when the rule expires, on the machine's monotonic clock.
+        delay: the added latency of a "slow" rule.
+        loss, duplicate: the fractions of messages that a "flaky" rule drops and duplicates.
+        pid, start_ticks: identify the peer's process at the time when the rule was made; 0 if it is unknown.
     """
 
     kind: Kind
@@ -70,7 +78,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True):
-    """What a replica is asked: forget all rules of the kinds in `lift`, then keep `rules` as well."""
+    """A request to a replica to remove all its rules of the kinds in `lift`, and then to add `rules`."""
 
     lift: tuple[Kind, ...]
     rules: Annotated[tuple[Rule, ...], msgspec.Meta(max_length=RULES_MAX)] = ()
@@ -82,7 +90,10 @@ decode_order = msgspec.msgpack.Decoder(Order).decode
 def describe_faults(
     name_of: Callable[[ReplicaId], str | None], rules: Iterable[Rule], now: Nanoseconds
 ) -> list[dict[str, Any]]:
-    """The rules that a node's network is under; `peer` None: all peers; `seconds_left` None: no time limit."""
+    """Describe each of a node's unexpired rules as a dictionary.
+
+    `peer` is None if the rule applies to all peers, and `seconds_left` is None if it has no time limit.
+    """
     return [
         {
             "kind": rule.kind,
@@ -100,7 +111,7 @@ def describe_faults(
 
 
 class _Link(msgspec.Struct, frozen=True):
-    """All rules for one peer and direction, taken together."""
+    """The combined effect of all rules for one peer and direction."""
 
     cut: bool
     delay: Nanoseconds
@@ -109,10 +120,11 @@ class _Link(msgspec.Struct, frozen=True):
 
 
 class Rules:
-    """The rules in force, and what they mean for one message.
+    """The active fault rules, and their effect on each message.
 
     Args:
-        draw: decides which messages are lost or come twice; seeded, so that it can be repeated.
+        draw: the random generator that decides which messages are dropped or duplicated. It is seeded, so that a run
+            can be repeated.
     """
 
     def __init__(self, draw: Random) -> None:
@@ -125,11 +137,7 @@ class Rules:
         self._keep([*(rule for rule in self.all if rule.kind not in order.lift), *order.rules])
 
     def expire(self, now: Nanoseconds) -> bool:
-        """Forget the rules whose time is over.
-
-        Returns:
-            Whether there were any.
-        """
+        """Remove the rules that have expired, and return whether there were any."""
         if now < self.next_end:
             return False
         self._keep(rule for rule in self.all if rule.until > now)
@@ -174,7 +182,7 @@ class Rules:
 
 
 class _DelayQueue(Generic[ItemT]):
-    """Messages under way, the next one due first; those due at one moment in the order in which they came."""
+    """Delayed messages, ordered by due time. Messages with the same due time keep their order of arrival."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[Nanoseconds, int, ItemT]] = []
@@ -196,20 +204,20 @@ class _DelayQueue(Generic[ItemT]):
             yield heapq.heappop(self._heap)[2]
 
     def release(self, now: Nanoseconds) -> None:
-        """All are due now."""
+        """Make all messages due at `now`, in their current order."""
         self._heap = [(now, number, item) for _, number, item in sorted(self._heap, key=lambda held: held[:2])]
 
 
 class FaultyNetwork(Generic[MessageT]):
-    """What stands between the event loop and its peer links while there are rules, or messages still under way.
+    """Applies the fault rules to the messages between a replica's event loop and its peer links.
 
     Args:
         send: hands a message to the link of a replica.
-        expired: called when the time of rules is over, with how many are left.
+        expired: called whenever rules expire, with the number of rules that remain.
 
     Attributes:
-        active: False: nothing is to be asked here.
-        lost, delayed, duplicated: messages so far, for `status`.
+        active: there are rules or delayed messages. While it is False, the event loop can bypass this object.
+        lost, delayed, duplicated: the numbers of messages affected so far, for `status`.
     """
 
     def __init__(
@@ -233,28 +241,27 @@ class FaultyNetwork(Generic[MessageT]):
         self._changed(now)
 
     def forget(self, peer: ReplicaId, now: Nanoseconds) -> bool:
-        """The process of `peer` is gone.
-
-        Returns:
-            Whether there were rules about it.
-        """
+        """Remove the rules that name this peer, whose process has exited. Return whether there were any."""
         forgotten = self.rules.forget(peer)
         if forgotten:
             self._changed(now)
         return forgotten
 
     def next_deadline(self) -> Nanoseconds:
-        """When `inward` is to be called though nothing came."""
+        """Return the time at which `inward` must be called even if no message has arrived."""
         if not self.active:
             return NEVER
         return min(self.rules.next_end, self._leaving.next_due, self._arriving.next_due)
 
     def is_cut(self, peer: ReplicaId) -> bool:
-        """Is anything cut between that peer and us? A stream, which needs both directions, cannot live then."""
+        """Return whether messages to or from this peer are blocked by a "cut" rule.
+
+        A snapshot transfer needs both directions, so it cannot continue if either is blocked.
+        """
         return self.active and (self.rules.link("in", peer).cut or self.rules.link("out", peer).cut)
 
     def outward(self, peer: ReplicaId, body: bytes, now: Nanoseconds) -> None:
-        """A message of ours: send it, now or later, or not."""
+        """Apply the rules to an outgoing message, which is then sent at once, delayed, duplicated or dropped."""
         for due in self._deliveries("out", peer, now):
             if due <= now:
                 self._send(peer, body)
@@ -264,10 +271,12 @@ class FaultyNetwork(Generic[MessageT]):
     def inward(
         self, received: Iterable[tuple[Envelope, MessageT]], now: Nanoseconds
     ) -> list[tuple[Envelope, MessageT]]:
-        """Apply the rules to the received messages, end expired rules, and send what is due. Call it once a turn.
+        """Apply the rules to the received messages, remove expired rules, and send delayed messages that are due.
+
+        Call this once per loop iteration.
 
         Returns:
-            What arrives now, messages included that were held until now. What is due to leave, leaves.
+            The incoming messages to deliver now, including delayed ones that have become due.
         """
         if self.rules.expire(now):
             self._changed(now)

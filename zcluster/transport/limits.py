@@ -1,13 +1,14 @@
-"""The operating system's limits of open files and threads, and how we stay clear of them.
+"""Keep processes within the operating system's limits on open files and threads.
 
-ZeroMQ ends the whole process when a listener finds no descriptor for a new connection, and when a new context finds
-none, or no thread, for itself. These limits keep a process from getting that far:
+ZeroMQ aborts the whole process if a listener gets no descriptor for a new connection, or if a new context gets no
+descriptor or no thread. Each kind of process avoids that in its own way:
 
     supervisor, replicas, router   raise the soft limit to the hard one, and refuse clients in time (`Admission`)
-    workers                        keep that limit, and give the user's code the user's own limit back
-    users' programs                keep their limit; what we open there is asked for first, and accepts no connections
+    workers                        keep the raised limit, but restore the user's original limit for the user's code
+    users' programs                keep their limit; zcluster first checks that enough descriptors are free, and
+                                   accepts no ZeroMQ connections there
 
-Threads: functions are safe from any; an `Admission` belongs to one.
+The functions are thread-safe. An `Admission` must be used by only one thread.
 """
 
 from __future__ import annotations
@@ -28,28 +29,29 @@ from zcluster.transport import marks
 from zcluster.transport.liveness import start_ticks
 
 OPEN_FILES_VARIABLE: Final = "ZCLUSTER_OPEN_FILES"
-"""The soft limit that the cluster was started with, from the supervisor to its workers."""
+"""The environment variable in which the supervisor tells its workers the soft limit that the cluster was started
+with."""
 OPEN_FILES_MAX: Final = 1 << 20
 HEAD_ROOM: Final = 16
-"""Descriptors that a user's program has left after we have taken ours."""
+"""The number of descriptors that must remain free in a user's program after zcluster has opened its own."""
 CLIENT_DESCRIPTORS: Final = 4
 CONNECTION_DESCRIPTORS: Final = 2
 CONTEXT_DESCRIPTORS: Final = 8
 CONTEXT_THREADS: Final = 4
 FREE_MIN: Final = 64
 FREE_MAX: Final = 1024
-"""A server keeps a quarter of its descriptors free, within these bounds: for its files, for commands such as `status`,
-and for the clients that were on their way when it became full."""
+"""A server keeps a quarter of its descriptors free, but at least FREE_MIN and at most FREE_MAX. This reserve is for its
+files, for commands such as `status`, and for clients that were already connecting when the server became full."""
 LOOK_AGAIN_S: Final = 0.2
 NO_THREAD: Final = "can't start new thread"
-"""The text of Python's RuntimeError, which has no error number."""
+"""The message of the RuntimeError that Python raises if it cannot start a thread. That error has no errno."""
 SHORTAGES: Final[dict[int | None, str]] = {
     errno.EAGAIN: "the limit of processes and threads is reached (ulimit -u, a container's pids.max, or TasksMax)",
     errno.ENOMEM: "the limit of memory is reached (ulimit -v, vm.overcommit_memory, or the container's)",
     errno.EMFILE: "the limit of open files is reached (ulimit -n)",
     errno.ENFILE: "the system's limit of open files is reached (sysctl fs.file-max)",
 }
-"""By error number, the reasons for which the system refuses a process now, but may start it later."""
+"""Maps an errno to its explanation, for the errors with which the system temporarily refuses to start a process."""
 
 
 # -- servers and workers ----------------------------------------------------------------------------------------------
@@ -60,7 +62,7 @@ def raise_open_files() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     os.environ[OPEN_FILES_VARIABLE] = str(soft)
     wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
-    # macOS calls the hard limit infinite, but refuses more than kern.maxfilesperproc.
+    # macOS reports the hard limit as infinite, but refuses more than kern.maxfilesperproc.
     while soft != resource.RLIM_INFINITY and soft < wanted:
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -69,9 +71,10 @@ def raise_open_files() -> None:
 
 
 def restore_open_files() -> None:
-    """In a process that runs users' code, first of all: the soft limit is what it was where the cluster was started.
+    """Restore the soft limit of open files to the value that it had in the process that started the cluster.
 
-    `select` cannot watch descriptors above 1,023, and some programs close every number up to the limit.
+    A process that runs users' code calls this first. A high limit can harm that code, because `select` cannot watch
+    descriptors above 1,023, and some programs close every descriptor number up to the limit.
     """
     import resource
 
@@ -83,11 +86,14 @@ def restore_open_files() -> None:
 
 
 class Admission:
-    """Whether a server has descriptors for more clients. While it has not, a note in the cluster's run directory keeps
-    new ones away (`check_admission`); those that are connected are served on.
+    """Keeps new clients away from a server that is short of descriptors.
+
+    During a shortage, the server keeps a *note*, a file in the cluster's run directory, which new clients check before
+    they connect (`check_admission`). Clients that are already connected are still served.
 
     Args:
-        directory, process: the cluster's, and the name of this process in it.
+        directory: the cluster's directory.
+        process: the name of this process in the cluster.
     """
 
     def __init__(self, directory: Path, process: str) -> None:
@@ -98,10 +104,10 @@ class Admission:
             self._note.unlink()
 
     def note_shortage(self, clients: int, lanes: Sized = ()) -> None:
-        """Write the note if descriptors have run short. `clients` is the number of clients seen so far.
+        """Write the note file if descriptors have run short. `clients` is the number of clients seen so far.
 
-        Descriptors are counted only now and then. A thread removes the note once there is room again.
-        The `lanes` come out of the reserve, so they keep no client away.
+        Descriptors are counted only now and then. A thread removes the note once enough descriptors are free again. The
+        descriptors of the `lanes` are charged to the server's reserve, so lanes never cause a client to be refused.
         """
         if clients < self._count_at:
             return
@@ -109,7 +115,7 @@ class Admission:
         self._count_at = clients + max(1, spare // 4)
         if spare <= 0 and (self._waiting is None or not self._waiting.is_alive()):
             text = f"{os.getpid()} {start_ticks(os.getpid()) or 0} {open_files_max()}"
-            with suppress(OSError, RuntimeError):  # then the next client tries
+            with suppress(OSError, RuntimeError):  # after a failure, a later client triggers another attempt
                 self._note.write_text(text)
                 share(self._note)
                 self._waiting = threading.Thread(target=self._wait_for_room, args=(lanes,), name="admission")
@@ -134,8 +140,9 @@ def check_admission(directory: Path, processes: Iterable[str]) -> None:
             pid, ticks, limit = map(int, read_bytes(_note(directory, process)).split())
         except (OSError, ValueError):
             continue
-        if start_ticks(pid) == ticks or marks.is_held_anywhere(directory, pid, ticks):  # else it was killed
-            from zcluster.config import command  # a runner that imports its script starts faster without it
+        # A note is stale if the server that wrote it was killed.
+        if start_ticks(pid) == ticks or marks.is_held_anywhere(directory, pid, ticks):
+            from zcluster.config import command  # imported here, so that a runner that imports its script starts faster
 
             zcluster = command(directory)
             raise LimitReached(
@@ -157,7 +164,7 @@ def open_files_max() -> int:
 
 
 def _spare() -> int:
-    """Descriptors that this server can give to clients; 0 or less: none."""
+    """Return how many descriptors this server can still give to clients. Zero or less means none."""
     limit = open_files_max()
     try:
         taken = len(os.listdir(platform.DESCRIPTORS))
@@ -178,10 +185,10 @@ def prepare_client(directory: Path, processes: Collection[str]) -> None:
 
 
 def check_descriptors(count: int) -> None:
-    """See whether `count` more can be opened, and HEAD_ROOM besides.
+    """Check that `count` more descriptors can be opened, and HEAD_ROOM besides, by opening and closing them.
 
     Raises:
-        LimitReached: They cannot. The descriptors of the test are closed in either case.
+        LimitReached: Too few descriptors are free.
     """
     taken: list[int] = []
     try:
@@ -221,7 +228,7 @@ def _how_to_raise() -> str:
 def check_closable(descriptors: Iterable[int]) -> None:
     """Check that a child process could close these inherited descriptors, which works only below the soft limit.
 
-    A program may have lowered that limit after it opened them.
+    A program may have lowered that limit after it opened the descriptors.
 
     Raises:
         LimitReached: A descriptor is at or above the soft limit of open files.
@@ -238,7 +245,7 @@ def check_context() -> None:
     """Check that the descriptors and threads for a new ZeroMQ context are available.
 
     Raises:
-        LimitReached: The process has too few of either left.
+        LimitReached: The process has too few descriptors or threads left.
     """
     check_descriptors(CONTEXT_DESCRIPTORS)
     if count_startable_threads(CONTEXT_THREADS) < CONTEXT_THREADS:

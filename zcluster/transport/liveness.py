@@ -1,7 +1,8 @@
 """Proof that a process has exited.
 
-A process is named by (pid, start ticks): the pid alone may have been given to a stranger, or to one of its threads. The
-descriptor is opened first and the start time read after that, so it is known to belong to the process that was meant.
+A process is identified by (pid, start ticks), because its pid alone may have been reused for another process or thread.
+A watcher first opens the process's descriptor, and then reads its start time. If the time matches, the descriptor is
+known to refer to the intended process.
 """
 
 from __future__ import annotations
@@ -17,15 +18,17 @@ from zcluster import platform
 from zcluster.guest.unfaked import os
 
 forks = 0
-"""How many forks lie between this process and the one that imported this module: a cheap way to notice one."""
+"""The number of forks between the process that imported this module and this process. Comparing it with an earlier
+value is a cheap way to detect a fork."""
 pool_task: object = None
-"""Stands for the pool's task that this process is running, if any. A lock that a task holds ends with the task."""
+"""A token that identifies the task that this runner is executing, if any. It serves as the owner of the locks that the
+task takes, so that they are released when the task ends."""
 
 
 _fork_count = 0
 _pid = os.getpid()
 _fork_hooks: Final[list[Callable[[], object]]] = []
-_uwsgi: Final[Any] = sys.modules.get("uwsgi")  # that server forks in C, and by default runs none of Python's hooks
+_uwsgi: Final[Any] = sys.modules.get("uwsgi")  # uWSGI forks in C, and by default runs none of Python's fork hooks
 UNDER_UWSGI: Final = _uwsgi is not None
 
 
@@ -38,7 +41,7 @@ def _notice_fork() -> int:
     """Count a fork that has happened since the last call, and run the hooks.
 
     Returns:
-        `forks`.
+        The current value of `forks`.
     """
     global _fork_count, _pid, forks
     pid = os.getpid()
@@ -58,7 +61,10 @@ def _handle_fork() -> None:
 
 
 def warn_of_thread_in_uwsgi_master() -> None:
-    """Warn if this is a uWSGI master that forks without the GIL: a worker hangs if another thread had it then."""
+    """Warn if this is a uWSGI master that forks without holding the GIL.
+
+    A uWSGI worker hangs if another thread held the GIL at the moment of the fork.
+    """
     if _uwsgi is not None and _uwsgi.masterpid() == os.getpid() and "py-call-uwsgi-fork-hooks" not in _uwsgi.opt:
         warnings.warn(
             "zcluster is used while the application loads in uWSGI's master, which starts a thread there. uWSGI's "
@@ -69,7 +75,10 @@ def warn_of_thread_in_uwsgi_master() -> None:
 
 
 def _follow_uwsgi() -> None:
-    """Hook into uWSGI's forks. The application may replace its one hook, so each read of `forks` checks as well."""
+    """Install a hook that detects uWSGI's forks.
+
+    uWSGI has only one such hook, which the application may replace. So each read of `forks` also checks for a fork.
+    """
     earlier = getattr(_uwsgi, "post_fork_hook", lambda: None)
 
     def post_fork_hook() -> None:
@@ -91,21 +100,25 @@ if _uwsgi is not None:
     _follow_uwsgi()
 
 OWNER_VARIABLE: Final = "ZCLUSTER_OWNER"
-"""From the supervisor of a private cluster to its children: "pid:start ticks" of the process that it belongs to."""
+"""The environment variable in which a private cluster's supervisor names the cluster's owner to its children, as
+"pid:start ticks"."""
 CLEANUP_VARIABLE: Final = "ZCLUSTER_CLEANUP"
-"""The module that ends such a cluster without its supervisor: `python -m MODULE CLUSTER_DIRECTORY`."""
+"""The environment variable that names the module that cleans up a private cluster whose supervisor is gone. The module
+is run as `python -m MODULE CLUSTER_DIRECTORY`."""
 OWNER_GRACE_MS: Final = 2_000
 
 
 def start_ticks(pid: int) -> int | None:
-    """Start time of a process in clock ticks since boot; None if it is gone or a zombie."""
+    """Return the start time of a process in clock ticks since boot, or None if it is gone or a zombie."""
     stat = platform.read_stat(pid)
     return None if stat is None or stat.dead else stat.start_ticks
 
 
 def works_in(pid: int, directory: str | os.PathLike[str]) -> bool | None:
-    """Whether a process has this working directory, by whatever path and name it is known; None: it cannot be seen,
-    because one of them is gone, or not ours to see."""
+    """Return whether `directory` is the working directory of a process, comparing inodes rather than paths.
+
+    Return None if that cannot be determined, because the process or the directory is gone, or access is denied.
+    """
     try:
         return os.path.samestat(os.stat(platform.working_directory(pid)), os.stat(directory))
     except OSError:
@@ -113,10 +126,10 @@ def works_in(pid: int, directory: str | os.PathLike[str]) -> bool | None:
 
 
 class ProcessWatch:
-    """Watches one process. `dead` turns True on proof only; `fd` becomes readable when the process exits.
+    """Watches one process. `dead` becomes True only with proof of its exit; `fd` becomes readable when it exits.
 
-    `fd` is -1 where the system offers no proof, as for a process of another PID `namespace` (see `platform.life`):
-    then `dead` stays False for ever.
+    `fd` is -1 if the system offers no such proof, as for a process of another PID `namespace` (see `platform.life`). In
+    that case `dead` always stays False.
     """
 
     def __init__(self, pid: int, ticks: int, namespace: str | None = None) -> None:
@@ -133,7 +146,7 @@ class ProcessWatch:
         self.dead = platform.life(pid, ticks) is platform.Life.DEAD
 
     def check(self) -> bool:
-        """Ask the system now, without waiting. True: it has exited."""
+        """Return whether the process has exited, checking with the system without waiting."""
         if not self.dead and self.fd >= 0:
             self.dead = platform.has_exited(self.fd)
         return self.dead
@@ -145,11 +158,12 @@ class ProcessWatch:
 
 
 def exit_with_owner() -> None:
-    """End this process, one of a private cluster, soon after the cluster's owner has exited.
+    """End this process of a private cluster soon after the cluster's owner has exited.
 
-    The supervisor ends all of them at once; this is for the case that it has been killed as well. A thread waits in
-    poll(2), which costs nothing, and then turns this process into the clean-up that the supervisor has named: it ends
-    all others, paused ones included, and removes the files. Without OWNER_VARIABLE: nothing.
+    Normally the supervisor ends all processes of the cluster at once. This function covers the case that the supervisor
+    has been killed as well. A thread waits in poll(2), which uses no CPU, and then replaces this process with the
+    clean-up module that CLEANUP_VARIABLE names. That module ends all other processes, paused ones included, and removes
+    the cluster's files. If OWNER_VARIABLE is not set, this function does nothing.
     """
     owner = os.environ.get(OWNER_VARIABLE, "")
     pid, _, ticks = owner.partition(":")

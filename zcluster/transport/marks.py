@@ -1,10 +1,11 @@
-"""Proof of life for processes whose ids mean nothing here, because they are in another PID namespace.
+"""Liveness locks (*marks*): proof that a process of another PID namespace is alive, where its pid is meaningless.
 
     <cluster>/run/NAMESPACE.PID.TICKS.alive     an empty file, which that process has locked
 
-Every process of a cluster holds such a mark, and so does a task client that the router cannot see. The lock is a POSIX
-record lock: the kernel drops it when the process dies, a forked child does not inherit it, and a test does not take
-it. A process also loses it by closing any descriptor of the file, so it never opens its own mark a second time.
+Every process of a cluster holds such a lock, and so does a task client that the router cannot see. It is a POSIX record
+lock: the kernel releases it when the process dies, a forked child does not inherit it, and other processes can test it
+without acquiring it. A process also loses the lock by closing any descriptor of the file, so a process never opens its
+own lock file a second time.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from zcluster.transport.liveness import ProcessWatch, start_ticks
 
 SUFFIX: Final = ".alive"
 
-_held: Final[dict[Path, int]] = {}  # descriptors of this process's marks, and of those of its ancestors by fork
+# The descriptors of this process's lock files, including those inherited through a fork.
+_held: Final[dict[Path, int]] = {}
 
 
 def path_of(directory: Path | str, pid: int, ticks: int, namespace: str) -> Path:
@@ -35,12 +37,18 @@ def own_id() -> tuple[int, int, str]:
 
 
 def is_foreign(namespace: str) -> bool:
-    """Return whether this is another PID namespace than ours. An older zcluster names none."""
+    """Return whether `namespace` is another PID namespace than ours.
+
+    An older release sends an empty namespace, which counts as ours.
+    """
     return namespace not in ("", platform.pid_namespace())
 
 
 def hold(directory: Path | str) -> None:
-    """Hold this process's mark in a cluster until it exits. Idempotent. After a failure, its life is unknown."""
+    """Take this process's liveness lock in a cluster, and hold it until the process exits. Idempotent.
+
+    Errors are ignored. Without the lock, other PID namespaces cannot tell whether this process is alive.
+    """
     path = path_of(directory, *own_id())
     temporary = path.with_name(f".{path.stem}.{threading.get_ident()}")
     with suppress(OSError):
@@ -50,19 +58,23 @@ def hold(directory: Path | str) -> None:
         try:
             os.lockf(descriptor, os.F_TLOCK, 0)
             share(temporary)
-            os.link(temporary, path)  # it appears locked, and never replaces the mark that another thread has made
+            # The file is already locked when it appears, and never replaces one that another thread has created.
+            os.link(temporary, path)
         except OSError:
             os.close(descriptor)
             raise
         finally:
             temporary.unlink()
-        if path in _held:  # the cluster has removed it when it stopped
+        if path in _held:  # the cluster removed the earlier file when it stopped
             os.close(_held[path])
         _held[path] = descriptor
 
 
 def life(path: Path) -> Life:
-    """Return what a mark proves. A missing one is DEAD: marks are removed only after their process has died."""
+    """Return whether the process of this liveness lock is alive.
+
+    A missing file means DEAD, because the files are removed only after their process has died.
+    """
     if path.name == path_of("", *own_id()).name:
         return Life.ALIVE
     try:
@@ -78,7 +90,7 @@ def life(path: Path) -> Life:
 
 
 def is_held_anywhere(directory: Path, pid: int, ticks: int) -> bool:
-    """Return whether a process with this id and start time, in whichever namespace, holds its mark."""
+    """Return whether a process with this id and start time, in any PID namespace, holds its liveness lock."""
     return any(life(path) is Life.ALIVE for path in directory.glob(f"run/*.{pid}.{ticks}{SUFFIX}"))
 
 
@@ -98,12 +110,12 @@ def remove_dead(directory: Path) -> None:
 
 
 class MarkWatch(ProcessWatch):
-    """Watches a process by its mark. There is no `fd`, so the caller must `check` it from time to time."""
+    """Watches a process through its liveness lock. There is no `fd`, so the caller must poll with `check`."""
 
     def __init__(self, directory: Path, pid: int, ticks: int, namespace: str) -> None:
         super().__init__(pid, ticks, namespace)
         self._path = path_of(directory, pid, ticks, namespace)
-        self._has_mark = os.path.exists(self._path)  # a client on a read-only volume has none
+        self._has_mark = os.path.exists(self._path)  # a client on a read-only volume has no lock file
         self.check()
 
     def check(self) -> bool:

@@ -21,7 +21,7 @@ Handler = Callable[[], object]
 
 
 class _ForkSafePoller:
-    """A `platform.Poller` on poll(2). It has no state in the kernel, whereas forked children would share an epoll."""
+    """A `platform.Poller` that uses poll(2), which has no kernel state. Forked children would share an epoll set."""
 
     def __init__(self) -> None:
         self._poll = select.poll()
@@ -53,7 +53,8 @@ class Reactor:
     """Calls a handler when its descriptor is ready, or when its process has exited.
 
     Args:
-        fork_safe: the process forks children that go on without exec. Waiting then costs more with each descriptor.
+        fork_safe: set this if the process forks children that continue without exec. The reactor then uses poll(2),
+            whose cost grows with the number of descriptors.
     """
 
     def __init__(self, *, fork_safe: bool = False) -> None:
@@ -97,7 +98,7 @@ class Reactor:
         return self._handle(self._poller.poll(timeout_s))
 
     def wait_until(self, deadline: Nanoseconds, *, spin: bool = False) -> bool:
-        """Like `wait`, up to a monotonic time or NEVER. With `spin`, poll briefly before sleeping, to cut latency."""
+        """Like `wait`, but until a monotonic time or NEVER. With `spin`, busy-poll briefly first, for lower latency."""
         now = monotonic_ns()
         if spin and now < deadline < NEVER:
             return self._handle(self._spin.poll(self._poller, deadline - now, now))

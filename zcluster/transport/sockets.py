@@ -4,9 +4,9 @@ Every socket has linger 0, IMMEDIATE (nothing is queued for a missing connection
 high-water mark and, on routers, ROUTER_MANDATORY. So no socket blocks at exit or grows without bound. A socket belongs
 to the thread that created it.
 
-The descriptor of a ZeroMQ socket is edge-triggered, and any use of the socket may consume the edge. Before a loop
-sleeps on it, `is_readable` or `receive_multipart` must therefore have found the socket empty after the last send or
-receive. `Inbox` keeps track of that.
+The descriptor of a ZeroMQ socket is edge-triggered, and any use of the socket may consume the edge. So before a loop
+sleeps on the descriptor, `is_readable` or `receive_multipart` must have found the socket empty after the last send or
+receive. `Inbox` tracks whether this check is still needed.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def open_context(sockets_max: int = 0) -> zmq.Context[zmq.Socket[bytes]]:
     """Create a ZeroMQ context, after checking for the descriptors and threads without which ZeroMQ would abort.
 
     Args:
-        sockets_max: 0: as many as ZeroMQ allows by itself, 1,023.
+        sockets_max: the maximum number of sockets. 0 keeps ZeroMQ's default of 1,023.
 
     Raises:
         LimitReached: There are too few free descriptors or threads.
@@ -54,10 +54,13 @@ def open_context(sockets_max: int = 0) -> zmq.Context[zmq.Socket[bytes]]:
 
 
 class SocketPoller(zmq.Poller):
-    """A poller that also works while a test has frozen the time after 2038, which overflows an integer in pyzmq."""
+    """A poller that also works while a test has frozen the clock at a date after 2038.
+
+    Such a date overflows an integer in pyzmq.
+    """
 
     def poll(self, timeout: int | None = None) -> list[tuple[Any, int]]:
-        """Like the base's. Under such a freeze it may return nothing before the timeout."""
+        """Like `zmq.Poller.poll`, but with such a frozen clock it may return an empty list before the timeout."""
         try:
             return super().poll(timeout)
         except OverflowError:
@@ -73,7 +76,10 @@ class SocketPoller(zmq.Poller):
 
 
 class Security:
-    """CURVE keys of a cluster (tcp); for ipc the 0700 directory is the guard and there are none."""
+    """The CURVE keys of a cluster that uses tcp.
+
+    A cluster that uses ipc has no keys, because the permissions of its directory (0700) protect its sockets.
+    """
 
     def __init__(self, public: bytes, secret: bytes) -> None:
         self.public = public
@@ -81,7 +87,7 @@ class Security:
 
     @classmethod
     def load(cls, spec: ClusterSpec) -> Security | None:
-        """Keys from `<cluster>/keys/cluster.key` (two lines, Z85); None for ipc.
+        """Load the keys from `<cluster>/keys/cluster.key` (two lines in Z85). Return None if the cluster uses ipc.
 
         Raises:
             Corrupt: The key file is missing or unreadable, or does not hold a matching pair.
@@ -117,23 +123,25 @@ def make_socket(
     reconnect_ms_max: int = RECONNECT_MS_MAX,
     immediate: bool = True,
 ) -> zmq.Socket[bytes]:
-    """A bound or connected socket with our options.
+    """Return a bound or connected socket with the options that the module's docstring lists.
 
-    immediate: False lets messages wait for a connection that is not made yet.
+    Args:
+        immediate: with False, messages are queued for a connection that has not been established yet.
 
     Raises:
-        zmq.ZMQError: Address in use, ...
+        zmq.ZMQError: Binding or connecting failed, for example because the address is in use.
     """
     socket = context.socket(kind)
     socket.linger = 0
     socket.sndhwm = socket.rcvhwm = high_water
-    socket.setsockopt(zmq.IMMEDIATE, int(immediate))  # counts from the next connect on, so it is set here
+    # This option affects only later connections, so it must be set before `connect`.
+    socket.setsockopt(zmq.IMMEDIATE, int(immediate))
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS if reconnect else -1)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, reconnect_ms_max)
     socket.setsockopt(zmq.MAXMSGSIZE, message_bytes_max)
     if kind == zmq.ROUTER:
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-    if probe:  # one empty message on every new connection: a restarted ROUTER hears of us at once
+    if probe:  # send an empty message on each new connection, so that a restarted ROUTER learns of this socket at once
         socket.setsockopt(zmq.PROBE_ROUTER, 1)
     if security is not None:
         socket.curve_publickey = security.public
@@ -161,7 +169,7 @@ def serve_authentication(
 ) -> ThreadAuthenticator | None:
     """Admit only holders of the cluster's own key (CURVE alone admits any peer that knows the server's public key).
 
-    Returns the running authenticator to keep alive, or None for ipc.
+    Return the running authenticator, which the caller must keep alive, or None for ipc.
     """
     if security is None:
         return None
@@ -182,10 +190,11 @@ def serve_authentication(
 
 
 # -- whole messages ---------------------------------------------------------------------------------------------------
-# The library's own calls with plain integers: on hot paths the convenience layer above them costs more than they do.
+# These functions call pyzmq's backend directly, with plain integers as flags. On hot paths, pyzmq's convenience layer
+# costs more than the backend calls themselves.
 SHARED_BYTES: Final = 512 << 10
-"""From this size on it costs less to let the library read a part where it lies than to copy it. A shared part
-is given back through another thread, which costs as much as copying some hundred KiB."""
+"""From this size on, a zero-copy send of a message part is cheaper than a copy. pyzmq releases a zero-copy (*shared*)
+part through another thread, which costs as much as copying several hundred KiB."""
 NEVER_SHARED: Final = 1 << 62
 
 Part = bytes | bytearray | memoryview
@@ -204,8 +213,8 @@ def send_multipart(socket: zmq.Socket[bytes], parts: Sequence[Part], shared_byte
     """Send one message now.
 
     Args:
-        shared_bytes: parts of this size and more are not copied: they must not change, and the library starts a thread
-            for giving them back.
+        shared_bytes: parts of at least this size are sent without a copy, so the caller must not modify them. pyzmq
+            starts a thread to release such parts.
 
     Raises:
         zmq.Again: The queue is full, or no peer is connected.
@@ -218,7 +227,10 @@ def send_multipart(socket: zmq.Socket[bytes], parts: Sequence[Part], shared_byte
 
 
 def _may_share() -> bool:
-    """The library's thread for giving parts back runs, or can be started: without room for it the process would end."""
+    """Return whether pyzmq's thread that releases zero-copy parts is running, or can be started.
+
+    Starting it without enough free descriptors or threads would abort the process.
+    """
     from zmq.utils.garbage import gc
 
     if gc.is_alive():
@@ -231,12 +243,12 @@ def _may_share() -> bool:
 
 
 def receive_multipart(socket: zmq.Socket[bytes]) -> list[bytes] | None:
-    """One message that is already here, or None."""
+    """Return one message that has already arrived, or None."""
     return _take(socket) if _raw_get(socket, _EVENTS) & _POLLIN else None
 
 
 def _take(socket: zmq.Socket[bytes]) -> list[bytes]:
-    """Receive one message. A frame knows whether more follow, which costs half of asking the socket.
+    """Receive one message. Reading `frame.more` costs half as much as asking the socket whether more frames follow.
 
     Raises:
         zmq.Again: No message is waiting.
@@ -250,12 +262,12 @@ def _take(socket: zmq.Socket[bytes]) -> list[bytes]:
 
 
 def is_readable(socket: zmq.Socket[bytes]) -> bool:
-    """Whether a message is here."""
+    """Return whether a message is waiting to be received."""
     return bool(_raw_get(socket, _EVENTS) & _POLLIN)
 
 
 def is_writable(socket: zmq.Socket[bytes]) -> bool:
-    """Whether there is a connection with room."""
+    """Return whether the socket has a connection whose send queue is not full."""
     return bool(_raw_get(socket, _EVENTS) & _POLLOUT)
 
 
@@ -263,7 +275,8 @@ class Inbox:
     """The receiving side of one socket. An event loop may sleep on `fd`, a plain descriptor, while nothing is unread.
 
     Attributes:
-        used: the socket was used since it was last seen to have nothing to receive. A sender must set this.
+        used: the socket has been used since it was last found to have nothing to receive. Code that sends on the socket
+            must set this to True.
     """
 
     __slots__ = ("_socket", "fd", "used")
@@ -274,13 +287,13 @@ class Inbox:
         self.used = True
 
     def is_unread(self) -> bool:
-        """Whether there is something to receive that the descriptor does not tell of."""
+        """Return whether a message is waiting that the edge-triggered descriptor may not signal."""
         if self.used:
             self.used = is_readable(self._socket)
         return self.used
 
     def receive(self, limit: int) -> list[list[bytes]]:
-        """At most `limit` messages that are already here, in order of arrival."""
+        """Return at most `limit` messages that have already arrived, in order."""
         messages: list[list[bytes]] = []
         self.used = True
         try:

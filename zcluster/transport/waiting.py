@@ -13,17 +13,19 @@ SPIN_NS: Final = 400_000
 SOON_NS: Final = 500_000
 CREDIT_MAX: Final = 8
 EVENTS_MAX: Final = 256
-"""Events in one poll. Room for them is allocated on each call."""
+"""The maximum number of events from one poll. Each call allocates a buffer for this many."""
 
 
 class AdaptiveSpin:
-    """Polls again and again for a moment before it sleeps, where sleeping costs more than what is waited for.
+    """Busy-polls briefly before it sleeps, if events tend to arrive sooner than a sleeping processor wakes.
 
-    A processor with nothing to do goes to sleep, and to wake it takes longer than a short task. So a loop that is a
-    link in a quick chain (one caller, one short task after the other) polls for up to SPIN_NS before it sleeps for
-    real, and offers its processor to other processes between two polls. Whether that pays is learned: success earns
-    credit, spinning in vain spends it twice as fast, and only waits that ended soon earn it back. So a loop whose waits
-    are long, or that is idle, never spins. Neither does one on a machine with a single processor.
+    An idle processor goes to sleep, and waking it takes longer than a short task. This matters when one caller runs
+    short tasks one after the other, because each process on their path waits once per task. So the event loop polls for
+    up to SPIN_NS before it blocks, and yields the processor between polls.
+
+    The loop spins only while it has a positive score (`_credit`). A successful spin adds one point, and a failed spin
+    subtracts two. A blocking wait that ends within SOON_NS also adds one. So a loop that is idle, or whose waits are
+    long, does not spin. A process that can use only one processor never spins.
     """
 
     def __init__(self) -> None:
@@ -31,7 +33,7 @@ class AdaptiveSpin:
         self._alone = allowed_processors() < 2
 
     def poll(self, poller: Poller, wait_ns: Nanoseconds, began: Nanoseconds) -> list[tuple[int, int]]:
-        """Like `poller.poll`, for at most `wait_ns` from `began`, which is now."""
+        """Like `poller.poll`, with a timeout of `wait_ns`. `began` must be the current time."""
         if self._alone:
             return poller.poll(wait_ns / 1e9, EVENTS_MAX)
         poll, now_ns = poller.poll, monotonic_ns
