@@ -7,8 +7,8 @@ cluster, cluster_aio    the backends of a zcluster cluster
 node_read               a read from one named node
 pipeline, transaction   several operations in one frame, or in one atomic step
 listing                 the pages of one listing (pure)
-lease, watch            the objects that programs hold
-standing                their keep-alives and long polls (pure)
+lease, watch            the `Lease` and `Watch` objects that programs hold
+standing                the keep-alives of leases and the long polls of watches (pure)
 bulk                    count and delete by prefix on clusters of any version
 """
 

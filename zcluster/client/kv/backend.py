@@ -38,13 +38,14 @@ async def _true() -> bool:
 
 
 class Outbox(Protocol):
-    """Takes jobs in an application's own SQL transaction. The generators are steps (`coordination.steps`).
+    """A transactional outbox, which stores jobs inside an application's own SQL transaction.
 
-    `execute` runs a statement over the application's `connection`.
+    The methods that return generators yield steps for a driver to run (`coordination.steps`). `execute` runs a
+    statement over the application's `connection`.
     """
 
     def is_used(self) -> bool:
-        """Return whether this client has enqueued over a connection."""
+        """Return whether this client has enqueued a job over an application's connection."""
 
     def add(self, connection: object, execute: Callable[..., Any], values: list[bytes]) -> Generator[Any, Any, None]:
         """Insert a row for each value."""
@@ -52,22 +53,23 @@ class Outbox(Protocol):
     def read(
         self, connection: object, execute: Callable[..., Any], steps: Generator[Any, Any, T]
     ) -> Generator[Any, Any, T]:
-        """Carry out steps that only get and list keys."""
+        """Run `steps`, which may only get and list keys, over the application's connection."""
 
     def collect(self) -> Generator[Any, Any, tuple[bool, bool]]:
-        """Turn some rows into keys. Return whether there were any, and whether more may be left."""
+        """Move some outbox rows into the store as keys. Return whether any were found, and whether more may be left."""
 
 
 class BaseBackend(ABC):
-    """The members that never wait, and so are the same for threads and event loops.
+    """The part of the backend interface that the blocking and the async backends share.
 
     Attributes:
         settings: The limits on keys, values and transactions, which the facade checks before it sends anything.
-        place: Equal for all clients of one cluster, and different for another cluster. Empty if it is not known.
+        place: Identifies the cluster. It is equal for all clients of one cluster, and different for another cluster.
+            Empty if it is not known.
         queued_waiters_max: The number of waiters of one lock that may hold a lease at a time, if renewals are
             expensive. None leaves the choice to `zcluster.coordination`.
         shares_revisions: Whether all changes of a transaction get one revision, rather than one each.
-        outbox: Takes jobs in an application's own transaction, if the store is an SQL database.
+        outbox: Stores jobs inside an application's own transaction, if the store is an SQL database.
     """
 
     settings: Settings
@@ -77,34 +79,35 @@ class BaseBackend(ABC):
     outbox: Outbox | None = None
 
     def commit_seconds(self) -> float:
-        """Return the time that even the smallest commit has recently needed, or 0 if that is not measured."""
+        """Return the recent minimum duration of a commit, or 0 if the backend does not measure it."""
         return 0.0
 
     def confirm_read(self, key: str, value: bytes | None, timeout: float) -> Any:
-        """Return whether a key that was read still has this value (None: any), and keeps it through a failover.
+        """Return whether a key that was read still has this value, and would keep it through a failover.
 
-        Call this before a read's result stands for a successful write. Only a store whose reads can be ahead of its
-        standby asks again. An async backend returns an awaitable.
+        A `value` of None matches any value. Call this before treating the result of a read as proof that a write has
+        succeeded. Only a backend whose reads can be ahead of its standby server sends another query; the others return
+        True. An async backend returns an awaitable.
         """
         return _true() if isinstance(self, AsyncBackend) else True
 
     def operations_max(self) -> int:
         """Return how many comparisons and operations are sure to fit into a transaction.
 
-        It is less than `settings.transaction_ops_max` if the server has a limit that it does not tell.
+        The result is less than `settings.transaction_ops_max` if the server has a limit that the client cannot query.
         """
         return self.settings.transaction_ops_max
 
     def current_settings(self) -> Settings:
-        """Return `settings`, after a look whether the system's limits have been raised."""
+        """Return `settings`, after checking whether the system's limits have been raised."""
         return self.settings
 
     def command(self) -> str:
-        """Return the zcluster command for advice. It names this store if that is a cluster."""
+        """Return the `zcluster` command to quote in error messages. For a cluster, the command selects that cluster."""
         return "zcluster"
 
     def how_to_raise(self, setting: str) -> str:
-        """Return the last sentence of an error about this limit, or nothing if the limit is fixed."""
+        """Return the advice on raising this limit, for the end of an error message, or "" if the limit is fixed."""
         return ""
 
     def cluster_id(self) -> str:
@@ -124,7 +127,7 @@ class BaseBackend(ABC):
         """Return the source of changes for one new watch."""
 
     def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
-        """Call `action` with the session and the time, to start a standing request.
+        """Call `action` with the session and the time, to start a long poll or a keep-alive.
 
         Raises:
             Closed: The client has been closed.
@@ -133,7 +136,7 @@ class BaseBackend(ABC):
         raise NotSupported(_NO_LEADER)
 
     def read_node(self, op: Op, node: str, timeout: float) -> Any:
-        """Run one read-only operation on this node alone. It blocks, so event loops call it in a thread."""
+        """Run one read-only operation on the named node only. This blocks, so event loops call it in a thread."""
         raise NotSupported("only a cluster that keeps the data in its own nodes can read from one; leave out the node")
 
     @abstractmethod
@@ -148,7 +151,7 @@ class Backend(BaseBackend):
     """
 
     def copy_finder(self) -> Callable[[ReadOp], Copy | None]:
-        """Return a function that finds the valid copy of a cached read, in less time than `read` takes to return it."""
+        """Return a function that looks up a read in the client's cache. This is faster than a cache hit in `read`."""
         return lambda op: None
 
     @abstractmethod
@@ -164,11 +167,13 @@ class Backend(BaseBackend):
         """Run operations in order, and return their results. The error of an operation takes its result's place."""
 
     def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
-        """Send a request to a duty of the leader, which may hold it for `wait` seconds, and return the answer.
+        """Send a long poll that only the leader serves, and return the answer.
+
+        The leader may hold the request for `wait` seconds.
 
         Raises:
-            Timeout: Raised after `wait` and `timeout` together.
-            NotSupported: If the request is not known.
+            Timeout: No answer has arrived within `wait + timeout` seconds.
+            NotSupported: The backend or the cluster does not know this kind of request.
         """
         raise NotSupported(_NO_LEADER)
 

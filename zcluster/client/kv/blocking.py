@@ -43,14 +43,15 @@ class KV(metaclass=HidesInternals):
     Reads take a `consistency`:
 
     * `"linearizable"`, the default, sees every write that was acknowledged before the read began.
-    * `"cached"` promises the same. `get` then keeps a copy, and sends no message while the key is unchanged.
-    * `"lease"` promises the same, but trusts the leader's whole lease, not only its first 10 ms.
+    * `"cached"` is linearizable too. `get` keeps a copy of the result, and sends no message while the key is unchanged.
+    * `"lease"` is linearizable too, but the leader answers without a round of heartbeats for as long as its leader
+      lease lasts. With `"linearizable"`, the leader does so only in the first 10 ms of that lease.
     * `bounded(ms=50)` lets any node answer with data that is at most that old.
     * `"eventual"` returns whatever the queried node has applied.
 
     Attributes:
         backend: The object that executes the operations; see `zcluster.client.kv.backend`.
-        has_locks: Whether a lock has used this store, so that closing the client must release it.
+        has_locks: Whether a lock has used this store. If so, closing the client must release the client's locks.
     """
 
     _INTERNAL = ("from_backend",)
@@ -67,8 +68,9 @@ class KV(metaclass=HidesInternals):
         Args:
             spec: The cluster's description.
             frames_in_flight: The number of write frames, and of read requests per consistency, that may await an
-                answer. Fewer make larger batches.
-            outdated: Returns the advice for a NotSupported error: the nodes that lack the given cluster version.
+                answer. A lower number results in larger batches.
+            outdated: Returns the advice for a NotSupported error, which names the nodes that do not support the given
+                cluster version.
         """
         self._attach(ClusterBackend(spec, frames_in_flight, outdated))
 
@@ -91,7 +93,7 @@ class KV(metaclass=HidesInternals):
         """Set a key, and return the new revision, which counts the changes of the whole store.
 
         Args:
-            ttl: Delete the key after this many seconds (0.1 to 30 days), unless it is put again.
+            ttl: Delete the key after this many seconds (from 0.1 s to 30 days), unless it is put again.
             lease: Delete the key when this lease ends; see `lease`.
 
         Raises:
@@ -137,11 +139,13 @@ class KV(metaclass=HidesInternals):
 
         With `consistency="cached"`, the client keeps a copy of the result, also for an absent key:
 
-        * The copies take up to 32 MiB. Those not used lately go first, and a value over 4 MiB is not kept.
-        * `client.aio` has its own copies, and a forked child starts without any. All copies end with `down`, and
-          whenever a node starts.
-        * After a change, the next get asks the cluster, unless the value is among the 4,096 recent ones of up to about
-          450 bytes that shared memory holds. A change of another key may cost a round trip too.
+        * The copies take up to 32 MiB. Copies that were not used recently are evicted first, and a value over 4 MiB is
+          not kept.
+        * `client.aio` has its own copies, and a forked child starts without any. All copies are invalidated by
+          `zcluster down`, and whenever a node starts.
+        * After the key has changed, the next get asks the cluster, unless it finds the new value in shared memory.
+          Shared memory holds 4,096 recent values of up to about 450 bytes each. A change of another key may cost a
+          round trip too.
         * The metrics count only the reads that reach the cluster.
 
         Args:
@@ -165,7 +169,8 @@ class KV(metaclass=HidesInternals):
         if meta:
             versioned: Versioned = self._run(*self._builder.get_meta(key), timeout, consistency)
             return versioned
-        if consistency == "cached" and type(key) is str:  # a key that has a copy has passed the checks before
+        # A cached key needs no validation, because it was validated when it was first read.
+        if consistency == "cached" and type(key) is str:
             copy = self._find_copy((wire.OP_GET, key))
             if copy is not None:
                 kept: bytes | None = copy.result
@@ -184,7 +189,7 @@ class KV(metaclass=HidesInternals):
         return bool(self._run(*self._builder.delete(key), timeout))
 
     def cas(self, key: str, expected: bytes | None, new: bytes | None, *, timeout: float = 10) -> bool:
-        """Atomically set a key to `new` if its value is `expected`, and return whether it was.
+        """Atomically set a key to `new` if its value is `expected`, and return whether the key was set.
 
         None as `expected` requires that the key does not exist. None as `new` deletes the key.
         """
@@ -199,7 +204,7 @@ class KV(metaclass=HidesInternals):
 
         Args:
             by: May be negative.
-            ttl: Seconds until the key expires, if it is new or has no expiry yet. A running ttl is left alone.
+            ttl: Seconds until the key expires, if it is new or has no expiry yet. An existing expiry is not changed.
 
         Raises:
             InvalidInput: The value is not an integer.
@@ -268,9 +273,10 @@ class KV(metaclass=HidesInternals):
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> Lease:
         """Take a Lease, which is kept alive in the background until it is revoked or dropped.
 
-        Keys that are put with the lease live as long as this program holds it, and at most `ttl` seconds (0.1 to 30
-        days) longer. That time counts only while the cluster has a leader. A lease gets a full ttl from the first new
-        leader, and later leaders continue that countdown.
+        Keys that are put with the lease live as long as this program holds it, and at most `ttl` seconds longer. The
+        ttl may be from 0.1 s to 30 days. It counts only while the cluster has a leader. After a failover, the first new
+        leader restarts the lease's full ttl. If the leader changes again before the lease is renewed, the countdown
+        continues instead of restarting.
 
         Raises:
             LimitReached: The cluster already has `leases_max` leases.
@@ -284,12 +290,12 @@ class KV(metaclass=HidesInternals):
 
         Each change arrives once and in order, even if the leader changes. Any thread can end the iteration with the
         watch's `close`. A watch counts against `watchers_max` until it is closed or dropped. If that setting is
-        lowered, the watches above it fail at the next change of leader.
+        lowered, the watches in excess of the new limit fail at the next change of leader.
 
         Args:
             since: Start after this revision of the store. By default, start with the changes after this call.
             previous: Include the value before each change, as `change.previous`.
-            timeout: Covers this call only. Iteration waits without a limit; `watch.next(timeout)` has one.
+            timeout: Covers this call only. Iteration waits without a time limit; use `watch.next(timeout)` to set one.
 
         Raises:
             Timeout: The cluster has not answered this call in time.
@@ -309,14 +315,16 @@ class KV(metaclass=HidesInternals):
     ) -> Any:
         """Run an operation of any replicated service, and return its decoded result.
 
-        A read-only operation is sent as a read with the given `consistency`. Any other is applied exactly once.
+        A read-only operation is sent as a read with the given `consistency`. Any other operation is applied exactly
+        once.
 
         Args:
-            operation: A row that the service has declared with `zcluster.base.operations.declare`.
+            operation: An operation that the service has declared with `zcluster.base.operations.declare`.
             arguments: Values that MessagePack can encode.
 
         Raises:
-            Error: The service's result is a `[code, text]`, or the call has failed as a `put` or `get` can.
+            Error: The service has returned an error, `[code, text]`, or the call has failed for one of the reasons for
+                which a `put` or a `get` can fail.
         """
         return self._run(*build_call(operation, arguments), timeout, consistency)
 
@@ -325,7 +333,7 @@ class KV(metaclass=HidesInternals):
         self.backend.close()
 
     def _run(self, op: Op, size_bytes: int, timeout: float, consistency: Consistency = "linearizable") -> Any:
-        """Send an operation as its row in the table prescribes, and decode the result."""
+        """Send an operation as a read or a write, as the table of operations declares, and decode the result."""
         if TABLE[op[0]].read_only:
             return decode(op, self.backend.read(op, consistency, timeout))
         return decode(op, self.backend.write(op, size_bytes, timeout))

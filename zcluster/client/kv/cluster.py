@@ -1,7 +1,8 @@
-"""The blocking backend of a zcluster cluster, and the rules about cluster versions that the async one shares.
+"""The blocking backend of a zcluster cluster, and the rules about cluster versions that both backends share.
 
-A new cluster starts at version 1 and raises it within its first moments. Until then it refuses newer operations, so
-the backends retry them briefly. After that they raise NotSupported and name the nodes that run older code.
+A new cluster starts at version 1 and raises its version shortly after the start. Until then it refuses newer
+operations, so the backends retry such operations briefly. If the cluster still refuses, the backends raise NotSupported
+and name the nodes that run older code.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def no_advice(spec: ClusterSpec, version: int) -> str:
 
 def version_deadline(op: Op, timeout: float) -> Nanoseconds:
     """Return the time until which to retry an operation that the cluster does not know."""
-    if op[0] == wire.OP_SCAN and op[-1]:  # a listing of values falls back to plain pages at once
+    if op[0] == wire.OP_SCAN and op[-1]:  # a listing of values is not retried, but falls back to OP_LIST at once
         return 0
     return monotonic_ns() + min(timeout_ns(timeout), VERSION_WAIT_NS)
 
@@ -88,7 +89,7 @@ class BaseClusterBackend(BaseBackend):
         self._probe_succeeded: bool | None = None  # None until VERSION_PROBE was sent
 
     def current_settings(self) -> Settings:
-        with suppress(Error, OSError):  # the known settings stay; the cluster checks its own limits too
+        with suppress(Error, OSError):  # on failure, keep the known settings; the cluster enforces its limits anyway
             self._settings_watch.refresh()
         self.settings = self._settings_watch.spec.settings
         return self.settings
@@ -120,7 +121,7 @@ class BaseClusterBackend(BaseBackend):
         return lists_and_writes(ops) or (self._probe_succeeded is None and any(first_version(op[0]) > 1 for op in ops))
 
     def _reads_for_copy(self, op: ReadOp, timeout: float) -> Iterator[tuple[ReadOp, float]]:
-        """Yield the reads to send for a cached read without a valid copy, each with the time left. The last is `op`."""
+        """Yield the reads to send after a cache miss, each with its remaining timeout. The last read is `op`."""
         if self._copies.needs_revision:
             deadline = monotonic_ns() + timeout_ns(timeout)
             yield REVISION_READ, timeout
@@ -128,16 +129,20 @@ class BaseClusterBackend(BaseBackend):
         yield op, timeout
 
     def _advise(self, error: NotSupported, version: int) -> NotSupported:
-        """Add to an error the nodes that do not know this cluster version. Blocks, because it asks them."""
+        """Return the error with the names of the nodes that do not know this cluster version.
+
+        This blocks, because it queries the nodes.
+        """
         return NotSupported(f"{error}: {self._outdated(self.spec, version)}")
 
 
 class ClusterBackend(BaseClusterBackend, Backend):
-    """Connects at the first call, and again in a forked child."""
+    """The blocking backend of a cluster. It connects at the first call, and again in a forked child."""
 
     def __init__(self, spec: ClusterSpec, frames_in_flight: int, outdated: Callable[[ClusterSpec, int], str]) -> None:
         super().__init__(spec, frames_in_flight, outdated)
-        self._connections: dict[int, ThreadConnection] = {}  # by `liveness.forks`; a child leaves its parent's alone
+        # Keyed by `liveness.forks`, so that a forked child never uses its parent's connection.
+        self._connections: dict[int, ThreadConnection] = {}
         self._spares: dict[int, ThreadConnection] = {}
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
@@ -153,11 +158,12 @@ class ClusterBackend(BaseClusterBackend, Backend):
         return self.write(op, size_bytes, timeout)
 
     def _write_alone(self, op: Op, size_bytes: int, timeout: float) -> Any:
-        """Send an operation in a frame of its own, so that replicas may spread it over several turns."""
+        """Send an operation in a frame of its own, so that replicas may apply it over several loop iterations."""
         return only_result(self._connected().run_all([op], size_bytes, timeout))
 
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
-        if consistency == "cached" and type(op) is tuple:  # `KV.call` sends lists, and hands out mutable results
+        # Never cache `KV.call`, whose operations are lists and whose results are mutable.
+        if consistency == "cached" and type(op) is tuple:
             copy = self._copies.find(op)
             if copy is not None:
                 return copy.result
@@ -176,7 +182,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
         return self._copies.find
 
     def _read_and_keep(self, op: ReadOp, timeout: float) -> Any:
-        """Make a linearizable read, and keep a copy of its result if the change table can vouch for it."""
+        """Make a linearizable read, and cache its result if the change table can detect when it becomes stale."""
         result = None
         for read_op, remaining_s in self._reads_for_copy(op, timeout):
             keep = self._copies.prepare(read_op, self.cluster_id())
@@ -207,7 +213,10 @@ class ClusterBackend(BaseClusterBackend, Backend):
         return self._on_connection(lambda connection: connection.ask(kind, body, wait, timeout))
 
     def _on_connection(self, call: Callable[[ThreadConnection], Any]) -> Any:
-        """Return `call(connection)`. If the connection is abandoned before it has any effect, use the next one."""
+        """Return `call(connection)`.
+
+        If the connection is abandoned before the call has had any effect, repeat the call on a new connection.
+        """
         while True:
             connection = self._connected()
             try:
@@ -220,7 +229,8 @@ class ClusterBackend(BaseClusterBackend, Backend):
         """Repeat `send` while a new cluster may still be raising its version.
 
         Raises:
-            NotSupported: The cluster still does not know the operation, or a listing is to fall back at once.
+            NotSupported: The cluster still does not know the operation, or the operation is a scan whose listing should
+                fall back to OP_LIST without waiting.
         """
         deadline = version_deadline(op, timeout)
         if not deadline:
@@ -243,7 +253,10 @@ class ClusterBackend(BaseClusterBackend, Backend):
         return self._feed_on(self._connected())
 
     def _connected(self) -> ThreadConnection:
-        """Return the connection for a call. A finalizer that has interrupted another call gets a spare one."""
+        """Return the connection for a call.
+
+        A finalizer that has interrupted another call gets a second, spare connection.
+        """
         connection = self._connections.get(liveness.forks) or self._connect(self._connections)
         if not connection.channel.is_entered():
             return connection
@@ -256,7 +269,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
     def _connect(self, connections: dict[int, ThreadConnection]) -> ThreadConnection:
         if self._closed:
             raise Closed(CLOSED)
-        # If two threads get here at once, one connection is kept. A lock would not do: it could be held across a fork.
+        # If two threads race here, only one connection is kept. A lock would be unsafe: it could be held across a fork.
         created = ThreadConnection(self.spec, self._frames_in_flight)
         created.channel.on_damage = partial(_replace, weakref.ref(self), weakref.ref(created))
         kept = connections.setdefault(liveness.forks, created)
@@ -287,7 +300,10 @@ class ClusterBackend(BaseClusterBackend, Backend):
                 connection.close()
 
     def __del__(self) -> None:
-        """Close a dropped client. Its background thread does that, since this can run at any point of any thread."""
+        """Close a dropped client.
+
+        The work is left to the background thread, since a finalizer can run at any point of any thread.
+        """
         if not liveness:  # the interpreter is shutting down and has cleared this module
             return
         for name in ("_connections", "_spares"):
@@ -297,7 +313,10 @@ class ClusterBackend(BaseClusterBackend, Backend):
 
 
 def _replace(backend_ref: weakref.ref[ClusterBackend], connection_ref: weakref.ref[ThreadConnection]) -> None:
-    """Do `ClusterBackend.replace`. The references are weak, because a backend closes when it is dropped."""
+    """Call `ClusterBackend.replace`.
+
+    The references are weak, so that a dropped backend is still finalized and closed.
+    """
     backend = backend_ref()
     connection = connection_ref()
     if backend is not None and connection is not None:

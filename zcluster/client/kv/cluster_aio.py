@@ -42,13 +42,13 @@ T = TypeVar("T")
 _ALWAYS_KNOWN: Final = frozenset([wire.OP_INDEX, *(row.code for row in OPERATIONS.rows.values() if row.version == 1)])
 """Operations that every cluster knows. Their callers await the connection's future, with no coroutine in between."""
 CACHED_READS_PER_TURN: Final = 100
-"""After this many cached reads other tasks get a turn, so that a loop of such reads does not block them."""
+"""Yield to the event loop after this many cached reads, so that a loop of such reads does not starve other tasks."""
 
 _running_loop = asyncio.get_running_loop
 
 
 class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
-    """Usable from any event loop, and from several."""
+    """The async backend of a cluster. Several event loops may use it, and each gets its own connection."""
 
     def __init__(self, spec: ClusterSpec, frames_in_flight: int, outdated: Callable[[ClusterSpec, int], str]) -> None:
         super().__init__(spec, frames_in_flight, outdated)
@@ -67,14 +67,18 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
         return only_result(await self._connected().run_all([op], size_bytes, timeout))
 
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Awaitable[Any]:
-        if consistency == "cached" and type(op) is tuple:  # `AsyncKV.call` sends lists, and hands out mutable results
+        # Never cache `AsyncKV.call`, whose operations are lists and whose results are mutable.
+        if consistency == "cached" and type(op) is tuple:
             return self._read_cached(op, timeout)
         if op[0] in _ALWAYS_KNOWN:
             return self._connected().read(op, consistency, timeout)
         return self._send_newer(self._connected().read, op, consistency, timeout)
 
     async def _read_cached(self, op: ReadOp, timeout: float) -> Any:
-        """Return a valid copy's result. Otherwise make a linearizable read, and keep a copy if that is possible."""
+        """Return the cached result if it is still valid.
+
+        Otherwise make a linearizable read, and keep a copy if that is possible.
+        """
         self._cached_reads += 1
         if not self._cached_reads % CACHED_READS_PER_TURN:
             await asyncio.sleep(0)
@@ -136,13 +140,17 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
         return self._feed_on(self._connected())
 
     def _connected(self) -> LoopConnection:
-        """Return the running loop's connection, opening it if needed. This also drops those of closed loops."""
+        """Return the running loop's connection, opening it if needed.
+
+        This also drops the connections of closed loops.
+        """
         latest = self._latest
         if (
             latest is not None
             and not latest.closed
             and latest.forks == liveness.forks
-            # In Python 3.11 `get_running_loop` makes a system call, a tenth of a put; a loop knows its own thread.
+            # In Python 3.11 `get_running_loop` makes a system call that costs a tenth of a put. So first compare the
+            # loop's own thread id.
             and (getattr(latest.loop, "_thread_id", None) == get_ident() or latest.loop is _running_loop())
         ):
             return latest

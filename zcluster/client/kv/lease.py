@@ -2,8 +2,9 @@
 
     lease = client.lease(ttl=10)  -->  kept alive in the background  -->  revoked, dropped, or lost with its program
 
-The holder counts a lease's time from its request, and the cluster from its answer. So the holder always considers the
-lease expired before the cluster ends it, regardless of delays and pauses.
+The holder counts a lease's ttl from the moment it sends the request. The cluster counts from the later moment at which
+it answers. So the holder always considers the lease expired before the cluster ends it, regardless of delays and
+pauses.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from zcluster.transport import liveness
 GRANT_BYTES: Final = 32
 """The approximate size of a grant or a revoke."""
 END_TIMEOUT_S = 10.0
-"""The longest wait for the revoke at the end of a `with` block. If that fails, the lease expires."""
+"""The longest wait for the revoke at the end of a `with` block. If the revoke fails, the lease expires."""
 
 
 def ttl_ms(ttl: float) -> int:
@@ -47,11 +48,12 @@ class HeldLease(metaclass=HidesInternals):
 
     Attributes:
         id: The lease's id in the cluster.
-        ttl: The seconds for which its keys outlive the holder.
-        ttl_ns: The same in nanoseconds.
+        ttl: The seconds for which the lease's keys can outlive the holder.
+        ttl_ns: The ttl in nanoseconds.
         valid_until: The monotonic time before which the cluster will not end the lease.
         ended: The lease was lost or revoked.
-        call_soon: Schedules the `on_lost` callbacks. A backend that reports losses under a lock replaces it.
+        call_soon: Schedules the `on_lost` callbacks. A backend that reports lost leases while it holds a lock replaces
+            this function, so that the callbacks run outside that lock.
     """
 
     _INTERNAL: tuple[str, ...] = ("confirm", "granted", "receive", "renew_at", "request")
@@ -74,7 +76,7 @@ class HeldLease(metaclass=HidesInternals):
         return not self.ended and monotonic_ns() < self.valid_until and self._forks == liveness.forks
 
     def on_lost(self, callback: Callable[[], object]) -> None:
-        """Call `callback` once if the lease ends without being revoked, or at once if it already has."""
+        """Call `callback` once if the lease ends without being revoked, or at once if the lease is already lost."""
         self._callbacks.append(callback)
         if not self._revoked and self.valid_until and not self.alive and self._forks == liveness.forks:
             self._call_back()
@@ -109,7 +111,7 @@ class HeldLease(metaclass=HidesInternals):
     def _keep_alive(self) -> None:
         """Hand the lease to its backend for renewal."""
 
-    # -- renewal -------------- ---------------------------------------------------------------------------------------
+    # -- renewal ------------------------------------------------------------------------------------------------------
     @property
     def renew_at(self) -> Nanoseconds:
         """The time of the next renewal: a third of the ttl after the last confirmed request."""
@@ -124,7 +126,7 @@ class HeldLease(metaclass=HidesInternals):
         self.ended = True
 
     def _end(self) -> None:
-        """Mark the lease as revoked here, which stops its renewal. This sends nothing and calls no callback."""
+        """Mark the lease as revoked locally, which stops its renewal. This sends nothing and calls no callback."""
         self.ended = self._revoked = True
 
     def __repr__(self) -> str:
@@ -173,7 +175,8 @@ class Lease(HeldLease):
     def __init__(self, kv: LeaseBackend | Facade, ttl: float) -> None:
         """Prepare a lease on a `KV` or on its backend; `grant` requests it."""
         super().__init__(ttl)
-        self._backend = kv.backend if hasattr(kv, "backend") else kv  # a backend closes when it is dropped
+        # This reference keeps the backend open: a backend closes when it is dropped.
+        self._backend = kv.backend if hasattr(kv, "backend") else kv
 
     def grant(self, timeout: float) -> Lease:
         """Request the lease from the cluster, and start keeping it alive."""

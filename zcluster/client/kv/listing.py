@@ -3,7 +3,8 @@
     first page (the caller's consistency) --> the answering replica pins its revision
     further pages --> that replica, that revision --> it has lost the revision: start again
 
-A cluster older than version 4 cannot pin a revision. There a listing reads each page at a different revision.
+This is a *scan* (OP_SCAN). A cluster older than version 4 cannot pin a revision. On such a cluster a listing uses
+*plain* pages (OP_LIST), and each page may be read at a different revision.
 """
 
 from __future__ import annotations
@@ -17,11 +18,14 @@ from zcluster.client.requests import AtReplica, Consistency, Op, ScanLost, consi
 from zcluster.errors import NotSupported
 
 ONE_PAGE_KEYS: Final = 1_000
-"""A listing with a limit up to this first tries a plain page, which every cluster version answers."""
+"""A listing with a limit up to this first tries a single OP_LIST page, which every cluster version answers."""
 
 
 class Listing:
-    """Send `op` with `consistency` and hand the outcome to `take` or `failed`, until `done`.
+    """The state of one paged listing.
+
+    Until `done` is true, the caller sends `op` with `consistency`, and passes the page to `take` or the error to
+    `failed`.
 
     Attributes:
         pairs: the result; empty if only keys are counted.
@@ -52,7 +56,7 @@ class Listing:
         self._can_scan = True
         is_short = self._limit is not None and self._limit <= ONE_PAGE_KEYS
         may_have_copy = consistency == "cached" and with_values and self._prefix.startswith(LISTED_PREFIX)
-        self._start(scan=not (is_short or may_have_copy))  # only plain pages are kept as copies
+        self._start(scan=not (is_short or may_have_copy))  # only plain pages are cached
         self.done = self._limit == 0
 
     def _start(self, *, scan: bool) -> None:
@@ -82,7 +86,7 @@ class Listing:
         self.done = self._cursor is None
 
     def _take_plain(self, page: list[Any]) -> None:
-        """Add a plain page. If more follow and the cluster may be able to scan, discard it and start over as a scan."""
+        """Add a page of OP_LIST. If more pages follow and the cluster may support scans, restart as a scan instead."""
         self._cursor = take_page(self.pairs, page)
         self.count = len(self.pairs)
         self.done = self._cursor is None or self.count == self._limit
@@ -93,7 +97,8 @@ class Listing:
         """Start again, with plain pages if the cluster cannot scan.
 
         Raises:
-            NotSupported: If they cannot help.
+            NotSupported: The listing cannot fall back to plain pages, because a plain page has failed or because the
+                listing only counts keys.
         """
         if isinstance(error, NotSupported):
             if not self._scans:  # every cluster knows plain pages, so this error has another cause

@@ -1,6 +1,6 @@
 """A read from one node: `kv.get(key, node="n3")`, or `node="leader"`.
 
-It bypasses the client's session, whose job is to turn to other nodes, and asks over a socket of its own.
+The read uses a socket of its own. It bypasses the client's session, because the session would fail over to other nodes.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ class _Claim(msgspec.Struct):
 
 
 def read_node(known: ClusterSpec, op: Op, node: str, timeout: float) -> Any:
-    """Return the result of a read in the state of one node. `KV.get` lists the errors."""
+    """Run a read against the local state of one node, and return the result. `KV.get` lists the errors."""
     timeout_s = timeout_ns(timeout) / SECOND
     if reason := why_silent(known):
         raise NotRunning(f"{node} cannot answer. {reason}")
-    spec = load_spec(known.directory)  # the node may be newer than the client
+    spec = load_spec(known.directory)  # the node may have joined after the client was created
     if node in SELECTORS:
         began = monotonic()
         node = _select(spec, node, timeout_s / 2)  # a silent node must not use up the time of the read
@@ -96,7 +96,7 @@ def _condition(spec: ClusterSpec, node: str) -> str:
 
 
 def _running(spec: ClusterSpec, node: str) -> list[str]:
-    """Return the node in a list, or raise Conflict if it is down or paused."""
+    """Return `[node]` if the node is up, or raise Conflict if it is down or paused."""
     condition = _condition(spec, node)
     if condition == "up":
         return [node]

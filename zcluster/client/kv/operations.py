@@ -36,9 +36,11 @@ __all__ = [
 
 
 class OperationBuilder:
-    """Checks arguments against a cluster's limits, and builds operations from them. `place` is the backend's.
+    """Checks arguments against a cluster's limits, and builds operations from them.
 
-    Before it refuses something as too large, it asks `backend` whether the limit has been raised.
+    `place` identifies the cluster; see `BaseBackend.place`.
+
+    Before the builder refuses an argument as too large, it asks `backend` whether the limit has been raised.
     """
 
     def __init__(self, settings: Settings, place: str = "", backend: BaseBackend | None = None) -> None:
@@ -53,12 +55,12 @@ class OperationBuilder:
         self.transaction_ops_max = settings.transaction_ops_max
 
     def refresh_limits(self) -> None:
-        """Take over the backend's current limits."""
+        """Reload the limits from the backend."""
         if self._backend is not None:
             self._use(self._backend.current_settings())
 
     def too_large(self, text: str, setting: str) -> TooLarge:
-        """Return the error about a limit, with the command that raises it."""
+        """Return the error for an exceeded limit, with advice on how to increase the limit."""
         if self._backend is None:
             return TooLarge(text)
         return TooLarge(text + self._backend.how_to_raise(setting))
@@ -213,7 +215,8 @@ def build_call(operation: Operation, arguments: tuple[object, ...]) -> tuple[Op,
     if operation.by_leader:
         raise InvalidInput(f"only the cluster's leader may propose {operation.name!r}")
     try:
-        # The round trip copies mutable arguments, and a bad one fails here instead of in a frame shared with others.
+        # Encoding and decoding copies mutable arguments. It also makes a bad argument fail here, and not later in a
+        # frame that other callers share.
         encoded = wire.encode((operation.code, *arguments))
         op: Op = wire.decode(encoded)
     except (TypeError, ValueError, OverflowError, *wire.DecodeError) as error:
@@ -263,7 +266,7 @@ def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None,
 
 
 def list_page(prefix: str, after: str | None, limit: int | None = None) -> Op:
-    """Build the request for one page of a listing. The cluster cuts a page at about 1 MiB."""
+    """Build the request for one page of a listing. The cluster limits a page to about 1 MiB."""
     count = LIST_COUNT_MAX
     if limit is not None:
         count = max(1, min(limit, LIST_COUNT_MAX))

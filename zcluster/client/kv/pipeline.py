@@ -34,7 +34,7 @@ class PipelineResult(Generic[T]):
     """A placeholder for one operation's result, filled when its pipeline or transaction has run."""
 
     __slots__ = ("_limit", "_value")
-    _limit: int | None  # of a listing
+    _limit: int | None  # set only for a listing: its `limit` argument
 
     def __init__(self) -> None:
         self._value: Any = _PENDING
@@ -111,7 +111,7 @@ class Operations(ABC, metaclass=HidesInternals):
         return self._add(self._builder.renew(key, ttl))
 
     def count(self, prefix: str = "") -> PipelineResult[int]:
-        """Queue a `KV.count`. Its result is the number of keys, or TooLarge above 10,000."""
+        """Queue a `KV.count`. Its result is the number of keys, or TooLarge if there are more than 10,000."""
         return self._add(self._builder.count(prefix))
 
     def delete_prefix(self, prefix: str) -> PipelineResult[int]:
@@ -126,7 +126,8 @@ class Operations(ABC, metaclass=HidesInternals):
     ) -> PipelineResult[dict[str, bytes]]:
         """Queue a `KV.list`. Its result is the dictionary of keys and values.
 
-        That result alone is TooLarge above about 1 MiB or 10,000 keys (2,500 in a pipeline that only reads).
+        If the listing exceeds about 1 MiB or 10,000 keys (2,500 in a pipeline that only reads), its result is TooLarge.
+        The other operations are not affected.
         """
         prefix, after, limit = checked_range(prefix, after, limit)
         result = self._add((list_page(prefix, after, limit), len(prefix) + len(after or "") + OP_BYTES))
@@ -172,14 +173,17 @@ def settle(ops: Ops, results: list[PipelineResult[Any]], values: list[Any]) -> l
 
 
 def settle_all(results: list[PipelineResult[Any]], error: Exception) -> None:
-    """Fill all placeholders with the same error, without the frames that refer to them."""
+    """Fill all placeholders with one copy of the error.
+
+    The copy has no traceback, whose frames would form a reference cycle with the placeholders.
+    """
     stored = copy_error(error)
     for result in results:
         result._value = stored
 
 
 def _whole_page(page: list[Any], limit: int | None) -> dict[str, bytes] | TooLarge:
-    """Return the pairs of a listing's only page, or a TooLarge error if the page lacks some that were asked for."""
+    """Return the pairs of a listing's only page, or a TooLarge error if not all requested keys fit on it."""
     pairs: dict[str, bytes] = {}
     if limit == 0 or take_page(pairs, page) is None or len(pairs) == limit:
         return pairs
@@ -187,7 +191,7 @@ def _whole_page(page: list[Any], limit: int | None) -> dict[str, bytes] | TooLar
 
 
 class _Frame(NamedTuple):
-    """The operations of one execution."""
+    """The operations that one call of `execute` sends."""
 
     ops: Ops
     results: list[PipelineResult[Any]]
@@ -196,7 +200,7 @@ class _Frame(NamedTuple):
     asked_at: Nanoseconds
 
     def settle(self, values: list[Any]) -> list[Any]:
-        """Call `settle`, and start keeping the granted leases alive."""
+        """Fill the placeholders with the results, and start keeping the granted leases alive."""
         settle(self.ops, self.results, values)
         for lease, place in self.asked.items():
             if not isinstance(values[place], Exception):
@@ -218,8 +222,8 @@ class _PipelineOperations(Operations, Generic[Held]):
     def lease(self, ttl: float = 30) -> Held:
         """Queue a `KV.lease`, and return the lease, which later operations of this pipeline may use.
 
-        For example: `pipeline.put(key, value, lease=pipeline.lease(10))`. The lease is alive once the pipeline has run,
-        and is its own result.
+        For example: `pipeline.put(key, value, lease=pipeline.lease(10))`. The lease is alive once the pipeline has run.
+        The result of this operation is the lease itself.
         """
         lease = self._new_lease(ttl)
         self._add((lease.request(), GRANT_BYTES))
@@ -227,7 +231,7 @@ class _PipelineOperations(Operations, Generic[Held]):
         return lease
 
     def revoke(self, lease: Held) -> PipelineResult[bool]:
-        """Queue a `Lease.revoke`, and stop keeping the lease alive at once. Its result is whether it existed."""
+        """Queue a `Lease.revoke`, and stop keeping the lease alive at once. The result is whether the lease existed."""
         result = self._add(((wire.OP_REVOKE, lease.id), GRANT_BYTES))
         lease._end()
         return result

@@ -1,13 +1,14 @@
-"""The store's standing requests: lease keep-alives and the long polls of watches. Pure.
+"""The store's long-lived requests: lease keep-alives and the long polls of watches. Pure.
 
     keep_alive(session, lease)   one KeepAlive renews all leases every third of the shortest ttl -> confirmed or lost
     SessionFeed.request(reader)  a LongPoll waits at the leader -> changes for the reader
 
-Leases and readers are held by weak references, so dropping one ends its requests. The leader is told of every watch
-that ends.
+Leases and readers are held by weak references, so dropping a lease or a reader ends its requests. The leader is told of
+every watch that ends.
 
-After a power cut that has dropped writes, a reader's revision may stand for another change. Its watch then takes no
-more changes. It asks for a revision that no store reaches, and the leader's refusal tells where to begin again.
+After a power cut that has dropped writes, the store reuses revision numbers, so a reader's revision may now denote a
+different change. The reader's watch then accepts no more changes. It asks for a revision that no store ever reaches.
+The leader's refusal contains the revision from which a new watch can start.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class KeepAlive(StandingRequest):
 
 
 class LeaseKeeper(StandingSource):
-    """The leases of one client. `request` is the keep-alive in flight."""
+    """Renews the leases of one client. `request` is the keep-alive in flight."""
 
     def __init__(self, standing: StandingRequests) -> None:
         super().__init__(standing)
@@ -117,7 +118,7 @@ class LeaseKeeper(StandingSource):
         leases = self.live_leases(now)
         if self.request is None:
             return min((lease.renew_at for lease in leases), default=NEVER)
-        return min((lease.valid_until for lease in leases), default=NEVER)  # a renewal is on its way
+        return min((lease.valid_until for lease in leases), default=NEVER)  # a renewal is in flight
 
     def handle_cluster_replaced(self) -> None:
         for reference in tuple(self._leases.values()):
@@ -191,7 +192,9 @@ class SessionFeed:
 def poll_changes(
     session: ClientSession, reader: Reader, now: Nanoseconds, is_outdated: Callable[[], bool] = bool
 ) -> None:
-    """Ask for the changes after the reader's revision. The reader gets one notice, however late.
+    """Ask for the changes after the reader's revision.
+
+    The reader gets one notice, with the changes or an error. There is no timeout.
 
     Raises:
         Closed: The session has been closed.
@@ -210,7 +213,8 @@ class OpenWatch:
     """A reader's registration at the leader, from its first request until it is closed or dropped.
 
     Attributes:
-        number: Identifies the watch at the leader, where each request replaces the previous one.
+        number: Identifies the watch at the leader, where a new request replaces the previous request with the same
+            number.
         last_request: The request number of the latest attempt, or 0 if none was sent.
         poll: The request in flight.
     """
@@ -225,7 +229,10 @@ class OpenWatch:
 
 
 class LongPoll(StandingRequest):
-    """A request for the changes after the reader's revision. Progress reports can raise it between attempts."""
+    """A request for the changes after the reader's revision.
+
+    Between attempts, the leader's progress reports can advance that revision.
+    """
 
     __slots__ = ("_asks_for_end", "_fields", "_is_outdated", "_standing", "_started_at", "_watch")
 
@@ -256,7 +263,7 @@ class LongPoll(StandingRequest):
         return reader
 
     def sent(self, now: Nanoseconds) -> None:
-        """Also encode the body, just before it is sent, so that each attempt asks from the reader's latest revision."""
+        """Record an attempt, and encode its body anew, so that each attempt starts at the reader's latest revision."""
         super().sent(now)
         self._watch.last_request = next(reversed(self.attempts))
         reader = self._watch.reader()
@@ -324,10 +331,11 @@ class OpenWatches(StandingSource):
         super().__init__(standing)
         self._watches: dict[ref[Reader], OpenWatch] = {}
         self._ended: deque[ref[Reader]] = deque()  # garbage collection appends from any thread
-        self._free_numbers: list[int] = []  # reused, so that a leader that missed an UNWATCH forgets that watch too
+        # Numbers are reused, so that a new watch replaces an ended one at a leader that has missed the UNWATCH.
+        self._free_numbers: list[int] = []
 
     def new_poll(self, reader: Reader, now: Nanoseconds, is_outdated: Callable[[], bool]) -> LongPoll:
-        """Return the reader's next request, not yet sent. A reader's first one registers its watch under a number."""
+        """Return the reader's next request, not yet sent. A reader's first request assigns a number to its watch."""
         watch = self._watches.get(ref(reader))
         if watch is None:
             number = len(self._watches) + 1
@@ -352,7 +360,7 @@ class OpenWatches(StandingSource):
         self.standing.dirty.append(self)
 
     def clean_up(self) -> list[tuple[int, bytes]]:
-        """Forget the ended watches. A leader that misses the UNWATCH drops them after some silence."""
+        """Forget the ended watches. A leader that misses the UNWATCH drops them after a period without requests."""
         unwatched: list[tuple[int, int]] = []
         while self._ended:
             watch = self._watches.pop(self._ended.popleft(), None)

@@ -1,7 +1,7 @@
 """Transactions: comparisons and the changes that depend on them, applied atomically.
 
     all comparisons hold  ->  the transaction's operations are applied in order
-    otherwise             ->  the operations of `otherwise` are
+    otherwise             ->  the operations of `otherwise` are applied
 
 Unlike in a pipeline, a failing operation undoes the others: nothing is applied, and `commit` raises its error.
 """
@@ -37,7 +37,7 @@ class Branch(Operations):
     """Operations that are applied together. Each returns a PipelineResult, which `commit` fills."""
 
     def __init__(self, builder: OperationBuilder, check_all: Callable[[int], None]) -> None:
-        """`check_all` raises TooLarge if the whole transaction has no room for that many more bytes."""
+        """`check_all` raises TooLarge if the whole transaction cannot take one more operation of the given size."""
         super().__init__(builder)
         self._check_all = check_all
 
@@ -46,7 +46,10 @@ class Branch(Operations):
 
 
 class _Capacity:
-    """What is left of a transaction's limits. Both branches use it, so that neither refers to the other in a cycle."""
+    """The remaining capacity of a transaction, in operations and bytes.
+
+    Both branches share this object, which avoids a reference cycle between them.
+    """
 
     def __init__(self, builder: OperationBuilder) -> None:
         self._builder = builder
@@ -108,7 +111,7 @@ class _Transaction(Operations):
         return (wire.OP_TRANSACT, blob), len(blob) + OP_BYTES
 
     def _settle(self, answer: list[Any]) -> TransactionResult:
-        """Fill the placeholders of the applied branch with its results, and those of the other with an error."""
+        """Fill the placeholders of the applied branch with its results, and those of the other branch with an error."""
         succeeded, values = answer
         applied, left_out = (self, self.otherwise) if succeeded else (self.otherwise, self)
         settle_all(left_out._results, InvalidInput("this branch of the transaction was not applied"))
@@ -149,7 +152,7 @@ class Transaction(_Transaction):
     def commit(self, timeout: float = 10) -> TransactionResult:
         """Send the transaction, and wait for its outcome.
 
-        If one operation cannot be applied, none is, and its error is raised.
+        If any operation fails, no operation is applied, and the error of the failed operation is raised.
 
         Raises:
             Unknown: No answer came in time, and the transaction may have been applied.

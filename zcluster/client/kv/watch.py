@@ -2,7 +2,8 @@
 
     the reader takes an answer  -->  the feed is asked for the next  -->  that answer waits here for the reader
 
-A reader may be arbitrarily slow. If it falls behind the cluster's history, it gets `Compacted`.
+A reader may be arbitrarily slow. If the changes that it needs next have left the cluster's history, it gets
+`Compacted`.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class Feed(Protocol):
     """The source of one watch's changes; a backend supplies it. A feed must hold its reader weakly."""
 
     def request(self, reader: Reader) -> None:
-        """Fetch the changes after `reader.revision`, then raise that revision and call `reader.receive` once."""
+        """Fetch the changes after `reader.revision`, then advance that revision and call `reader.receive` once."""
 
     def end(self, reader: Reader) -> None:
         """Release the resources of a closed watch."""
@@ -103,7 +104,10 @@ class Reader(ABC, metaclass=HidesInternals):
 
     @abstractmethod
     def receive(self, answer: Any) -> None:
-        """Take a flat list of changes or an error from the feed, or None when the watch is closed."""
+        """Accept the feed's answer, which is a flat list of changes or an error.
+
+        None means that the watch is closed.
+        """
 
     def _ask(self) -> None:
         """Request the next answer."""
@@ -116,7 +120,7 @@ class Reader(ABC, metaclass=HidesInternals):
         """Make an answer's changes readable. Return False if the watch has ended.
 
         Raises:
-            Exception: The answer is this error, which closes the watch.
+            Exception: The answer is an error. The watch is closed, and the error is raised.
         """
         if answer is None or self.closed:
             return False
@@ -128,7 +132,7 @@ class Reader(ABC, metaclass=HidesInternals):
             self._changes = map(Change.with_previous, changes, answer[3::4])
         else:
             self._changes = map(Change, answer[1::3], answer[2::3], answer[::3])
-        if self.closed:  # another thread has just closed it
+        if self.closed:  # another thread has just closed the watch
             self._changes = iter(())
         return not self.closed
 
@@ -162,7 +166,7 @@ class Watch(Reader):
         self._arrived.set()
 
     def _put_back(self, change: Change) -> None:
-        """Make a change the next one again, because a signal handler has raised before the caller got it."""
+        """Push a change back onto the iterator, because a signal handler raised before the caller received it."""
         self._changes = iter([change, *self._changes])
 
     def __iter__(self) -> Watch:
@@ -229,7 +233,7 @@ class AsyncWatch(Reader):
     """
 
     def __init__(self, feed: Feed, prefix: str, since: int | asyncio.Future[Any], previous: bool = False) -> None:
-        """Start after the revision `since`, or after the one that a pending read of OP_INDEX returns."""
+        """Start after the revision `since`, which may be given as the future of a pending OP_INDEX read."""
         super().__init__(feed, prefix, since if isinstance(since, int) else 0, previous)
         self._answers: deque[Any] = deque()
         self._arrived = asyncio.Event()
@@ -277,7 +281,10 @@ class AsyncWatch(Reader):
         return change
 
     async def _wait(self, timeout: float | None) -> Change | None:
-        """Return the next change, or None if closed. There is no `await` between taking it and returning it."""
+        """Return the next change, or None if the watch is closed.
+
+        There is no `await` between taking a change and returning it, so a cancellation loses no change.
+        """
         give_up = None if timeout is None else asyncio.get_running_loop().time() + timeout
         while (change := next(self._changes, None)) is None and not self.closed:
             if not self._answers:
@@ -291,7 +298,8 @@ class AsyncWatch(Reader):
 
     async def _await_answer(self, give_up: float | None, timeout: float | None) -> None:
         self._arrived.clear()
-        # The feed holds this watch weakly, as the loop does the waiting task. A timer keeps both from being collected.
+        # The feed holds this watch weakly, and the loop holds the waiting task weakly. This timer keeps both from being
+        # garbage collected.
         anchor = asyncio.get_running_loop().call_later(TIMEOUT_S_MAX, self._arrived.set)
         try:
             async with asyncio.timeout_at(give_up):
