@@ -1,23 +1,23 @@
 """The client side of a cluster: retries and exactly-once writes, and the sockets that carry them. In reading order:
 
     kv/                 the key-value store: its facades and backends, pipelines, transactions, leases and watches
-    connection          a session joined to sockets, with blocking calls for threads
-    loop_connection     the same for an event loop
-    lanes               sockets of their own for the first attempts of blocking calls
+    connection          connects a session to sockets, and offers blocking calls for threads
+    loop_connection     connects a session to sockets, for the tasks of an event loop
+    lanes               the fast path: dedicated sockets for the first attempts of blocking calls
     session             retries, leader hints, deadlines and exactly-once (pure)
-    standing            requests that wait at the leader or repeat by the clock (pure)
-    question            a standing request with one answer (pure)
+    standing            long-lived requests: long polls and periodic keep-alives (pure)
+    question            a long poll that ends with its first answer (pure)
     requests            queues, batches and attempts in flight (pure)
     channel             sockets shared by the threads of a client
-    waiters             the threads that wait while another one drives the channel
+    waiters             the threads that wait while another thread polls the channel's sockets
     socket_set          sockets by key, polled together
     context             the process's ZeroMQ context
     shield              deferring signal handlers while a thread is inside the client
     lookup              the nodes' addresses, from the cluster's description
     log                 the client's logger
 
-Only `kv/` knows the store's calls; the other modules serve any replicated service and never import it. `aio`, `lease`,
-`pipeline`, `transaction` and `watch` are aliases for released import paths.
+Only `kv/` knows the store's calls; the other modules serve any replicated service and never import `kv/`. `aio`,
+`lease`, `pipeline`, `transaction` and `watch` are aliases for released import paths.
 
 Tasks are in `zcluster.tasks`, and finding a cluster is in `zcluster.api`.
 """

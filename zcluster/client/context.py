@@ -1,4 +1,7 @@
-"""The one ZeroMQ context of a client process. It begins with the first socket, and ends after the last client."""
+"""The one ZeroMQ context of a client process.
+
+The context is created with the first socket, and terminated after the last client has closed.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ _contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
 """One context for each process id. A forked child keeps its parent's context but never uses it."""
 _dealers: Final[weakref.WeakValueDictionary[int, zmq.Socket[bytes]]] = weakref.WeakValueDictionary()
 _connecting: Final[list[int]] = []
-"""The threads that are creating a socket, which `_dealers` does not have yet."""
+"""The threads that are creating a socket, which is not in `_dealers` yet."""
 
 
 def process_context() -> zmq.Context[zmq.Socket[bytes]]:
@@ -37,7 +40,7 @@ def process_context() -> zmq.Context[zmq.Socket[bytes]]:
     context = _contexts.get(pid)
     if context is not None:
         return context
-    # If two threads get here at once, one context is kept. A lock would not do: it could be held across a fork.
+    # If two threads race here, only one context is kept. A lock would be unsafe: it could be held across a fork.
     created = open_context(SOCKETS_MAX)
     kept = _contexts.setdefault(pid, created)
     if kept is not created:
@@ -79,7 +82,7 @@ def connect_dealer(
 @after_last_client
 def _end_unused_context() -> None:
     """End ZeroMQ's threads, unless a socket is open."""
-    context = _contexts.pop(os.getpid(), None)  # first, so that no further thread can get it
+    context = _contexts.pop(os.getpid(), None)  # removed first, so that no other thread can start to use it
     if context is None:
         return
     if _connecting or any(socket.context is context and not socket.closed for socket in living(_dealers)):
@@ -96,5 +99,5 @@ def end_context() -> None:
 
 
 def living(objects: weakref.WeakValueDictionary[int, T]) -> list[T]:
-    """Return the values, even while another thread adds some."""
+    """Return the values that are still alive. This is safe even while another thread adds entries."""
     return [value for reference in objects.valuerefs() if (value := reference()) is not None]

@@ -1,13 +1,17 @@
-"""The lanes of a blocking client: which calls get one, and how a caller waits on it.
+"""Lanes, the fast path of blocking calls: which calls use a lane, and how the caller waits for the reply.
 
-A lane carries the first attempt of a call, past the client's queues, poller and background thread. It never retries.
-After anything but a plain result, `ClientSession.adopt` takes over the same bytes, so retries have one logic.
-If no reply has come by then, the channel listens on the lane, so a slow node's first answer still counts.
+A lane is a Unix socket between one caller and a node. It carries the first attempt of a call, and bypasses the client's
+queues, poller and background thread. A lane never retries. Unless the reply is a result without errors,
+`ClientSession.adopt` takes over the request with the same bytes, so all retry logic is in the session. If no reply has
+arrived by the time of the adoption, the channel keeps listening on the lane, so that a slow node's late reply is still
+used.
 
-A caller takes an idle lane out of its list, so other threads and finalizers get another lane, or none. Its frame is
-numbered in the client's one session, whose floor shuts out abandoned writes. Signal handlers wait until the call has
-its result or has been adopted, so a handler's write comes after the one that it interrupts. An exception that another
-thread sends may lose a lane: garbage collection closes it, and a later call opens a new one.
+A caller removes its lane from the list of idle lanes, so other threads and finalizers get a different lane, or none. A
+write on a lane gets its frame id from the client's session, like any other write. The cluster rejects ids below the
+lowest id that the session still awaits (the *floor*), so an abandoned write cannot be applied after later writes have
+raised the floor. Signal handlers are deferred until the call has its result or has been adopted, so a handler's write
+is ordered after the write that the handler interrupts. An asynchronous exception from another thread may leak a lane.
+Garbage collection then closes that lane, and a later call opens a new one.
 """
 
 from __future__ import annotations
@@ -32,14 +36,20 @@ from zcluster.transport.lanes import MESSAGE_BYTES_MAX, Lane, lane_path
 
 CALL_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024
 CLIENT_LANES_MAX: Final = 16
-"""If more threads than this call at once, they share frames on the connection instead."""
+"""The maximum number of lanes of one connection. Further concurrent callers share frames on the connection."""
 FIRST_CALLS: Final = 1
-"""This many calls take the connection first, so that a client that makes few needs no extra descriptor."""
+"""The number of calls before the first lane is opened. This saves a descriptor in a client that makes no more."""
 CALLS_AFTER_REFUSAL: Final = 256
 READS_AFTER_LARGE_REPLY: Final = 64
-"""The connection carries a large reply faster than a lane does, and similar reads tend to follow."""
+"""After a large reply, this many reads use the ordinary connection instead of a lane.
+
+The connection carries large replies faster, and one large read tends to be followed by more.
+"""
 LOOK_EVERY_MS: Final = 10
-"""A waiting caller looks this often for a new leader. Signal handlers wait for the first look, and no longer."""
+"""The interval at which a waiting caller checks for a new leader.
+
+Signal handlers are deferred for one such interval at most.
+"""
 
 _TIMEOUT_S_MIN: Final = LOOK_EVERY_MS / 1000
 _NUMBERS: Final = (int, float)
@@ -54,7 +64,7 @@ OnMessage = Callable[[ReplicaId, list[bytes], Nanoseconds], None]
 
 
 class UnfinishedAttempt(NamedTuple):
-    """An attempt for `ClientSession.adopt`, and its lane if a reply may still come there."""
+    """An attempt for `ClientSession.adopt`, with its lane if a reply may still arrive on that lane."""
 
     attempt: FirstAttempt
     silent_lane: Lane | None
@@ -66,12 +76,12 @@ class _AdoptedAttempt(NamedTuple):
 
 
 class Lanes:
-    """All lanes of one connection, for any of its threads. Its methods are for shielded callers.
+    """All lanes of one connection. Any thread may call the methods, but only from `shielded` code.
 
     Args:
-        channel: Has the lock of the session, and the nodes' addresses.
-        adopt_orphan: Gets a write whose caller has left through an exception, and its timeout.
-        on_message: Gets a late reply, as the channel's callback of that name does.
+        channel: Supplies the lock that guards the session, and the nodes' addresses.
+        adopt_orphan: Called with a write and its timeout, if an exception has interrupted the write's caller.
+        on_message: Called with a late reply. It takes the same arguments as the channel's `on_message` callback.
     """
 
     def __init__(
@@ -83,18 +93,20 @@ class Lanes:
         self._channel = channel
         self._idle: defaultdict[ReplicaId, list[Lane]] = defaultdict(list)
         self._opening: dict[ReplicaId, Lane] = {}  # connected, but not yet accepted
-        self._silent: dict[Lane, _AdoptedAttempt] = {}  # the channel listens on them
+        self._silent: dict[Lane, _AdoptedAttempt] = {}  # lanes on which the channel awaits a late reply
         self._all: list[weakref.ref[Lane]] = []
-        self._calls_without = FIRST_CALLS  # the next calls that open no lane
-        self._reads_without = 0  # the next reads that take none
+        self._calls_without = FIRST_CALLS  # how many more calls pass before a lane may be opened
+        self._reads_without = 0  # how many more reads bypass the lanes
 
     def call(self, ops: Ops, group: ReadGroup | None, timeout: float) -> list[Any] | UnfinishedAttempt | None:
         """Make the first attempt of a read, or of a write if `group` is None.
 
-        This is one function, because each further call would cost a busy web server several percent of its writes.
+        This function is not split up, because each additional function call would cost a busy web server several
+        percent of its writes.
 
         Returns:
-            A result for each operation, none of them an error. Or a handover. Or None, if nothing was sent.
+            The list of results, if every operation has succeeded. None, if no lane could be used and nothing was sent.
+                Otherwise an `UnfinishedAttempt`, which the session must adopt.
         """
         if type(timeout) not in _NUMBERS or not timeout >= _TIMEOUT_S_MIN or "gevent.monkey" in _loaded_modules:
             return None  # under gevent, a wait on a lane would stop all greenlets
@@ -160,7 +172,10 @@ class Lanes:
         return reply
 
     def listen(self, lane: Lane, replica: ReplicaId, number: int) -> None:
-        """Pass the lane's late reply on, as the reply to the session's attempt `number`. Needs the lock."""
+        """Watch the lane for a late reply, and deliver it as the reply to the session's attempt `number`.
+
+        The caller must hold the lock.
+        """
         self._silent[lane] = _AdoptedAttempt(replica, number)
         self._channel.watch(lane.fileno(), select.POLLIN, partial(self._take_late_reply, lane))
 
@@ -179,7 +194,10 @@ class Lanes:
         return self._silent.pop(lane)
 
     def _open(self, replica: ReplicaId) -> Lane | None:
-        """Return a new lane once its node has accepted it. An earlier call has connected it, and did not wait."""
+        """Return a new lane that the node has accepted, or None if there is none yet.
+
+        Opening never blocks: one call starts to connect the lane, and a later call finds it accepted.
+        """
         self._calls_without -= 1
         if self._calls_without >= 0 or replica == NO_REPLICA or self._channel.closed:
             return None
@@ -192,7 +210,7 @@ class Lanes:
                 raise
         elif lane.is_accepted():
             return lane
-        elif lane.has_ended:  # the node has as many lanes as it may
+        elif lane.has_ended:  # the node has reached its limit on lanes
             self._calls_without = CALLS_AFTER_REFUSAL
         else:
             self._opening[replica] = lane
@@ -217,7 +235,10 @@ class Lanes:
             self._opening[replica] = lane
 
     def _drop_unneeded(self) -> None:
-        """Drop the silent lanes whose calls have ended, and idle ones to nodes that get no calls. Needs the lock."""
+        """Drop the lanes whose late reply is no longer needed, and the idle lanes to nodes that get no calls.
+
+        The caller must hold the lock.
+        """
         session = self._session
         for lane in [lane for lane, attempt in self._silent.items() if not session.awaits_reply(*attempt)]:
             self._stop_listening(lane)
@@ -227,7 +248,7 @@ class Lanes:
         self._all = [reference for reference in self._all if reference() is not None]
 
     def close(self) -> None:
-        """Close the idle lanes, and end the waits on the others. Needs the lock."""
+        """Close the idle lanes, and wake the callers that wait on the other lanes. The caller must hold the lock."""
         for silent_lane in list(self._silent):
             self._stop_listening(silent_lane)
         self._idle.clear()

@@ -1,12 +1,13 @@
 """The connection for the tasks of one event loop.
 
-    a task calls       write / read   ->  session.write, a future; the first call of a turn schedules a flush
-    the turn ends      flush          ->  one frame for all of them, or one for every TURN_OPS  ->  send
-    a socket is ready  receive        ->  session.received  ->  futures
+    a task calls        write / read  ->  session.write, a future; a loop iteration's first call schedules a flush
+    the iteration ends  flush         ->  one frame for all of its calls, or one for every TURN_OPS  ->  send
+    a socket is ready   receive       ->  session.received  ->  futures
 
-A lone call, which no other task could join, is flushed at once.
+A call is flushed at once if no other task is ready to run and no request is in flight, since no other call could share
+its frame.
 
-It uses raw sockets instead of zmq.asyncio, and one timer for the loop instead of one for each operation.
+The connection uses raw sockets instead of zmq.asyncio, and a single timer instead of one timer for each operation.
 """
 
 from __future__ import annotations
@@ -31,8 +32,11 @@ from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 
 TURN_OPS: Final = 128
-"""Flush after this many operations without waiting for the end of the turn, so that the cluster works on them while
-the loop's other tasks produce more. Smaller frames cost the nodes more than they gain."""
+"""Flush after this many operations, without waiting for the end of the loop iteration.
+
+The cluster can then work on these operations while the loop's other tasks produce more. With smaller frames, the extra
+work for the nodes would outweigh that gain.
+"""
 
 
 class LoopConnection(Connection):
@@ -43,12 +47,13 @@ class LoopConnection(Connection):
         self.loop = loop
         self.forks = liveness.forks
         self.closed = False
-        self._queued = 0  # calls in this turn; the first one calls `_begin_turn`
+        self._queued = 0  # calls in this loop iteration; the first one calls `_begin_turn`
         self._receive_due = False
-        self._timeout: float = 10  # the last call's; most calls repeat it, which saves the check
+        self._timeout: float = 10  # the last call's timeout; most calls pass the same one, and skip its validation
         self._timeout_ns = timeout_ns(self._timeout)
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_set_at = 0.0  # by the loop's clock, if that was ahead of the real one
+        # The loop's time when the timer was set, if that clock was ahead of the real clock; otherwise 0.
+        self._timer_set_at = 0.0
         self._timer_at: Nanoseconds = NEVER
         self.sockets = SocketSet(self, self._lookup.security, probe=True)
         self._open(self.sockets)
@@ -101,8 +106,8 @@ class LoopConnection(Connection):
         return future
 
     def _begin_turn(self) -> None:
-        """Flush at the end of the loop's turn, or at once for a lone call that no other task could join."""
-        # Only asyncio's own loops show their ready callbacks.
+        """Schedule a flush for the end of this loop iteration, or flush now if no other call could share the frame."""
+        # Only asyncio's own loops expose their ready callbacks. With any other loop, assume that some are ready.
         if getattr(self.loop, "_ready", True) or self.session.awaits_answers():
             self.loop.call_soon(self._end_turn)
         else:
@@ -113,7 +118,7 @@ class LoopConnection(Connection):
         future: Future[Any] = Future(loop=self.loop)
 
         def settle(answer: Any) -> None:
-            if not future.done():  # else its task was cancelled
+            if not future.done():  # the future is already done if its task was cancelled
                 future.set_result(answer)
 
         question = SingleReplyRequest(kind, body, int(wait * 1e9), settle)
@@ -172,7 +177,7 @@ class LoopConnection(Connection):
             self._receive_soon()
 
     def _receive_soon(self) -> None:
-        """Schedule a read of the sockets that have messages which their descriptors will not announce."""
+        """Schedule a read of the unread sockets, whose edge-triggered descriptors will not signal again."""
         if not self._receive_due:
             self._receive_due = True
             self.loop.call_soon(self._receive)
@@ -187,14 +192,15 @@ class LoopConnection(Connection):
         self._carry_out(now)
 
     def _carry_out(self, now: Nanoseconds) -> None:
-        """Also schedule a read of the unread sockets, and bring the timer forward to the session's next deadline."""
+        """Send and deliver the session's output, schedule a read of the unread sockets, and update the timer."""
         super()._carry_out(now)
         if self.sockets.unread:
             self._receive_soon()
         due = self.session.next_deadline()
         if self._timer_set_at and self.loop.time() < self._timer_set_at:
-            self._timer_at = NEVER  # the loop's clock went back, as at the end of a freeze, so the timer will not ring
-        if due < self._timer_at:  # one timer, moved only when it would ring too late
+            # The loop's clock has stepped backward, as when a test stops faking the time, so the timer would not fire.
+            self._timer_at = NEVER
+        if due < self._timer_at:  # the single timer is rescheduled only if it would fire too late
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = due
@@ -247,12 +253,12 @@ class LoopConnection(Connection):
             return
         try:
             self.loop.call_soon_threadsafe(self.close)
-        except RuntimeError:  # closed at this moment
+        except RuntimeError:  # the loop has just been closed
             self.close()
 
 
 async def _close_with_loop(connection: weakref.ref[LoopConnection]) -> AsyncGenerator[None, None]:
-    """Close a connection when its loop ends, which is when loops close their asynchronous generators."""
+    """Close a connection when its loop ends. This works because a loop closes its async generators at shutdown."""
     try:
         yield
     finally:
@@ -262,7 +268,7 @@ async def _close_with_loop(connection: weakref.ref[LoopConnection]) -> AsyncGene
 
 
 def _start(generator: AsyncGenerator[None, None]) -> None:
-    """Advance a generator to its `yield`. That needs no await, but registers it with the running loop."""
+    """Advance a generator to its `yield`. This needs no await, and registers the generator with the running loop."""
     try:
         generator.__anext__().send(None)
     except StopIteration:

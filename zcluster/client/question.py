@@ -1,6 +1,6 @@
-"""A question: a standing request with one answer, which the leader may hold back for a bounded time. Pure.
+"""A long poll with a single answer, which the leader may delay for a bounded time. Pure.
 
-The reads of streams are questions. The caller keeps the timeout, and withdraws the question when it stops waiting.
+Streams are read with such requests. The caller enforces the timeout, and withdraws the request when it stops waiting.
 """
 
 from __future__ import annotations
@@ -16,11 +16,12 @@ from zcluster.errors import Error, NotSupported
 
 
 class SingleReplyRequest(StandingRequest):
-    """A request that is harmless to repeat, and whose answer is a list.
+    """An idempotent request whose answer is a list.
 
     Args:
-        wait_ns: The longest time for which the leader holds it. Only silence beyond that is suspicious.
-        receive: Gets the answer or the error, as a notice of the session.
+        wait_ns: The longest time for which the leader holds the request. The timeout for a resend starts only after
+            this time.
+        receive: Called with the answer or the error, when the connection delivers the session's notices.
     """
 
     __slots__ = ("_is_open", "_session", "_wait_ns", "receive")
@@ -32,7 +33,7 @@ class SingleReplyRequest(StandingRequest):
         self._is_open = False
 
     def ask(self, session: ClientSession, now: Nanoseconds) -> None:
-        """Send the question.
+        """Send the request.
 
         Raises:
             Closed: The session has been closed.
@@ -42,7 +43,7 @@ class SingleReplyRequest(StandingRequest):
         self._is_open = True
 
     def withdraw(self) -> None:
-        """Stop asking, unless the question has ended."""
+        """Cancel the request, unless it has already ended."""
         if self._is_open:
             self._is_open = False
             self._session.standing.remove(self)
@@ -62,7 +63,7 @@ class SingleReplyRequest(StandingRequest):
         return False
 
     def handle_error(self, error: Error) -> None:
-        self._end(type(error)(*error.args))  # a copy each, since raising extends the traceback
+        self._end(type(error)(*error.args))  # each caller gets a copy, since raising extends the traceback
 
     def _end(self, outcome: Any) -> None:
         self._is_open = False

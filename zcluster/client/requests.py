@@ -1,16 +1,17 @@
 """A client's requests, from queued operations to unanswered attempts. Pure: no clock, no sockets.
 
-    operation --add--> RequestQueue --take--> Batch: the content of one frame
+    operation --add--> RequestQueue --take--> FrameBatch: the content of one frame
                            ^                    |
                            +----- put_back -----+  the batch was certainly not applied
                                                 | start
                                                 v
     attempts, by request number <--begin-- InFlightRequest
 
-A `FrameBatch` holds either single operations of many callers, each with its own result, or one caller's *pipeline*,
-whose one result is a list. The checks of timeouts and consistencies, which every service needs, are here too.
+A `FrameBatch` holds either single operations of many callers, or one caller's *pipeline*. Each single operation has its
+own result, whereas a pipeline has one list of results. A *token* is the object by which a result finds its caller, such
+as a future. This module also validates timeouts and consistencies, which every service needs.
 
-`session` decides when a request is sent, to which node, and what an answer means.
+The module `session` decides when a request is sent, to which node, and what an answer means.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from zcluster.errors import Busy, Error, InvalidInput, WrongType
 Op = list[Any] | tuple[Any, ...]
 Ops = list[Op]
 ReadGroup = tuple[int, int]
-"""The wire form of a consistency; see `consistency_code`."""
+"""A consistency level as it is sent, (code, bound in ms); see `consistency_code`."""
 
 OP_BYTES: Final = 16
 """The approximate size of an encoded operation without its key and values."""
@@ -39,16 +40,19 @@ _NUMBERS: Final = (int, float)
 QUEUE_OPS_MAX: Final = 500_000
 QUEUE_BYTES_MAX: Final = 512 << 20
 GONE: Final = object()
-"""Replaces the token of a caller that already has its outcome."""
+"""A placeholder that replaces a caller's token in a batch once that caller has timed out."""
 
 ATTEMPTS_MAX: Final = 16
-"""The number of unanswered attempts kept for one request. Older ones count as unanswered forever."""
+"""The number of unanswered attempts kept for one request.
+
+An older attempt is forgotten, but the request still counts as possibly applied.
+"""
 SILENCE_NS: Final = 250 * MS
 SILENCE_NS_MAX: Final = 2_000 * MS
 PAUSE_NS: Final = 10 * MS
 PAUSE_NS_MAX: Final = 320 * MS
 PINNED_TRIES: Final = 4
-"""A read for one particular replica may go to any other after this many attempts."""
+"""After this many attempts, a read that is pinned to one replica may be sent to any other replica."""
 
 
 # -- consistency and time ---------------------------------------------------------------------------------------------
@@ -65,13 +69,16 @@ class Bounded:
 
 
 class AtReplica(NamedTuple):
-    """Used in place of a consistency to read this replica's state, as the later pages of a listing do."""
+    """Passed in place of a consistency, to read from one replica. The later pages of a listing are read this way."""
 
     replica: ReplicaId
 
 
 class ScanLost(Error):
-    """The replica does not have a listing's revision. Callers never see this: the listing starts again."""
+    """The replica does not have the revision that a listing reads.
+
+    Users never see this error, because the listing restarts.
+    """
 
 
 Strong = Literal["linearizable", "cached", "lease"]
@@ -79,7 +86,7 @@ Strong = Literal["linearizable", "cached", "lease"]
 Consistency = Strong | Literal["eventual"] | Bounded
 _CODES: Final = {
     "linearizable": wire.LINEARIZABLE,
-    "cached": wire.LINEARIZABLE,  # a cached read that is sent at all is an ordinary one
+    "cached": wire.LINEARIZABLE,  # on a cache miss, a cached read is sent as a linearizable read
     "lease": wire.LEASE,
     "eventual": wire.EVENTUAL,
 }
@@ -119,7 +126,7 @@ def timeout_ns(timeout: float) -> Nanoseconds:
     Raises:
         InvalidInput: The timeout is not a number above 0.
     """
-    if type(timeout) is int and 0 < timeout < TIMEOUT_S_MAX:  # as the defaults are
+    if type(timeout) is int and 0 < timeout < TIMEOUT_S_MAX:  # fast path: the default timeouts are integers
         return timeout * SECOND
     if type(timeout) is bool or not isinstance(timeout, _NUMBERS) or not timeout > 0:
         raise InvalidInput(f"timeout: seconds, a number above 0, not {timeout!r}")
@@ -128,7 +135,7 @@ def timeout_ns(timeout: float) -> Nanoseconds:
 
 # -- operations -------------------------------------------------------------------------------------------------------
 def text(value: Any, what: str) -> str:
-    """Return `value` as a plain str that UTF-8 can encode. `what` names it in errors.
+    """Return `value` as a plain str that UTF-8 can encode. `what` names the value in error messages.
 
     Raises:
         WrongType: The value is not a str.
@@ -145,7 +152,7 @@ def text(value: Any, what: str) -> str:
 
 
 def only_reads(ops: Ops) -> bool:
-    """Return whether a pipeline can bypass the log."""
+    """Return whether all operations are read-only, so that their pipeline can bypass the log."""
     return all(op[0] in TABLE and TABLE[op[0]].read_only for op in ops)
 
 
@@ -201,15 +208,17 @@ class FrameBatch:
 
 
 class InFlightRequest:
-    """A request that awaits its answer. Every attempt of a read or write sends the same `body`.
+    """A request that awaits its answer. Every attempt of a read or a write sends the same `body`.
 
     Attributes:
-        batch: Its operations. None for a session's registration and for standing requests.
+        batch: The request's operations. None for a session's registration and for a `StandingRequest`.
         queue: The queue that the batch came from, if any.
         attempts: Request number -> replica, for each unanswered attempt.
         forgotten: An attempt was dropped from `attempts`, and may have been applied.
-        has_spare_attempt: It was resent although nothing suggested a loss, so two answers are likely to come.
-        pinned: The only replica that can answer, as long as it seems reachable; otherwise NO_REPLICA.
+        has_spare_attempt: The request was resent without any sign that the first attempt was lost, so two answers are
+            likely to arrive.
+        pinned: The only replica that can answer this read, or NO_REPLICA. It is reset to NO_REPLICA after PINNED_TRIES
+            failed attempts.
         retry_at: The time of the next attempt.
         tried: The (leader, term) of the latest attempt.
     """
@@ -249,23 +258,26 @@ class InFlightRequest:
         self.retry_at: Nanoseconds = 0
         self.tried: tuple[ReplicaId, int] = (0, 0)
         self._tries = 0  # attempts without an answer; lengthens the backoff
-        self._refusals = 0  # "not now" answers; likewise
+        self._refusals = 0  # temporary refusals, such as BUSY; lengthens the backoff after a refusal
 
     @property
     def maybe_applied(self) -> bool:
         """Whether an attempt may have been applied or may still be. False if every attempt was refused."""
         return bool(self.attempts) or self.forgotten
 
-    # -- backoff ------------------------------------- ----------------------------------------------------------------
+    # -- backoff ------------------------------------------------------------------------------------------------------
     def sent(self, now: Nanoseconds) -> None:
-        """Count an attempt, and set the time to resend it if no answer comes. PINNED_TRIES attempts end the pinning."""
+        """Count an attempt, and set the time to resend it if no answer comes.
+
+        After PINNED_TRIES unanswered attempts, the request is no longer pinned to one replica.
+        """
         self.retry_at = now + (backoff(SILENCE_NS, self._tries, SILENCE_NS_MAX) if self._tries else SILENCE_NS)
         self._tries += 1
         if self._tries >= PINNED_TRIES:
             self.pinned = NO_REPLICA
 
     def refused(self, now: Nanoseconds) -> None:
-        """Back off after a node's "not now". The backoff for silence starts over."""
+        """Back off after a temporary refusal, such as BUSY. This resets the backoff for unanswered attempts."""
         self.retry_at = now + backoff(PAUSE_NS, self._refusals, PAUSE_NS_MAX)
         self._refusals += 1
         if self._refusals >= PINNED_TRIES:
@@ -273,18 +285,19 @@ class InFlightRequest:
         self._tries = 0
 
     def wait_for_target(self, now: Nanoseconds) -> None:
-        """Put off the next attempt, because no node is known to send it to."""
+        """Postpone the next attempt, because the client knows no node to which it could be sent."""
         self.retry_at = now + PAUSE_NS_MAX
 
     def reset_backoff(self) -> None:
-        """Start the backoffs over, because the request goes to a new leader."""
+        """Reset both backoffs, because the request goes to a new leader."""
         self._tries = self._refusals = 0
 
 
 class Attempts:
     """All unanswered attempts, by request number. Numbers increase and are never reused.
 
-    An answer carries its request number. Once a request is dropped, none of its numbers matches.
+    An answer carries its request number. Once a request is dropped, `find` no longer matches answers to any of its
+    attempts.
     """
 
     __slots__ = ("_number", "_requests")
@@ -326,7 +339,11 @@ class Attempts:
 
 # -- queues -----------------------------------------------------------------------------------------------------------
 class FrameLimits(NamedTuple):
-    """Fewer frames in flight make larger frames. An operation or pipeline above the limits is sent alone."""
+    """The limits on the number of frames in flight, and on the size of each frame.
+
+    With fewer frames in flight, more operations accumulate for each frame. An operation or a pipeline that exceeds the
+    size limits is sent in a frame of its own.
+    """
 
     frames_in_flight: int
     frame_ops: int
@@ -336,9 +353,9 @@ class FrameLimits(NamedTuple):
 class RequestQueue:
     """The queue of all writes, or of the reads of one consistency.
 
-    It holds waiting operations in order of arrival, and a few requests in flight. Pipelines wait separately and
-    alternate with single operations. `add` and `add_pipeline` raise Busy at QUEUE_OPS_MAX or QUEUE_BYTES_MAX;
-    `put_back` never does.
+    The queue holds the waiting operations in order of arrival, and a few requests in flight. Pipelines wait separately,
+    and `take` alternates between pipelines and single operations. `add` and `add_pipeline` raise Busy at QUEUE_OPS_MAX
+    or QUEUE_BYTES_MAX; `put_back` never does.
 
     Attributes:
         kind: WRITE or READ.
@@ -406,7 +423,7 @@ class RequestQueue:
 
     # -- into flight --------------------------------------------------------------------------------------------------
     def may_start(self) -> bool:
-        """Whether operations are waiting and there is room for another frame in flight."""
+        """Whether operations are waiting, and the limit on frames in flight allows another frame."""
         return self.count > 0 and len(self.in_flight) < self._limits.frames_in_flight
 
     def take(self) -> FrameBatch:
@@ -427,7 +444,7 @@ class RequestQueue:
             batch = self._take_singles(ops_max, bytes_max)
         self.count -= len(batch.tokens)
         self.size_bytes -= sum(batch.sizes)
-        return batch  # `first_deadline` stays: too early is harmless, and `expire` corrects it
+        return batch  # `first_deadline` may now be too early, which is harmless; `expire` recomputes it
 
     def _take_singles(self, ops_max: int, bytes_max: int) -> FrameBatch:
         count = len(self._tokens)
@@ -452,7 +469,7 @@ class RequestQueue:
         return request
 
     def put_back(self, batch: FrameBatch) -> None:
-        """Put a batch that was certainly not applied at the front, without its expired operations."""
+        """Requeue a batch that was certainly not applied, at the front and without its expired operations."""
         kept = [i for i, token in enumerate(batch.tokens) if token is not GONE]
         if not kept:
             return
@@ -477,7 +494,10 @@ class RequestQueue:
         return first
 
     def expire(self, now: Nanoseconds) -> list[Any]:
-        """Remove the waiting operations whose deadline has passed. Return their tokens, single ones first."""
+        """Remove the waiting operations whose deadline has passed.
+
+        Return their tokens, with the tokens of single operations before those of pipelines.
+        """
         if self.first_deadline > now:
             return []
         expired = [token for token, deadline in zip(self._tokens, self._deadlines, strict=True) if deadline <= now]
@@ -509,7 +529,7 @@ class RequestQueues:
 
     Attributes:
         writes: The queue of all writes.
-        reads: (consistency, bound in ms) -> queue. A queue with a bound exists only while it is in use.
+        reads: (consistency, bound in ms) -> queue. A queue with a nonzero bound exists only while it is in use.
         registration: The request for a session, if one is in flight.
     """
 
@@ -560,7 +580,7 @@ class RequestQueues:
                 self.tidy(request.queue)
 
     def tidy(self, queue: RequestQueue) -> None:
-        """Drop the idle queue of a bound, since callers can use any number of different bounds."""
+        """Drop an idle read queue that has a staleness bound, since callers can use any number of different bounds."""
         if queue.group is not None and queue.group[1] and not queue.count and not queue.in_flight:
             self.reads.pop(queue.group, None)
 

@@ -1,57 +1,62 @@
-"""Signal handlers wait while a thread is inside the client, and run where a call sleeps or when it returns.
+"""Defer signal handlers while a thread is inside the client, until the call sleeps or returns.
 
 The problem. Python runs a signal handler between any two instructions of the main thread: for example between receiving
-a message and recording it. A handler that raised there, or that called the client, would meet half-changed state. Yet a
-handler must not wait for long, or Ctrl-C would seem dead. So each stretch of code is marked as one `_Place`:
+a message and recording it. A handler that raised there, or that called the client, would find half-changed state. Yet a
+handler must not be deferred for long, or Ctrl-C would seem to have no effect. So the following markers assign each
+stretch of code to one `_Place`:
 
     @shielded            handlers are deferred during this function, and run when the outermost one returns
     interruptible        handlers run at once during this call, as in any other code
-    run_users_code       the same, for a call that would take a handler's exception for a failure of the users' code
+    run_users_code       handlers run at once, and their exceptions are not mistaken for failures of the users' code
     sleep_until_signal   a signal ends this call with `SignalArrived`, so that the caller can prepare for the handler
 
-Why the stack holds the marks. A counter would have to be lowered in a `finally`, which an exception can cut short, and
-handlers would then wait for ever. A frame always leaves the stack. So an arriving signal looks for the innermost mark
-on the stack. This also gives each greenlet shields of its own.
+Why the markers are stack frames. A nesting counter would have to be decremented in a `finally` block. An exception can
+interrupt that block, and handlers would then be deferred for ever. A frame, in contrast, always leaves the stack. So
+when a signal arrives, the stack is searched for the innermost marker. This also gives each greenlet shields of its own.
 
-Why a shield begins with its frame. Python runs handlers before a function's first line. One that raised there would
-skip the whole of an `__exit__`, which must therefore be shielded itself.
+Why a shield begins with its frame. Python can run a handler before a function's first line. A handler that raised at
+the start of an `__exit__` method would skip that whole method. So an `__exit__` method must itself be `@shielded`.
 
-Why a shield ends before its frame does. Its last act is to run the deferred handlers. A signal that was deferred after
-that would wait until the next call. So the shield first sets its variable `_has_ended`.
+Why a shield ends before its frame does. The last thing that a shield does is to run the deferred handlers. A signal
+that was deferred after that point would wait until the next client call. So before it runs the handlers, the shield
+sets its local variable `_has_ended`, which stops further deferrals.
 
-Why `_signal` is patched. Looking for new handlers at each call would cost a tenth of a task's round trip. Instead, the
+Why `_signal` is patched. Checking for new handlers at each call would cost a tenth of a task's round trip. Instead, the
 first shielded call wraps each Python handler in a `_Deferring`, and replaces `signal` and `getsignal` in the module
-`_signal`. From then on `signal.signal` wraps a new handler, and both functions return the program's own. Closing the
-last client undoes this, until the next shielded call.
+`_signal`. From then on `signal.signal` wraps a new handler, and both functions return the program's unwrapped handlers.
+Closing the last client undoes this, until the next shielded call.
 
 A finalizer, and an exception that another thread sends, cannot be deferred. `Channel` deals with both.
 
 What a program can rely on. During a blocking call of the client, a handler runs while the call waits, while it runs the
-program's code, or when it returns. It may be up to 10 ms late. The program's code includes pickling arguments,
-unpickling results, callbacks and iterators.
-  * A signal or log handler may call the client. A call that would wait for the interrupted one, on the same lock,
-    reader or group, raises Conflict.
-  * If a handler raises, or gevent's `Timeout` does, a write is applied once or not at all, perhaps a little later. An
-    `acquire` holds nothing, and the end of a `with` block still ends its lock, lease, registration or watch. Watches,
-    readers and groups lose no item. `client.wait()` and `client.as_completed()` are safe from a handler, but those of
-    `concurrent.futures` are not.
-  * `__del__` may use the store, and submit tasks and calls. If it has interrupted the client, waiting for their results
-    raises Conflict. It must not read a watch that its thread may be reading. If it has interrupted a method of a
-    replicated object, its own calls of objects raise NotSupported.
+program's code, or when it returns. The handler may be up to 10 ms late. The program's code includes its callbacks and
+iterators, the pickling of arguments and the unpickling of results.
+  * A signal or log handler may call the client. If the handler's call would have to wait for the interrupted call,
+    because both use the same lock, reader or group, it raises Conflict.
+  * If a call is interrupted by a handler's exception or by gevent's `Timeout`, a write is applied once or not at all,
+    perhaps a little later. An interrupted `acquire` holds no lock, and the end of a `with` block still ends its lock,
+    lease, registration or watch. Watches, readers and groups lose no item. `client.wait()` and `client.as_completed()`
+    are safe against such interruptions, but the functions of the same names in `concurrent.futures` are not.
+  * `__del__` may use the store, and submit tasks and calls. If the finalizer has interrupted the client, waiting for
+    the results of those tasks and calls raises Conflict. A finalizer must not read a watch that its thread may be
+    reading. If a finalizer has interrupted a method of a replicated object, the finalizer's calls of replicated objects
+    raise NotSupported.
 
-The following code delays a handler, except for a second Ctrl-C at least a second after the first:
+Handlers are deferred for the whole duration of the following work. Only a repeated Ctrl-C, at least one second after
+the first, interrupts this work:
   * pickling a task's function and globals, a scattered value, later items of a collection in `map`, or an object's
     snapshots and checks;
   * unpickling a result that holds an object of `multiprocessing`;
   * log handlers for the warnings of groups, objects and job listings.
 
 An exception from another thread (`PyThreadState_SetAsyncExc`) cannot be delayed:
-  * The store's client reconnects and keeps its leases. Other threads' writes may raise Unknown, and watches Compacted.
+  * The store's client reconnects and keeps its leases. Other threads' writes may raise Unknown, and watches may raise
+    Compacted.
   * A lock may stay held until the thread ends, and a task or an actor's call may stay unanswered.
-  * Python can hang if a call is connecting and starting a thread.
-  * In Python 3.14, any `with lock:` may keep its lock (https://github.com/python/cpython/issues/148874). The store's
-    reads and writes, the reads of streams and the closing of their connection recover. Calls such as `submit` can leave
-    other threads hanging.
+  * Python can hang if the exception arrives while a call is connecting and starting a thread.
+  * In Python 3.14, any `with lock:` may fail to release its lock (https://github.com/python/cpython/issues/148874). The
+    store's reads and writes, the reads of streams and the closing of their connection recover from this. Calls such as
+    `submit` can leave other threads hanging.
 """
 
 from __future__ import annotations
@@ -81,7 +86,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 SignalHandler = Callable[[int, FrameType | None], Any]
 
 IMPATIENT_S: Final = 1.0
-"""A second Ctrl-C is not deferred if the first has waited this long, as behind a `__reduce__` that never returns."""
+"""A second Ctrl-C is handled at once if the first has been deferred for this long.
+
+That can happen during a `__reduce__` that never returns, for example.
+"""
 
 _loaded_modules: Final = sys.modules
 _set_handler: Final = _signal.signal
@@ -100,7 +108,7 @@ class _HandlerRaised(BaseException):
 
 
 class _Place(enum.Enum):
-    """Where a thread is when a signal arrives."""
+    """The kind of code that a thread is running when a signal arrives."""
 
     OPEN = enum.auto()
     """The handler runs at once."""
@@ -121,11 +129,11 @@ class _Arrival(NamedTuple):
 
 
 class _Witness(threading.local):
-    """Notes the exceptions of signal handlers, for a caller that runs users' code, which may catch them.
+    """Records the exceptions of signal handlers, so that a caller sees them even if users' code catches them.
 
     Attributes:
-        is_watching: The caller wants the exceptions noted.
-        raised: The latest exception that a handler has raised meanwhile.
+        is_watching: The exceptions are being recorded.
+        raised: The latest exception that a handler has raised while `is_watching` was set.
         handlers_running: The number of handlers that have begun and not ended.
     """
 
@@ -139,14 +147,17 @@ _deferred: Final[dict[tuple[int, int], _Arrival]] = {}
 """The waiting signals by (thread, signal number). Only under gevent can there be several threads."""
 _is_installed = False
 lock_checks: Final[list[Callable[[], bool]]] = []
-"""Each returns whether this thread holds a lock of the client. Users' code that runs under one stays shielded."""
+"""Functions that tell whether this thread holds a lock of the client.
+
+Users' code that runs under such a lock stays shielded.
+"""
 
 os.register_at_fork(after_in_child=_deferred.clear)
 
 
 # -- marking code -----------------------------------------------------------------------------------------------------
 def shielded(function: F) -> F:
-    """Make signal handlers wait while `function` runs. It may block only in `interruptible` or `Channel.wait`."""
+    """Defer signal handlers while `function` runs. The function may block only in `interruptible` or `Channel.wait`."""
 
     @functools.wraps(function)
     def shield(*args: Any, **kwargs: Any) -> Any:
@@ -205,8 +216,8 @@ def interruptible(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
 def run_users_code(function: Callable[..., T], *args: Any) -> T:
     """Call `function`, which runs code such as a `__reduce__` or a callback, with signal handlers running at once.
 
-    This call raises a handler's exception, even if `function` catches all ordinary ones. The caller must lose nothing
-    by that. Handlers still wait if the thread holds a lock of the client.
+    This call raises a handler's exception, even if `function` has an `except Exception`. The caller must not lose any
+    work or state when that happens. Handlers are still deferred if the thread holds a lock of the client.
     """
     try:
         return _call_users_code(function, args)
@@ -251,10 +262,10 @@ def sleep_until_signal(sleep: Callable[..., T], *args: Any) -> T:
 
 
 def run_deferred() -> None:
-    """Run the handlers that this thread has deferred. One that raises does not hold back the others."""
+    """Run the handlers that this thread has deferred. If one handler raises, the others still run."""
     for key in _waiting_signals():
         arrival = _deferred.pop(key, None)
-        if arrival is None:  # a client call of an earlier handler has run it
+        if arrival is None:  # an earlier handler has called the client, and that call has run this handler
             continue
         try:
             _run_handler(arrival.handler, key[1], arrival.frame)
@@ -275,7 +286,10 @@ def suppress_own_errors() -> Iterator[None]:
 
 @contextmanager
 def noting_handlers() -> Iterator[None]:
-    """Keep in `witness.raised` what a signal handler raises during the block. For shielded code."""
+    """Record in `witness.raised` any exception that a signal handler raises during the block.
+
+    The calling code must be shielded.
+    """
     was_watching = witness.is_watching
     earlier = witness.raised
     witness.is_watching = True
@@ -298,7 +312,11 @@ def reentered(what: str) -> Conflict:
 
 
 def start_thread(thread: threading.Thread) -> None:
-    """Start a thread from shielded code. With gevent, `start` waits for the greenlet, and a `Timeout` can end that."""
+    """Start a thread from shielded code.
+
+    With gevent, `Thread.start` waits for the new greenlet, and a `Timeout` could interrupt that wait. So a separate
+    greenlet calls `start`.
+    """
     if _has_green_threads():
         sys.modules["gevent"].spawn(thread.start)
     else:
@@ -311,7 +329,9 @@ def _has_green_threads() -> bool:
 
 
 class ThreadWakeup:
-    """An event for one sleeper. Unlike `threading.Event` it has no lock that a signal handler could find taken.
+    """An event for one sleeping thread.
+
+    Unlike `threading.Event`, it has no lock on which a signal handler could deadlock.
 
     The sleeper calls `clear`, checks its condition, and then calls `wait`. An interrupted wait therefore loses nothing.
     """
@@ -325,7 +345,7 @@ class ThreadWakeup:
         return not self._tokens.empty()
 
     def set(self) -> None:
-        """End the current or the next wait. For any thread."""
+        """End the current or the next wait. Any thread may call this."""
         self._tokens.put(None)
 
     def clear(self) -> None:
@@ -334,7 +354,7 @@ class ThreadWakeup:
                 self._tokens.get_nowait()
 
     def wait(self, seconds: float | None = None) -> bool:
-        """Return whether it was set within `seconds`."""
+        """Return whether the event was set within `seconds`."""
         try:
             self._tokens.get(timeout=seconds)
         except queue.Empty:
@@ -347,7 +367,7 @@ _OPEN_CODES: Final = (interruptible.__code__, run_deferred.__code__, _carry_exce
 
 
 def _place_of(frame: FrameType | None) -> _Place:
-    """Return whether a handler may run now, as the innermost marking function on the stack from `frame` decides."""
+    """Return the `_Place` of the innermost marker function on the stack, searching outward from `frame`."""
     while frame is not None:
         code = frame.f_code
         if code is _SHIELD_CODE and "_has_ended" not in frame.f_locals:
@@ -394,7 +414,7 @@ class _Deferring:
                 _hide_this_frame(error)
                 raise
             return
-        if earlier is None:  # as in the kernel, a signal that is waiting absorbs further ones
+        if earlier is None:  # as in the kernel, repeats of a pending signal are merged into one
             _deferred[key] = _Arrival(self.handler, frame, now)
         if place is _Place.ASLEEP:
             raise SignalArrived
@@ -415,7 +435,7 @@ def _run_handler(handler: SignalHandler, number: int, frame: FrameType | None) -
 
 
 def _hide_this_frame(error: BaseException) -> None:
-    """Remove the catching frame from a traceback, so that a Ctrl-C in the program's own code shows no trace of ours."""
+    """Remove the catching frame from a traceback, so that a Ctrl-C in the program's code shows no zcluster frames."""
     if error.__traceback__ is not None:
         error.__traceback__ = error.__traceback__.tb_next
 
@@ -439,7 +459,10 @@ def _getsignal_unwrapping(number: int, /) -> Any:
 
 
 def _install() -> None:
-    """Wrap all present and future handlers. Only the main thread can; it may be interrupted, and then starts again."""
+    """Wrap all present and future handlers.
+
+    This does nothing outside the main thread. If it is interrupted, the next shielded call repeats it.
+    """
     global _is_installed
     if threading.get_ident() != threading.main_thread().ident:
         return
@@ -466,7 +489,7 @@ def _uninstall() -> None:
             handler = _get_handler(number)
             if type(handler) is _Deferring:
                 _replace_handler(number, handler.handler)
-        if not _is_installed:  # or else a handler has used a client meanwhile
+        if not _is_installed:  # a handler that has used a client meanwhile has run `_install` again
             _signal.signal, _signal.getsignal = _set_handler, _get_handler
     finally:
         _is_installed = False
@@ -481,15 +504,19 @@ def _is_inside_call() -> bool:
 
 
 def _replace_handler(number: int, handler: SignalHandler) -> None:
-    """Set a handler, and keep the kernel's settings: the effect of `siginterrupt`, or the handler of a C library."""
+    """Set the Python handler, but preserve the kernel's `sigaction` for the signal.
+
+    This keeps the effect of `siginterrupt`, and any handler that a C library has installed.
+    """
     sigaction = ctypes.PyDLL(None).sigaction
-    action = (ctypes.c_uint64 * 32)()  # room for a `struct sigaction`
+    action = (ctypes.c_uint64 * 32)()  # large enough for a `struct sigaction`
     sigaction(number, None, action)
     try:
         _set_handler(number, handler)
     except ValueError as error:
-        # Python refuses in a subinterpreter, or on a thread that only `threading` takes for the main one. No handler
-        # runs there. A handler's own ValueError has a deeper traceback.
+        # Python refuses to set a handler in a subinterpreter, or on a thread that `threading` mistakes for the main
+        # thread. That is harmless, since no handler runs there. A ValueError that a signal handler has raised has a
+        # deeper traceback, and must propagate.
         if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
             raise
     finally:

@@ -1,4 +1,7 @@
-"""A client's sockets, polled together. `channel` shares a set among threads, and `loop_connection` uses one alone."""
+"""A client's sockets, polled together.
+
+A `Channel` shares one `SocketSet` among threads. A `LoopConnection` uses its set from a single thread.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,18 @@ from zcluster.transport.sockets import (
 )
 
 DATAGRAMS_AFTER: Final = 8
-"""Offer a server datagrams after this many messages, so that a client that sends few needs no extra descriptor."""
+"""The number of messages after which the client offers to switch to datagrams.
+
+The delay saves a descriptor in a client that sends only a few messages.
+"""
 DESCRIPTORS_MAX: Final = 512
-"""A program with this many open files, half of the usual limit, spends none on datagrams."""
+"""A program with this many open files (half of the usual limit) opens no datagram links or lanes."""
 MESSAGES_PER_TURN: Final = 512
-"""The most messages read from one socket before the others get a turn."""
+"""The maximum number of messages read from one socket at a time, so that the other sockets are not starved."""
 
 
 class Poller(Protocol):
-    """A `platform.Poller`, or an event loop that stands in for one."""
+    """A `platform.Poller`, or an adapter that registers the descriptors with an event loop."""
 
     def register(self, fd: int, eventmask: int, /) -> None: ...
 
@@ -38,7 +44,9 @@ class Poller(Protocol):
 
 
 class SocketSet:
-    """DEALER sockets and datagram receivers by key, polled together. For one thread at a time, in one process.
+    """DEALER sockets and datagram receivers by key, polled together.
+
+    Only one thread may use the set at a time, and only in the process that created it.
 
         connect, listen --+
         send -------------+--> unread --a receive finds nothing more--> quiet: its descriptor will signal
@@ -48,11 +56,11 @@ class SocketSet:
     as `unread` from the moment a message may have arrived until a receive finds nothing, and the caller must read the
     unread sockets before it sleeps. Likewise, a key whose send failed is reported once when it is writable again.
 
-    A server that is used often and accepts datagrams gets small messages that way, and answers the same way
-    (`transport.datagrams`). The ZeroMQ connection stays, for all other messages and as the fallback.
+    If a server is used often and accepts datagrams, small messages and their answers travel as datagrams
+    (`transport.datagrams`). The ZeroMQ connection stays open, for all other messages and as the fallback.
 
     Attributes:
-        unread: The keys to read before sleeping, regardless of their descriptors.
+        unread: The keys to read before sleeping, even if the poller has not signalled their descriptors.
         blocked: The keys whose last send failed.
     """
 
@@ -67,7 +75,8 @@ class SocketSet:
         self._receivers: dict[int, DatagramReceiver] = {}
         self._keys: dict[int, int] = {}  # descriptor -> key
         self._endpoints: dict[int, str] = {}
-        self._sent: dict[int, int] = {}  # ZeroMQ messages since the last datagram link
+        # ZeroMQ messages sent since connecting, or since an accepted datagram link ended.
+        self._sent: dict[int, int] = {}
         self._links: dict[int, DatagramLink] = {}
         self._sockets_ready: set[int] = set()  # unread keys whose ZeroMQ socket may have messages
         self._datagrams_ready: set[int] = set()  # unread keys whose datagram link has messages
@@ -159,7 +168,7 @@ class SocketSet:
         if sent:
             self._count_sent(key)
         if is_readable(socket) or (not sent and is_writable(socket)):
-            self._mark_unread(key)  # the attempt may have consumed the edge that announced it
+            self._mark_unread(key)  # the send may have consumed the edge that signalled this state
         return sent
 
     def _count_sent(self, key: int) -> None:
@@ -181,7 +190,7 @@ class SocketSet:
             return
         self._links[key] = link
         self._poller.register(link.fd, select.POLLIN)
-        self._keys[link.fd] = key  # last, so that an interrupt cannot leave a key without its registration
+        self._keys[link.fd] = key  # set last, so that an interrupt cannot leave an unregistered descriptor in `_keys`
         try:
             send_multipart(self._sockets[key], link.offer())
         except zmq.Again:
@@ -210,12 +219,12 @@ class SocketSet:
             self._mark_unread(key)
 
     def take_unread(self) -> set[int]:
-        """Return the keys to `receive` from, and mark them as quiet."""
+        """Return the keys to `receive` from, and clear the set of unread keys."""
         unread, self.unread = self.unread, set()
         return unread
 
     def receive(self, key: int) -> list[list[bytes]]:
-        """Return a key's pending messages. After MESSAGES_PER_TURN of them, the key stays unread."""
+        """Return a key's pending messages. If MESSAGES_PER_TURN is reached, the rest is left for the next call."""
         messages: list[list[bytes]] = []
         if key in self._datagrams_ready:
             self._datagrams_ready.remove(key)  # the descriptor signals again if messages are left

@@ -1,4 +1,6 @@
-"""Standing requests: requests to the leader that have no timeout and are resent until they are answered. Pure.
+"""Long-lived requests to the leader, such as long polls and keep-alives. Pure.
+
+The code calls them *standing* requests. They have no timeout, and are resent until they are answered.
 
 A feature that waits on the leader subclasses `StandingRequest` and passes an instance to `ClientSession.start`. The
 session sends it, follows redirects, backs off while the leader is busy and resends it to every new leader. The request
@@ -9,7 +11,7 @@ validates and handles its own answer:
     PROGRESS    handle_progress; the request stays in flight
     client closed, cluster replaced     handle_error
 
-A feature that starts requests by the clock, or keeps state between them, adds a `StandingSource`. `kv.standing` has
+A feature that starts requests on a timer, or keeps state between requests, adds a `StandingSource`. `kv.standing` has
 two examples: lease keep-alives and the long polls of watches.
 
 Handlers run inside the session, so they must not block or call user code. They queue a notice instead
@@ -27,11 +29,17 @@ from zcluster.client.requests import Attempts, InFlightRequest
 from zcluster.errors import Closed, Error
 
 LEADER_CHECK_NS: Final = 2_000 * MS
-"""Ask who leads at this interval while a request is parked, because the announcement of a new leader can be lost."""
+"""The interval at which the client asks for the leader while a `parked` request is pending.
+
+The check is needed because the announcement of a new leader can be lost.
+"""
 LEADER_TRUST_NS: Final = 2 * LEADER_CHECK_NS
-"""An answered keep-alive replaces that check for this long, which outlasts the renewal interval of a default lease."""
+"""An answered keep-alive postpones the periodic check for a new leader by this long.
+
+This is longer than the renewal interval of a lease with a ttl of 10 seconds.
+"""
 PARKED_RESEND_NS: Final = 10_000 * MS
-"""Resend a parked request after this long without an answer."""
+"""Resend a `parked` request, which is a long poll without a time limit, after this long without an answer."""
 
 
 class Receiver(Protocol):
@@ -41,11 +49,12 @@ class Receiver(Protocol):
 
 
 class StandingRequest(InFlightRequest, ABC):
-    """A request to the leader that stays in flight until it is answered or cancelled.
+    """A long-lived request to the leader, which stays in flight until it is answered or cancelled.
 
     Attributes:
-        parked: The leader holds the request until it has something to report, so silence is normal. A request that is
-            not parked is resent with the usual backoff, and silence makes the client look for another leader.
+        parked: The request is a long poll without a time limit. The leader holds it until there is something to report,
+            so silence is normal. A request that is not parked is resent with the usual backoff, and silence makes the
+            client look for another leader.
         sent_at: The time of the latest attempt.
     """
 
@@ -60,26 +69,26 @@ class StandingRequest(InFlightRequest, ABC):
 
     @abstractmethod
     def is_valid_answer(self, answer: Any) -> bool:
-        """Check the shape of a decoded RESULT. An invalid one is ignored, and the request is resent in time."""
+        """Check the shape of a decoded RESULT. An invalid answer is ignored, and the request is resent later."""
 
     @abstractmethod
     def handle_answer(self, answer: Any, number: int, now: Nanoseconds) -> StandingRequest | None:
-        """Take the answer to attempt `number`, which has ended this request. Return the next request, if any."""
+        """Handle the answer to attempt `number`, which ends this request. Return the next request, if any."""
 
     @abstractmethod
     def handle_refusal(self, code: int, text: str, now: Nanoseconds) -> bool:
-        """Take the leader's error. Return True to retry after a backoff, or False to end the request."""
+        """Handle an error from the leader. Return True to retry after a backoff, or False to end the request."""
 
     @abstractmethod
     def handle_error(self, error: Error) -> None:
-        """Learn that the request has ended without an answer."""
+        """Handle the end of the request without an answer."""
 
     def handle_cluster_replaced(self) -> None:
-        """Learn that the request has ended because a new cluster has taken the place of the old one."""
+        """Handle the end of the request after a new cluster has replaced the old cluster."""
         self.handle_error(Closed("the cluster was removed, and a new one was created in its place"))
 
     def handle_progress(self, position: int) -> None:
-        """Learn that the leader still holds the request and has had nothing to report up to `position`."""
+        """Handle the leader's report that it still holds the request, and has found nothing up to `position`."""
 
     def sent(self, now: Nanoseconds) -> None:
         self.sent_at = now
@@ -99,13 +108,16 @@ class StandingRequest(InFlightRequest, ABC):
 
 
 class StandingSource:
-    """The state behind one kind of standing request. Each session has one instance; see `StandingRequests.source`."""
+    """Keeps the state for one kind of long-lived request, and creates those requests.
+
+    Each session has at most one instance of each subclass; see `StandingRequests.source`.
+    """
 
     def __init__(self, standing: StandingRequests) -> None:
         self.standing = standing
 
     def turn(self, now: Nanoseconds) -> None:
-        """Add the requests whose time has come, and remove those that are obsolete."""
+        """Run the timed work: add the requests that are due, and remove the obsolete requests."""
 
     def next_deadline(self, now: Nanoseconds) -> Nanoseconds:
         """Return the time at which `turn` must run next."""
@@ -114,7 +126,7 @@ class StandingSource:
     def clean_up(self) -> list[tuple[int, bytes]]:
         """Do the work announced through `StandingRequests.dirty`. Return (kind, body) of messages for the leader.
 
-        These messages are sent once and not answered, so losing one must be harmless.
+        These messages are sent once and not acknowledged, so the loss of a message must be harmless.
         """
         return []
 
@@ -129,12 +141,12 @@ Source = TypeVar("Source", bound=StandingSource)
 
 
 class StandingRequests:
-    """The standing requests of one session, and their schedule.
+    """The long-lived requests (long polls and keep-alives) of one session, and their schedule.
 
     Attributes:
         next_at: The time at which the session must next call `due`.
         notices: (receiver, value) pairs that the session's driver takes and delivers.
-        dirty: Sources that need `clean_up`. Any thread may append, so a weak reference's callback can.
+        dirty: Sources that need `clean_up`. Appending is thread-safe, so the callback of a weak reference may do it.
         leader_announced: A node has named a leader since the last periodic check.
     """
 
@@ -156,7 +168,7 @@ class StandingRequests:
         self.dirty: deque[StandingSource] = deque()
         self.leader_announced = True
         self._attempts = attempts
-        self._prompt: dict[StandingRequest, None] = {}  # ordered sets
+        self._prompt: dict[StandingRequest, None] = {}  # this dict and `_parked` serve as ordered sets
         self._parked: dict[StandingRequest, None] = {}
         self._sources: dict[type[StandingSource], StandingSource] = {}
         self._check_leader_at: Nanoseconds = 0
@@ -170,7 +182,10 @@ class StandingRequests:
         return source
 
     def add(self, request: StandingRequest, now: Nanoseconds) -> None:
-        """Register a request without sending it. A request added during a source's `turn` is sent right after it."""
+        """Register a request without sending it.
+
+        If a source adds a request in its `turn` method, the session sends the request right after that method.
+        """
         if not request.parked:
             self._prompt[request] = None
             return
@@ -212,7 +227,7 @@ class StandingRequests:
         return bool(self._prompt)
 
     def due(self, now: Nanoseconds) -> list[StandingRequest]:
-        """Give each source its turn, and return the requests to send or resend."""
+        """Call `turn` on each source, and return the requests to send or resend."""
         for source in self._sources.values():
             source.turn(now)
         return [request for request in (*self._parked, *self._prompt) if request.is_due(now)]

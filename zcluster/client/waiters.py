@@ -1,4 +1,4 @@
-"""The line of threads that wait while another one drives their `channel`."""
+"""The queue of threads that wait while another thread drives (polls) the sockets of their `channel`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from zcluster.platform.clock import monotonic_ns
 
 
 class Waiter:
-    """One waiting thread. `promoted` means that it was woken to drive."""
+    """One waiting thread. `promoted` means that the thread was woken to take over the polling of the sockets."""
 
     __slots__ = ("_token", "done", "promoted", "thread")
 
@@ -23,7 +23,7 @@ class Waiter:
         self._token.acquire()
 
     def wake(self) -> None:
-        """End the sleep. Harmless when repeated. Needs the channel's lock."""
+        """End the sleep. Idempotent. The caller must hold the channel's lock."""
         if self._token.locked():
             self._token.release()
 
@@ -34,7 +34,7 @@ class Waiter:
 
 
 class Waiters:
-    """The threads that wait while another one drives the channel, in order of arrival.
+    """The threads that wait while another thread, the driver, polls the channel's sockets, in order of arrival.
 
         join -> [ queue ] -> release_done: their `done()` is true
                           -> promote_next: the driver has left, and the next waiter takes over
@@ -71,9 +71,11 @@ class Waiters:
         self.queue = waiting
 
     def promote_next(self) -> Waiter | None:
-        """Wake the first unfinished waiter to drive, and release the finished ones ahead of it."""
+        """Wake the first unfinished waiter to become the driver, and release the finished waiters ahead of it."""
         while self.queue:
-            waiter = self.queue[0]  # a promoted one stays until it leaves, so an interrupted call can be repeated
+            # A promoted waiter stays queued until it calls `leave`, so this method can be repeated after an
+            # interruption.
+            waiter = self.queue[0]
             waiter.promoted = not waiter.done()
             waiter.wake()
             if waiter.promoted:
