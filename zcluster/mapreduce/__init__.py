@@ -4,12 +4,12 @@
                                     scratch directory      one for each partition
 
 One engine runs two kinds of job: the Python functions of `client.map_reduce`, and the commands of Hadoop Streaming
-(`streaming`). The engine, from the top:
+(`streaming`). The modules of the engine, from the highest level down:
 
-    driver     `Run`: submits the tasks of a job, keeps one outcome of each, and cancels the rest after a failure
-    output     the output directory, which appears in one rename
-    scratch    directories that are removed however the program ends
-    job        `Job`, the two steps that a kind of job supplies, and `Task`, what the engine offers to them
+    driver     `Run`: submits the tasks of a job, keeps one outcome per task, and cancels the rest after a failure
+    output     the output directory, which appears atomically, by a rename
+    scratch    directories that are removed no matter how the program ends
+    job        `Job`: the map and reduce steps of a kind of job. `Task`: what the engine offers to these steps
     shuffle    spill files, and their merge in bounded memory
     files      files of blocks, and errors that say what to do about a full disk
     codec      pickling records whose classes other processes cannot import
@@ -17,17 +17,18 @@ One engine runs two kinds of job: the Python functions of `client.map_reduce`, a
 Python jobs:
 
     client     `map_reduce`
-    aio        runs it in a thread for `client.aio`
-    result     what it returns
+    aio        runs `map_reduce` in a thread for `client.aio`
+    result     the result of `map_reduce`
     batches    splits of an arbitrary iterable, sized by measured time
     lines      splits of text files, whose bytes come from `input_files` and `compression`
-    rows       splits of CSV, TSV and JSON Lines files; `delimited` parses the first two, and `suspicions` warns
+    rows       splits of CSV, TSV and JSON Lines files; `delimited` parses CSV and TSV, and `suspicions` warns
+               about lines that may have been misread
     functions  the job that calls the mapper, the combiner and the reducer
-    copies     notices about functions that each task copies, and about changes that are lost
-    folding    a function of two values, applied to many
+    copies     notices about functions that each task copies, and about changes to those copies, which are lost
+    folding    applies a job's `fold`, an associative function of two values, to many values
     groups     the values of one key, in memory or on disk
-    changes    whether a value differs from the one that was stored
-    keys       one byte string for all keys that are equal
+    changes    detects whether a value was modified after it was unpickled
+    keys       encodes keys as bytes, so that equal keys have the same encoding
     text       the format of part files
 
 Guarantees:
@@ -36,5 +37,6 @@ Guarantees:
   * Sorting and merging are stable, and spill files are merged in the order of the input. So the values of a key arrive
     in that order, whichever tasks ran first.
   * All buffers are bounded in bytes. Only a single item, key or value must fit in memory.
-  * Tasks create files but never the scratch directory. Once that is removed, a task that still runs leaves nothing.
+  * Tasks create files but never the scratch directory. So once that directory is removed, a task that is still running
+    cannot leave files behind.
 """
