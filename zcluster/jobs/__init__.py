@@ -1,4 +1,4 @@
-"""Durable jobs: calls that are written into the store, and run as tasks whichever process dies. See docs/jobs.md.
+"""Durable jobs: calls that are kept in the store and run as tasks, even if processes die. See docs/jobs.md.
 
     program --enqueue--> store <--watch, claim, settle-- job runner --task--> execute --> the job's function
                            ^                                                                    |
@@ -8,30 +8,34 @@ The replicas know nothing of jobs. One key holds one job, and every write compar
 outcome however many job runners believe that they own it.
 
 Jobs are client code on the store and the tasks, so they also run on the adapters. A job runner lists a queue's keys,
-follows them with a watch, and keeps the order in heaps (`model.backlog`). In each turn it commits one transaction with
-all outcomes and new claims, and then submits the claimed jobs as tasks.
+follows them with a watch, and keeps the order in heaps (`model.backlog`). In each loop iteration it commits one
+transaction with all outcomes and new claims, and then submits the claimed jobs as tasks.
 
 The design:
-  * The record is the fence. A claim, an outcome, a cancellation and a step all compare it, so a replaced run stores
-    nothing.
-  * Limits are not locks. Keys, concurrency and schedules are computed from the records, so a crash leaves nothing
-    locked. Only a rate is stored, because it concerns the moment at which a function is called (`workflow.rate`).
-  * Every doubt has one remedy. After a failed comparison, an unknown outcome or a lost lease, a job runner registers
-    again, which fences its transactions in flight (`runner.scheduler`).
-  * Job runners and runs hold locks that the kernel drops with their process, so a successor need not wait for a lease
-    (`model.presence`). Locks prove nothing across hosts, so there a job runner stops its runs when its lease ends, and
-    a successor waits two seconds more.
-  * A claim is parked if its task has not begun after half a second (`model.transitions`).
-  * An attempt is stored before it starts. So the router reports the death of a job's process instead of rerunning the
-    task.
+  * The job's record serves as the fencing token. The transactions for a claim, an outcome, a cancellation and a step
+    all compare the record, so a run that has been replaced cannot store anything.
+  * Limits are not enforced with locks. Exclusion by `key`, concurrency limits and schedules are computed from the
+    records, so a crash leaves nothing locked. Only a rate limit has stored state of its own, because it concerns the
+    moment at which a function is called (`workflow.rate`).
+  * A job runner recovers from every kind of uncertainty in the same way. After a failed comparison, an unknown outcome
+    or a lost lease, a job runner registers again, so that its transactions that are still in flight can no longer apply
+    (`runner.scheduler`).
+  * Job runners and runs hold liveness locks, which the kernel releases when their process dies. So a successor need not
+    wait for a lease to expire (`model.presence`). Other hosts cannot see these locks. So with several hosts, a job
+    runner stops its runs when its lease ends, and a successor waits two seconds more.
+  * If the task of a claimed job has not begun after half a second, the claim is *parked*: the job shows as waiting
+    again, while the task keeps its place in the router's queue (`model.transitions`).
+  * Every attempt must be recorded in the store before it starts. So when a job's process dies, the router does not
+    rerun the task, but reports the death to the job runner.
   * A workflow gets one event at a time, in a stored order, so asyncio's own combinators replay unchanged
     (`workflow.branches`).
-  * Compensations are stored calls, since a retry or a deploy may change the path that a replay takes.
+  * Compensations (`Run.undo`) are stored as calls and not rediscovered by a replay, since a retry or a deploy may
+    change the path that a replay takes.
   * A deployed job's process descends from its job runner. No code is shipped, so the cluster's Python does not matter
     (`runner.launch`).
   * Overlapping jobs, reserved workers and consumers bypass the router, whose slots hold one task each (`processes`).
 
-There are five parts. Each imports only those before it, and its `__init__` lists its modules:
+There are five parts. Each part imports only the parts that are listed before it, and its `__init__` lists its modules:
 
     model      what a job is, and how it changes
     calls      the client's calls to the store
@@ -41,11 +45,11 @@ There are five parts. Each imports only those before it, and its `__init__` list
 
 Services and consumers share five modules of this folder: `values` and `packing` (arguments and results), `options`
 (checks), `processes` (a program's own processes) and `hooks` (`on_start` and `around`). `difference`, `restoring`,
-`schemas` and `field_names` serve `values`.
+`schemas` and `field_names` are helpers of `values`.
 
-Four modules are here because stored values and running job runners name them: `execute` (the task that runs a job),
-`host` (the task of an own process), `retries` (`Retry` and `Abort`) and `replay` (stored exceptions). The remaining
-files are aliases.
+Four modules must stay in this folder, because stored values and running job runners refer to their import paths:
+`execute` (the task that runs a job), `host` (the task that runs in a job runner's own process), `retries` (`Retry` and
+`Abort`) and `replay` (stored exceptions). The remaining files are aliases.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""The client's calls, written once as steps that a thread or an event loop drives.
+"""The client's calls, written once as generators of steps, which a thread or an event loop drives.
 
-enqueueing    storing new jobs; `declarations` has a function's options, and `quota` keeps room in the store
-outbox        jobs from an application's SQL transaction; `holders` decides `id` and `unique` for both
+enqueueing    storing new jobs; `declarations` has a function's options, and `quota` frees space in the store
+outbox        jobs from an application's SQL transaction; `holders` finds the job that already has a given
+              `id` or `unique` text, for both `outbox` and `enqueueing`
 single_job    finding, following and changing one job; `messages` has the values of `send`
 overview      reading queues; `search` finds jobs, and `step_report` describes a workflow's steps
-bulk          changing many jobs; `leftovers` deletes the data of those that are gone
+bulk          changing many jobs; `leftovers` deletes the data of jobs whose record is gone
 controls      pauses and stored schedules
 """
 

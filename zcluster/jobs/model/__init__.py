@@ -2,7 +2,8 @@
 
 records       the keys, and the stored format
 transitions   the ways in which a job's record changes
-backlog       the jobs of a queue in memory: which could start, and which are due for deletion; with `figures`
+backlog       the jobs of a queue in memory: which could start, and which are due for deletion
+figures       the counts and durations of each function's jobs, for the metrics
 definition    the decorator; `schedule` has cron lines, and `django_tasks` recognizes Django's tasks
 request       a new job; `shell_arguments` has arguments from a command line
 info          the reports that users see; `exceptions` describes an exception

@@ -1,11 +1,11 @@
 """The job runner, which claims jobs, starts their runs, and stores their outcomes.
 
-scheduler     its decisions: what to write, start and stop. Pure, like its parts: `workload` (its own runs),
+scheduler     decides what to write, start and stop. It is pure, as are its parts: `workload` (the current runs),
               `timetable` (schedules), `sweeper` (deletions), `sharing` (hosts) and `versions` (rolling deploys)
-loop          the I/O around one scheduler; `arrival` has the order of a key's jobs on several hosts
+loop          the I/O around one scheduler; `arrival` orders the jobs of one key consistently across hosts
 job_runner    `JobRunner`, with one loop for each queue
-discovery     its work beyond its queues: it stores declarations, and finds jobs for `adoption`. `neighbours` and
-              `board` keep limits and pauses across queues
+discovery     the thread that stores the functions' declarations, and looks in other queues for jobs to adopt
+              (`adoption`). `neighbours` and `board` enforce limits and pauses across queues
 launch        where a run goes: to a worker as a task, or to one of the job runner's own processes
 """
 

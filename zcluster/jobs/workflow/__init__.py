@@ -1,20 +1,25 @@
 """What happens in a running job: steps, waits and children, and their replay.
 
-Begin with `run`, which has `Run`, a job's handle on itself. `direct` has that of a call without a job.
+Begin with `run`, which has `Run`, a job's handle on itself. `direct` has the `Run` for a job function that is called
+directly, outside any job.
 
     journal         a run's reads and fenced writes
     steps           one call of a step; `uncommitted` holds back steps until their SQL transaction commits
-    step_names      one name for one call; `digests` compares calls, and `unawaited` finds forgotten ones
+    step_names      ensures that a step's name identifies one call; `digests` compares calls, and `unawaited` finds
+                    async steps that were never awaited
     step_retries    trying a step again; `time_limits` ends a try
-    waits           the waits that hold up the workflow; `aio` has the others, and `call_site` tells them apart
+    waits           the waits that block the whole workflow; `aio` has the waits that block only one branch, and
+                    `call_site` detects whether the caller awaits the result
     receiving       taking the values of `send`
     children        storing a workflow's children; also `child_results` and `child_retries`
-    compensations   `Run.undo`; `threads` keeps them from overtaking a step
-    retiring        a process in which a saga's abandoned thread goes on takes no new job
+    compensations   `Run.undo`; `threads` delays compensations while a cancelled step's thread is still running
+    retiring        keeps new jobs out of a process in which an abandoned thread of a saga is still running
     restarting      beginning again with an empty history
-    deadlines       keeping waits right across deploys; `parameters` does the same for arguments
-    branches        the order of events in an async workflow; `fallbacks` keeps its timeouts across retries
+    deadlines       preserving the deadlines of waits across deploys; `parameters` matches stored arguments to a
+                    changed signature
+    branches        the order of events in an async workflow; `fallbacks` makes a retry repeat earlier timeouts
 
-Any job may need `event_loop`, `failure_hooks`, `progress`, `rate`, `logs`, `output` (what it has printed), `spans`,
-`stacks` (where it hung) and `outages` (failures that an absent server of shared data caused).
+Any job may need `event_loop`, `failure_hooks`, `progress`, `rate`, `logs`, `output` (what the job has printed),
+`spans`, `stacks` (where the job hung) and `outages` (failures that occurred because a server with the job's shared data
+was unavailable).
 """

@@ -152,7 +152,7 @@ class Call:
 
     @property
     def serial(self) -> str:
-        """Tells this try from all others of its name."""
+        """An id that distinguishes this try from all other tries of steps with the same name."""
         if success := self.later_success:
             return f"{success.epoch} {self.number}{success.tries}"
         return f"{self.journal.epoch} {0 if self.is_shared else self.number}{self.tries}"
