@@ -1,14 +1,14 @@
 """Streams: named sequences of records, replicated by the same log as the keys and kept on disk. See docs/streams.md.
 
     blocking     `Stream` and `Reader`; `aio` has their async twins
-    groups       consumer groups, a package with a manual of its own
-    handle       the logic that both share; `arguments` has the checks
-    backend      the interface to a system that holds streams; `cluster` is a zcluster cluster's
-    tails        the requests with which idle readers wait for a record
+    groups       consumer groups, a subpackage with its own overview
+    handle       the logic that `blocking` and `aio` share; `arguments` has the checks
+    backend      the interface to a system that holds streams; `cluster` implements it for a zcluster cluster
+    tails        the long polls with which idle readers wait for a record
 
 This package is the client. The design and the formats are in `zcluster.machines.streams`, and the leader's part is in
-`zcluster.node.streams`. Replicas import this package for the names in pickles, so each public name is imported on first
-use.
+`zcluster.node.streams`. Replicas import this package to resolve the names in pickles. They do not need the client's
+code, so each public name is imported lazily, on first use.
 """
 
 from __future__ import annotations
