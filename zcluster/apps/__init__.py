@@ -4,8 +4,8 @@ parts         the interface between an application and the services and consumer
 contents      finding what a module declares
 consumers     the decorator `consumer`; `consumer_part` keeps its members alive, and `consuming` is one member
 pace          how long a consumer's recent batches took, and why they failed
-limits        the warnings of a deploy about what the backend lacks
-application   running all of it, and `run`
+limits        warnings at a deploy, if consumers declare features that the backend lacks
+application   `Application` and `run`, which run a module's jobs, services and consumers
 """
 
 from __future__ import annotations
