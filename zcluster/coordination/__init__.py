@@ -2,17 +2,18 @@
 
     Lock, ReadWriteLock,
     Semaphore, Election          for threads; granted in order of arrival
-    AsyncLock and so on          the same for the tasks of event loops
+    AsyncLock and so on          the same classes for the tasks of event loops
     Dict                         a dictionary that all clients share
-    services, services_aio       `client.register` and `client.services`, on `instances` and `registry`
+    services, services_aio       `client.register` and `client.services`, built on `instances` and `registry`
 
 Everything here uses only a client's `kv`. The parts of a lock, from the store upward: `queue` (the keys and their
-order), `line` (one client's waiters), `acquiring` (timeouts and outages), `holdings` (held locks and their guard),
-`claims` (the caller's own turn), `any_thread` (a turn that threads share), and `locks` and `aio` (the public classes).
+order), `line` (one client's waiters), `acquiring` (timeouts and outages), `holdings` (the held locks, and the thread or
+task that monitors them), `claims` (one caller's hold on a lock), `any_thread` (a hold that belongs to the lock object
+instead of one thread), and `locks` and `aio` (the public classes).
 
-Other packages use `steps` too, to write a call once for threads and event loops. The rest: `owners` (who holds a lock),
-`merging` (pipelines that travel as one), `values` (pickling stored values), `arguments` (checks) and `trend`
-(whether a backlog shrinks).
+Other packages use `steps` too, to write a call once for threads and event loops. The remaining modules are `owners`
+(who holds a lock), `merging` (combining concurrent pipelines into one request), `values` (pickling stored values),
+`arguments` (checks) and `trend` (whether a backlog shrinks).
 """
 
 from typing import TYPE_CHECKING
