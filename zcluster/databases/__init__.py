@@ -1,12 +1,13 @@
 """Support for the SQL databases that a program uses through Django or SQLAlchemy. See docs/frameworks.md.
 
     connections        closing Django's broken and expired connections around each job, batch and call
-    watching           which uncommitted writes a block of code makes
-    django_writes      how those are seen in Django
-    sqlalchemy_writes  and in SQLAlchemy
-    writes             the records that the last three share
-    statements         running a statement on the program's connection, for a job in its transaction
-    redirection        leading the runners of a test to Django's test databases, and keeping them from the others
+    watching           finding the SQL writes that a block of code leaves uncommitted
+    django_writes      recording such writes in Django
+    sqlalchemy_writes  recording such writes in SQLAlchemy
+    writes             the records of writes, which the three modules above share
+    statements         running a statement on the program's connection, to enqueue a job in the program's transaction
+    redirection        pointing a test's runners at Django's test databases, and blocking their access to the others
 
-Neither library is imported unless the program has imported it. `jobs.workflow.uncommitted` applies this to steps.
+Neither library is imported unless the program has imported it. `jobs.workflow.uncommitted` uses `watching` to store a
+workflow's step only after the step's SQL writes have committed.
 """
