@@ -1,7 +1,7 @@
 """The HTTP gateway: the store, streams, jobs and services for programs in any language. See docs/gateway.md.
 
-It is a client like any other, built on `client.aio`, and keeps its own state (tokens and receipts) in the store. So
-any number of gateways can serve one cluster, and a killed one loses nothing.
+It is a client like any other, built on `client.aio`, and keeps its own state (tokens and receipts) in the store. So any
+number of gateways can serve one cluster, and killing a gateway loses no state.
 
     __main__, server   the process: its socket, and uvicorn
     application        the ASGI application: finds the route, checks the token, turns errors into answers
@@ -14,22 +14,24 @@ any number of gateways can serve one cluster, and a killed one loses nothing.
     operations         the conditions and operations of one such write
     batches            one transaction for concurrent puts and appends
     receipts           the stored answers that make `Idempotency-Key` work
-    receipt_format     their bytes; needs no extra
-    budget, memory     the room that receipts may take in the store, and requests in memory
-    sending            large answers, at their reader's pace
-    refusals           answers that come before the end of their request's body
+    receipt_format     the stored format of receipts; needs no optional dependency
+    budget, memory     the limits on the space of receipts in the store, and on the memory of requests
+    sending            sends large answers with backpressure from the reader
+    refusals           answers that are sent before the request's body has been read to its end
     stopping           notices the stop of a uvicorn server
     events             server-sent events
     exchange           one request: its path, query, body, and the interruption of its waits
     admission          the gateway's copy of the tokens, and the check of a token at each write
-    tokens             tokens and rights, as they are stored; needs no extra
+    tokens             tokens and rights, as they are stored; needs no optional dependency
     values, problems   bytes and results as JSON; errors as `application/problem+json`
 
-A receipt commits with its write. So the gateway predicts the results from a snapshot, which the transaction then
-compares.
+A receipt is committed in the same transaction as its write, so it must contain the results before the store has
+computed them. The gateway therefore predicts the results from a snapshot, and the transaction checks that the snapshot
+is still current.
 
-Bytes from HTTP are never unpickled. They become plain JSON values or stay bytes, and nothing below `zcluster/`, where
-programs keep pickles, can be named. No name from a request is imported.
+Bytes from HTTP are never unpickled. They become plain JSON values or stay bytes. A request cannot name any key or
+stream under the prefix `zcluster/`, where programs keep pickles. The gateway never imports a module or a function that
+a request names.
 """
 
 from __future__ import annotations
