@@ -2,10 +2,10 @@
 
     backend   `JobsBackend`, in the web process: enqueueing, and looking up results
     serving   `serve_tasks`, in the job runner: finding a project's tasks
-    attempts  running one, with its signals
+    attempts  running one attempt of a task, and sending Django's signals for it
     results   how a task is named as a job, and how a job is shown as a `TaskResult`
 
-Django is imported only when one of the two names below is used.
+Django is imported only when `JobsBackend` or `serve_tasks` is used.
 """
 
 from __future__ import annotations
