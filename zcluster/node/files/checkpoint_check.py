@@ -1,4 +1,4 @@
-"""Read the newest checkpoint in the background when the replica doubts it (see `snapshots.Checkpoints`). Pure."""
+"""Verify the newest checkpoint in the background if the replica suspects damage (see `snapshots.Checkpoints`). Pure."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ def check_checkpoint(local: LocalFiles, reader: DiskQueue, checkpoints: Path) ->
 
 
 def _checked(local: LocalFiles, meta: SnapshotMeta, error: StorageError | None) -> None:
-    if meta.index != local.replica.checkpoints.index:  # newer ones may have pushed it out
+    # The checked checkpoint may have been pruned after newer ones were written.
+    if meta.index != local.replica.checkpoints.index:
         error = None
     if error is not None:
         local.loop.report("checkpoint_damaged", index=meta.index, reason=str(error))

@@ -21,14 +21,15 @@ NAMES_MAX: Final = 20
 
 
 class Check(msgspec.Struct):
-    """The progress of reading all files, which answers `wire.CHECK_FILES`.
+    """The progress of one pass that reads all files. It is the answer to `wire.CHECK_FILES`.
 
     Attributes:
-        files, size_bytes: The files that the state named when the check began.
-        checked, checked_bytes: Those that have been read.
-        damaged: How many of them were missing or damaged.
-        unrepaired, lost: How many files are still being fetched, and of how many no node has an intact copy.
-        names: The first few that are unrepaired or lost.
+        files, size_bytes: The number and total size of the files that the state referred to when the check began.
+        checked, checked_bytes: The number and total size of the files that have been read.
+        damaged: How many of the files read were missing or damaged.
+        unrepaired: How many damaged files are still being fetched.
+        lost: How many files have no intact copy on any node.
+        names: The names of the first few unrepaired or lost files.
     """
 
     files: int
@@ -42,7 +43,7 @@ class Check(msgspec.Struct):
 
 
 class Checks:
-    """See above. `scrub_at` is the time of the next background read."""
+    """Reads whole files to find damage, on request and in the background. The next background read is at `scrub_at`."""
 
     def __init__(self, local: LocalFiles, repairs: Repairs) -> None:
         self.scrub_at: Nanoseconds = NEVER
@@ -52,7 +53,7 @@ class Checks:
         self._to_scrub: list[OwnedFile] = []
 
     def check(self, number: int) -> Check:
-        """Return the progress of the check with this number. A new number begins to read all files."""
+        """Return the progress of the check with this number. An unknown number starts a new check of all files."""
         check = self._checks.get(number)
         if check is None:
             if len(self._checks) >= CHECKS_MAX:
@@ -69,7 +70,7 @@ class Checks:
         self.scrub_at = min(self.scrub_at, self._local.loop.now() + SCRUB_EVERY)
 
     def scrub(self, now: Nanoseconds) -> None:
-        """Read the next file. Scrubbing ends when the state names none."""
+        """Read the next file in the background. These reads stop when the state refers to no files."""
         while self._to_scrub and not self._local.is_named(self._to_scrub[-1]):
             self._to_scrub.pop()
         self._to_scrub = self._to_scrub or self._local.named()
@@ -80,7 +81,7 @@ class Checks:
             self._local.measure()
 
     def _judge(self, file: OwnedFile, error: StorageError | None) -> None:
-        """Pass the result of reading a whole file on to `Repairs`, which starts or ends its repair."""
+        """Pass the result of reading a whole file to `Repairs`, which starts or ends the file's repair."""
         if error is None:
             self._repairs.note_intact(file)
         else:

@@ -1,6 +1,6 @@
-"""A replica's side of the files that its services own: those still to be written, and requests to read them. Pure.
+"""A replica's records of the files that its services own: unwritten files, and requests to read files. Pure.
 
-The loop carries both out with `keeper.NodeFiles`.
+The loop performs these writes and reads through `keeper.NodeFiles`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ from zcluster.errors import Busy
 from zcluster.node.requests import Waiter
 
 UNWRITTEN_BYTES_MAX: Final = 32 << 20
-"""While more than this waits to be written, the replica applies nothing and refuses writes.
+"""While more than this many bytes wait to be written, the replica applies no entries and refuses writes.
 
-From half of it on, a leader lets new writes wait, and a follower leaves committed entries in its log. So clients are
-refused only if the disk fails, or if the entries that were already under way are large.
+Above half of this limit, a leader delays new writes, and a follower leaves committed entries unapplied in its log.
+Because of this backpressure, clients are refused only if the disk fails, or if the entries that were already in flight
+are large.
 """
 
 
@@ -24,9 +25,10 @@ class FileRead(NamedTuple):
     """A request whose answer comes from a file.
 
     Attributes:
-        answer: Returns the encoded result. It runs in another thread, and again if the file had to be repaired, so it
-            must use nothing but its argument and immutable values.
-        remedy: How to do without the file. It ends the error message if no node has an intact copy.
+        answer: Returns the encoded result. It runs in another thread, and runs again if the file had to be repaired. So
+            it must use nothing but its argument and immutable values.
+        remedy: Advice on how to continue without the file. It is appended to the error message if no node has an intact
+            copy.
     """
 
     waiter: Waiter
@@ -39,9 +41,10 @@ class UnwrittenFiles:
     """The files that applied entries have created and that are not durable yet.
 
     Attributes:
-        parts: The content of each.
-        is_behind, is_full: Whether they exceed half of `bytes_max`, and all of it.
-        failure: The reason why the last write failed, until one succeeds.
+        parts: The content of each file.
+        is_behind: Whether the files' total size exceeds half of `bytes_max`.
+        is_full: Whether their total size exceeds `bytes_max`.
+        failure: The reason why the last write failed. A successful write clears it.
     """
 
     def __init__(self, bytes_max: int = UNWRITTEN_BYTES_MAX) -> None:

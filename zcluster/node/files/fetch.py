@@ -1,4 +1,4 @@
-"""Fetch owned files from peers, by name: which piece to ask for next, and whom. Pure.
+"""Fetch owned files from peers by name, deciding which piece to request next and from which peer. Pure.
 
     want(file) --> FileRequest(offset) --+-- INTACT, bytes --> next piece ... --> `fetched` --> stored(file)
                                          +-- ABSENT, DAMAGED or silence --> the same piece, from the next peer
@@ -7,7 +7,7 @@
 Repairs and checkpoint transfers both get their files this way. A file has the same bytes on every replica, so its
 pieces may come from different peers. Each file has one request under way, and several files are fetched at once.
 
-Not here: sockets (`connections`), answering requests and writing the files (`repairs`).
+The sockets are in `connections`. The module `repairs` answers requests and writes the files.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from zcluster.machines.service import Natural
 PIECE_BYTES: Final = 1 << 20
 FETCHING_BYTES_MAX: Final = 16 << 20
 FETCHING_MAX: Final = 16
-"""Bounds on the files that are arriving or being written. They are held in memory."""
+"""Bounds on the files that are being fetched or written, because these files are held in memory."""
 ANSWER_WITHIN: Final[Nanoseconds] = 1500 * MS
 RETRY_AFTER: Final[Nanoseconds] = 1000 * MS
 RETRY_LOST_AFTER: Final[Nanoseconds] = 10_000 * MS
 
 INTACT, ABSENT, DAMAGED = 0, 1, 2
-"""A peer's copy. ABSENT: its state does not name the file, yet or any more, or it does not answer."""
+"""The verdicts on a peer's copy. ABSENT means that the peer's state lacks the file, or the peer is busy or silent."""
 
 
 class FileRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -47,14 +47,18 @@ class FileRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FileReply(msgspec.Struct, frozen=True, array_like=True):
-    """The header of an answer. The bytes travel beside it."""
+    """The header of the reply to a `FileRequest`. The file's bytes follow in a separate part of the message."""
 
     request: FileRequest
     verdict: int
 
 
 class _Fetch:
-    """A file that is arriving. For its next piece, `untried` are the peers left, and `verdicts` the others' answers."""
+    """A file that is being fetched.
+
+    For the current piece, `untried` holds the peers that have not been asked yet, and `verdicts` holds the answers of
+    the peers that were asked.
+    """
 
     __slots__ = ("due", "parts", "peer", "request", "untried", "verdicts")
 
@@ -71,10 +75,10 @@ class Fetcher:
     """The files that this replica lacks, and the requests for them.
 
     Args:
-        send: Sends a request to a peer. It may be lost.
+        send: Sends a request to a peer. The request may be lost.
         peers: Returns the other replicas.
-        fetched: Called with a whole file, which is still to be checked. Answer with `stored` or `retry`.
-        failed: Called whenever all peers were asked for a piece in vain, with their verdicts.
+        fetched: Called with a complete file that is not verified yet. The callee must later call `stored` or `retry`.
+        failed: Called with a file and the peers' verdicts whenever no peer could supply a piece of the file.
 
     Attributes:
         source: The peer to ask first.
@@ -97,13 +101,13 @@ class Fetcher:
         self._failed = failed
         self._piece_bytes = piece_bytes
         self._queue: deque[OwnedFile] = deque()
-        self._resting: dict[OwnedFile, Nanoseconds] = {}  # until the next attempt
+        self._resting: dict[OwnedFile, Nanoseconds] = {}  # the time of each file's next attempt
         self._wake_at: Nanoseconds = NEVER
         self._arriving: dict[OwnedFile, _Fetch] = {}
         self._in_memory: dict[OwnedFile, None] = {}  # arriving, or being written
 
     def want(self, file: OwnedFile, *, urgent: bool = False) -> None:
-        """Fetch a file until it is stored or forgotten. An urgent one overtakes those that wait for their turn."""
+        """Fetch a file until it is stored or forgotten. An urgent file goes to the front of the queue."""
         if urgent and file not in self._in_memory:
             self._queue.appendleft(file)
         elif file not in self.wanted:
@@ -122,7 +126,7 @@ class Fetcher:
         self.wanted.pop(file, None)
 
     def retry(self, file: OwnedFile, at: Nanoseconds) -> None:
-        """Drop what has arrived of a file, and start again at that time."""
+        """Drop the pieces of a file that have arrived, and start fetching it again at the time `at`."""
         self._arriving.pop(file, None)
         del self._in_memory[file]
         self._resting[file], self._wake_at = at, min(self._wake_at, at)
@@ -135,7 +139,7 @@ class Fetcher:
         return min([self._wake_at, *(one.due for one in self._arriving.values())])
 
     def turn(self, now: Nanoseconds) -> None:
-        """Give up on silent peers, and begin the next files."""
+        """Move on from peers that have timed out, and start fetching the next queued files."""
         for fetch in [one for one in self._arriving.values() if now >= one.due]:
             fetch.verdicts.add(ABSENT)
             self._ask_next_peer(fetch, now)

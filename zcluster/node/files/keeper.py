@@ -1,4 +1,4 @@
-"""`NodeFiles`: carries out a replica's effects on files, and is the loop's way to the rest of this package. Pure."""
+"""`NodeFiles` carries out a replica's effects on files. It is the loop's entry point to this package. Pure."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ REWRITE_AFTER: Final[Nanoseconds] = 1000 * MS
 
 
 class NodeFiles:
-    """The files of one replica. Call `turn` before the replica's turn, once `due` has come.
+    """The owned files of one replica. Once the time `due` has come, call `turn` before the replica's iteration.
 
     Attributes:
         read: Carries out one of `Effects.file_reads`.
-        serve, answered: Take a peer's request for a piece of a file, and its answer to `FileLoop.request_file`.
+        serve: Handles a peer's request for a piece of a file.
+        answered: Handles a peer's answer to `FileLoop.request_file`.
         check: Answers `wire.CHECK_FILES`.
     """
 
@@ -49,12 +50,12 @@ class NodeFiles:
         self._check_checkpoint = partial(check_checkpoint, local, reader, checkpoints)
         self._rewrites: list[NewFile] = []
         self._rewrite_at: Nanoseconds = NEVER
-        self._in_use = False  # a node that has never had a file pays nothing for `due`
+        self._in_use = False  # while this is False, `due` skips the timers, so a node without files saves that work
         self.read, self.serve, self.answered = repairs.read, repairs.serve, repairs.answered
         self.check = self._checks.check
 
     def start(self) -> None:
-        """Look in the background for missing files, and for those that the last process left behind."""
+        """Search in the background for missing files, and for unused files that the previous process left behind."""
         local = self._local
         if files := local.named():
             local.writer.submit(partial(local.directory.lacking, files), self._compared)
@@ -110,7 +111,8 @@ class NodeFiles:
     ) -> None:
         """Make the files of a received checkpoint durable, and keep them until `release`.
 
-        `progress` is given the time whenever a piece arrives or a file is stored. `ready` is called once, at the end.
+        `progress` is called with the current time whenever a piece arrives or a file is stored. `ready` is called once,
+        when no file remains to be fetched.
         """
         if files:
             self._begin_upkeep()
@@ -120,14 +122,14 @@ class NodeFiles:
             ready()
 
     def release(self) -> None:
-        """End `obtain`: the checkpoint is about to be installed, or was given up."""
+        """Release the files of `obtain`, because their checkpoint is about to be installed or was abandoned."""
         self._repairs.end_transfer()
         if self._in_use:
             self._begin_upkeep()
             self._sweeper.sweep_within(LATER)
 
     def status(self) -> dict[str, Any]:
-        """Return the fields for the node's status; none if it has no files."""
+        """Return the fields for the node's status, or an empty dict if the node has no files and enough free space."""
         files, wanted = self._local.named(), self._repairs.fetcher.wanted
         if not files and not wanted and not self._replica.disk_is_low:
             return {}
@@ -146,20 +148,20 @@ class NodeFiles:
         }
 
     def _begin_upkeep(self) -> None:
-        """Turn on the timers of `due`, and schedule the background reading of files."""
+        """Enable the timers that `due` considers, and schedule the background reading of files."""
         self._in_use = True
         self._checks.begin_scrubbing()
 
     def _compared(self, lacking: list[OwnedFile] | StorageError) -> None:
         """Start repairing the files that `start` has found missing."""
-        if not isinstance(lacking, StorageError):  # else scrubbing will find them
+        if not isinstance(lacking, StorageError):  # after an error, the background reads will find the missing files
             self._repairs.note_missing(lacking)
 
     def _write(self, new: NewFile) -> None:
         self._local.write(new, partial(self._written, new))
 
     def _written(self, new: NewFile, error: StorageError | None) -> None:
-        """Tell the replica the outcome of a write. Retry a failed one later; sweep if the file was dropped."""
+        """Tell the replica the outcome of a write, and retry a failed write later. Sweep if the file was dropped."""
         now = self._local.loop.now()
         if error is not None:
             self._rewrites.append(new)

@@ -1,6 +1,6 @@
-"""This node's files: which ones the state names, and the two threads that reach them. Pure.
+"""Access to this node's owned files, through two disk threads. Pure.
 
-One thread writes and deletes, so these happen in the order of the calls. The other one reads.
+One thread writes and deletes files, so writes and deletions happen in the order of the calls. The other thread reads.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from zcluster.node.replica import Replica
 from zcluster.storage.files import FileDirectory, file_name, reader_of
 
 FREE_BYTES_MIN: Final = 256 << 20
-"""With less free space the disk counts as low. The rest is for the log, and for the checkpoints that a trim needs."""
+"""The disk counts as low below this much free space. The reserve is for the log and the checkpoints that trim it."""
 MEASURE_EVERY: Final[Nanoseconds] = 1000 * MS
 
 T = TypeVar("T")
@@ -48,12 +48,12 @@ class FileLoop(Protocol):
 
 
 class LocalFiles:
-    """See above. Every `done` is called later, in the loop.
+    """Reads and writes this node's owned files in disk threads. Each `done` callback is called later, in the loop.
 
     Attributes:
         reading: The number of reads that have not ended.
-        failure: Why the last write failed, until one succeeds.
-        measure_at: When `measure` is due. It is repeated while the disk is low.
+        failure: The reason why the last write failed. A successful write clears it.
+        measure_at: The time at which `measure` is due. The measurement is repeated while free space is low.
     """
 
     def __init__(
@@ -70,14 +70,14 @@ class LocalFiles:
         self._replacements = 0
 
     def named(self) -> list[OwnedFile]:
-        """Return the files that the state names."""
+        """Return the files that the applied state refers to."""
         return [file for service in self.replica.applied.machine.services.values() for file in service.files]
 
     def is_named(self, file: OwnedFile) -> bool:
         return any(file in service.files for service in self.replica.applied.machine.services.values())
 
     def write(self, new: NewFile, done: Callable[[StorageError | None], None], *, replace: bool = False) -> None:
-        """Make a file durable. With `replace`, a damaged file of its name is set aside."""
+        """Make a file durable. With `replace`, an existing damaged file of the same name is set aside."""
 
         def job() -> int:
             self.directory.write(new.file, reader_of(new.parts), keep_damaged=replace)
@@ -96,7 +96,10 @@ class LocalFiles:
         self.writer.submit(job, ended)
 
     def read(self, file: OwnedFile, use: Callable[[ReadAt], T], done: Callable[[T | StorageError], None]) -> None:
-        """Call `use` on a file, which may still be in memory. An error for a file that the state names is damage."""
+        """Call `use` on a file's content, which may still be in memory.
+
+        A read error that is passed to `done` counts as corruption if the state refers to the file.
+        """
         parts = self.replica.unwritten.parts.get(file)
         was_named, replacements = self.is_named(file), self._replacements
 

@@ -1,4 +1,4 @@
-"""Answer readers, and get the files that this node lacks: damaged ones, and those of a received checkpoint. Pure.
+"""Answer reads of files, and fetch the files that are damaged or that a received checkpoint needs. Pure.
 
 a read fails --> damaged --> fetched from a peer --> written --> the waiting reads are run again
                                +-- every peer's copy is damaged too --> lost: the waiting reads fail
@@ -25,20 +25,20 @@ READS_MAX: Final = 1_000
 ANSWERS_MAX: Final = 32
 """Clients' reads are refused while this many are under way, because each answer takes memory until it is sent."""
 READ_WAITS: Final[Nanoseconds] = 1000 * MS
-"""A read waits this long for a repair. Then its client is told why, and asks again."""
+"""A read waits this long for a repair. Then its client gets BUSY with the reason, and retries."""
 TRANSFER_WAITS: Final[Nanoseconds] = 60_000 * MS
-"""A transfer for which nothing arrives for this long is given up. Its sender has done so much earlier."""
+"""A transfer is abandoned if nothing arrives for this long. Its sender will have timed out much earlier."""
 TRANSFER_KEPT: Final[Nanoseconds] = 10_000 * MS
-"""The files of a transfer are not deleted for this long after its end, because the next one needs most of them."""
+"""A transfer's files are kept for this long after it ends, because the next transfer needs most of them."""
 
 
 class Transfer:
     """The files of a received checkpoint.
 
     Attributes:
-        lacking: Those that are still to be fetched.
-        skipped: Those of which no peer could send an intact copy.
-        until: When it is given up or, once it has ended, forgotten.
+        lacking: The files that are still to be fetched.
+        skipped: The files of which no peer could send an intact copy.
+        until: The time at which the transfer is abandoned or, if it has already ended, forgotten.
     """
 
     def __init__(
@@ -54,11 +54,11 @@ class Transfer:
 
 
 class Repairs:
-    """See above.
+    """Answers reads of files, and fetches damaged files and the files of a received checkpoint from peers.
 
     Attributes:
-        damaged: The files that the state names and that cannot be read here, with the reason.
-        lost: Those of them of which no peer has an intact copy.
+        damaged: The files that the state refers to but that cannot be read here, each with the reason.
+        lost: The damaged files of which no peer has an intact copy.
     """
 
     def __init__(self, local: LocalFiles, piece_bytes: int) -> None:
@@ -110,7 +110,7 @@ class Repairs:
             reply(FileReply(request, ABSENT), b"")
 
     def _answer(self, read: FileRead, body: bytes | StorageError) -> None:
-        """Send the result of a read. If its file is damaged, fetch that first and let the read wait."""
+        """Send the result of a read. If the file is damaged, fetch it urgently and let the read wait for the repair."""
         if not isinstance(body, StorageError):
             self._send(read.waiter, wire.RESULT, body)
         elif self.note_damage(read.file, body):
@@ -137,7 +137,7 @@ class Repairs:
 
     # -- damage -------------------------------------------------------------------------------------------------------
     def note_damage(self, file: OwnedFile, error: StorageError) -> bool:
-        """Begin to repair a file that could not be read. Return False if the state does not name it."""
+        """Begin to repair a file that could not be read. Return False if the state does not refer to the file."""
         if not self._local.is_named(file):
             return False
         if file not in self.damaged:
@@ -147,7 +147,7 @@ class Repairs:
         return True
 
     def note_intact(self, file: OwnedFile) -> None:
-        """End the repair of a file that has been read whole."""
+        """End the repair of a file, because the whole file has been read without an error."""
         if file in self.damaged:
             if not self._is_awaited(file):
                 self.fetcher.forget(file)
@@ -158,7 +158,7 @@ class Repairs:
             self.note_damage(file, Corrupt(self._local.directory.path_of(file), 0, "the file is missing or cut off"))
 
     def state_changed(self) -> None:
-        """Stop repairing the files that the state has dropped, and begin with those that a transfer has skipped."""
+        """Stop repairing the files that the state has dropped, and start repairing those that a transfer skipped."""
         for file in [file for file in self.damaged if not self._local.is_named(file)]:
             del self.damaged[file]
             self.lost.discard(file)
@@ -190,7 +190,7 @@ class Repairs:
             self._advance_transfer(without=file)
 
     def _repaired(self, file: OwnedFile) -> None:
-        """Clear the marks of damage from a file, and run its waiting reads again."""
+        """Remove a file from `damaged` and `lost`, and run its waiting reads again."""
         self.lost.discard(file)
         if self.damaged.pop(file, None) is not None:
             self._loop.report("file_repaired", file=file_name(file))
@@ -198,12 +198,12 @@ class Repairs:
             self.read(read)
 
     def _peers_failed(self, file: OwnedFile, verdicts: Collection[int]) -> None:
-        """No peer has sent a piece of this file. The fetcher will ask them again."""
+        """Handle the case that no peer could send a piece of this file. The fetcher retries if the file is needed."""
         if self._transfer is not None and self._is_awaited(file) and DAMAGED in verdicts:
-            # Waiting for a copy that may not exist would keep all other data from this node too.
+            # Skip the file, because waiting for a copy that may not exist would block the rest of the checkpoint too.
             self._transfer.skipped.append(file)
             self._advance_transfer(without=file)
-        if file in self.damaged:  # the copy here may have been put back, or have been unreadable only for a while
+        if file in self.damaged:  # the local copy may have been restored, or have been unreadable only for a while
             is_lost = all(verdict == DAMAGED for verdict in verdicts)
             self._local.read(file, partial(read_whole, file), partial(self._checked_again, file, is_lost))
         elif not self._is_awaited(file):
@@ -256,7 +256,7 @@ class Repairs:
             transfer.lacking.clear()
 
     def _advance_transfer(self, without: OwnedFile | None = None) -> None:
-        """Strike `without` from the lacking files, then report progress, or call `ready` if none is left."""
+        """Remove `without` from the lacking files. Then report progress, or call `ready` if no file is lacking."""
         transfer, now = self._transfer, self._loop.now()
         assert transfer is not None
         if without is not None:

@@ -1,7 +1,8 @@
-"""Delete the files that nothing names, and ask for the checkpoints that release the others. Pure.
+"""Delete the files that nothing refers to, and request new checkpoints if only old ones keep a file. Pure.
 
-A node keeps two checkpoints, so a dropped file can go only after two more have been written. Sweeps are repeated until
-no unused file is left; an idle node has no timer.
+A node keeps two checkpoints, so a dropped file can be deleted only after two more checkpoints have been written. A
+*sweep* is one pass that deletes unused files. Sweeps are repeated until no unused file is left, so an idle node has no
+timer.
 """
 
 from __future__ import annotations
@@ -19,11 +20,14 @@ from zcluster.storage.files import Swept
 
 SOON: Final[Nanoseconds] = 300 * MS
 LATER: Final[Nanoseconds] = 3000 * MS
-"""The wait while unused files must stay, and after a start, when an interrupted transfer may be about to continue."""
+"""The delay of a sweep while unused files cannot be deleted yet.
+
+It also applies after a start, when an interrupted transfer may be about to continue.
+"""
 
 
 class Sweeper:
-    """See above. `due` is the time of the next sweep."""
+    """Deletes unused files in passes called sweeps. `due` is the time of the next sweep."""
 
     def __init__(self, local: LocalFiles, checkpoints: Path) -> None:
         self.due: Nanoseconds = NEVER
@@ -43,9 +47,11 @@ class Sweeper:
         """Begin a sweep. `received` are the files of a checkpoint that is not installed yet."""
         local, replica = self._local, self._local.replica
         self.due = now + LATER
-        if self._sweeping or replica.core.status().repair:  # the state that was lost will need its files again
+        # A replica under repair will need its files again once it has regained its state.
+        if self._sweeping or replica.core.status().repair:
             return
-        if not replica.checkpoints.index:  # likewise, unless this node has applied enough to write one
+        # Without a checkpoint the state may be incomplete too, so request a checkpoint first.
+        if not replica.checkpoints.index:
             replica.checkpoints.release(0, now)
             return
         self.due, self._sweeping = NEVER, True
@@ -55,9 +61,9 @@ class Sweeper:
         local.writer.submit(job, partial(self._swept, spared=not in_transit <= named))
 
     def _swept(self, swept: Swept | StorageError, *, spared: bool) -> None:
-        """Plan another sweep if files are left, and ask for a checkpoint if only old checkpoints keep some.
+        """Plan another sweep if unused files are left, and request a checkpoint if only old checkpoints keep them.
 
-        `spared` says that files which the state does not name were kept for a checkpoint or a transfer.
+        `spared` says that files to which the state does not refer were kept for a checkpoint or a transfer.
         """
         self._sweeping = False
         if isinstance(swept, StorageError) or spared or swept.left:
