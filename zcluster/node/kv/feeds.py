@@ -2,8 +2,8 @@
 
     new changes --FeedIndex.match--> Feed <--backfill-- the history and its trail, for a watch that begins in the past
 
-A feed holds only the changes of its own prefix, so the traffic of other keys neither costs its watchers anything nor
-pushes their changes out.
+A *feed* holds only the changes of its own prefix. So changes of other keys cost the feed's watchers nothing, and cannot
+evict their unread changes.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ from zcluster.node.kv.trail import CHANGE_BYTES, Trail
 
 ANSWER_CHANGES: Final = 2_500
 ANSWER_BYTES: Final = 1 << 20
-"""An answer ends with the change that reaches either."""
+"""An answer ends with the change that makes it reach ANSWER_CHANGES or ANSWER_BYTES."""
 
 _revision: Final = itemgetter(0)
 
 
 class Feed:
-    """All changes of the keys with a prefix after revision `floor`.
+    """All changes after revision `floor` of the keys that start with `prefix`.
 
     Attributes:
-        previous: its watchers want the replaced values too.
-        puts, size_bytes: of the records, without deletions. These need no bound: there cannot be more of them than the
-            store had keys, and a watcher is to hear all of a `delete_prefix`.
+        previous: Whether the feed's watchers want the replaced values too.
+        puts, size_bytes: The number and total size of the records, not counting deletions. Deletions need no bound,
+            because there cannot be more of them than the store had keys. Also, a watcher must receive every deletion of
+            a `delete_prefix`.
     """
 
     __slots__ = ("floor", "prefix", "previous", "puts", "records", "size_bytes")
@@ -47,7 +48,7 @@ class Feed:
         return self.size_bytes + CHANGE_BYTES * self.puts
 
     def add(self, record: Record) -> None:
-        """Append a change. One whose value is no longer known cannot be reported, so the feed begins after it."""
+        """Append a change. If its value is no longer known, it cannot be reported, so restart the feed after it."""
         revision, key, stored, replaced = record
         if stored is None or (replaced is None and self.previous):
             self.drop(revision)
@@ -77,7 +78,7 @@ class Feed:
         del self.records[:count]
 
     def limit(self, history: ChangeHistory) -> None:
-        """Hold no more than the history would if it had only these keys, but all that it still has."""
+        """Drop the oldest changes while the feed exceeds the history's limits, but keep all that the history has."""
         puts, size_bytes, count = self.puts, self.size_bytes, 0
         for record in self.records:
             if (puts <= history.changes_max and size_bytes <= history.bytes_max) or record[0] > history.first:
@@ -88,7 +89,7 @@ class Feed:
         self._drop_first(count)
 
     def prepend(self, older: Feed, up_to: int) -> None:
-        """Reach further back, with a feed that is complete up to a revision."""
+        """Extend this feed into the past with the records of `older`, which is complete up to revision `up_to`."""
         if not older.floor < self.floor <= up_to:
             return
         end = older.position(self.floor)
@@ -103,8 +104,11 @@ class Feed:
         return bisect_right(self.records, revision, key=_revision)
 
     def answer(self, start: int, last: int) -> tuple[int, list[Any]]:
-        """Return one answer from the record at `start` on: the revision up to which it is complete (at most `last`),
-        and [revision, key, value, ...], with the previous value after each value if that is wanted."""
+        """Build one answer that begins with the record at position `start`.
+
+        Return the revision up to which the answer is complete (at most `last`), and the flat list [revision, key,
+        value, ...]. If `previous` is set, each value is followed by the value that it replaced.
+        """
         changes: list[Any] = []
         size_bytes, end = 0, start
         for revision, key, stored, replaced in self.records[start : start + ANSWER_CHANGES]:
@@ -124,10 +128,10 @@ def _size(record: Record) -> int:
 
 
 class FeedIndex:
-    """Feeds by prefix. A change costs one look-up for each length that prefixes have, whatever their number."""
+    """Feeds by prefix. Matching a change costs one look-up per distinct prefix length, however many feeds there are."""
 
     def __init__(self, feeds: Iterable[Feed] = ()) -> None:
-        self._feeds: dict[str, list[Feed]] = {}  # at most two: with and without previous values
+        self._feeds: dict[str, list[Feed]] = {}  # at most two feeds per prefix: with and without previous values
         self._lengths: Counter[int] = Counter()
         for feed in feeds:
             self.add(feed)
@@ -161,10 +165,12 @@ class FeedIndex:
 
 
 def backfill(wanted: dict[Feed, int], trail: Trail) -> Iterator[int]:
-    """Extend each feed back to a revision, as far as the changes are still known, in one pass for all of them.
+    """Extend each feed back to its revision in `wanted`, as far as the changes are still known.
+
+    One pass over the changes serves all feeds.
 
     Yields:
-        The number of changes that a step has looked through. The feeds change after the last step.
+        The number of changes that a step has scanned. The feeds are updated only after the last step.
     """
     history = trail.history
     after, up_to = min(wanted.values()), max(feed.floor for feed in wanted)

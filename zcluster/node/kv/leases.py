@@ -1,28 +1,31 @@
-"""Counts the time of leases. Only the leader does this, in its own memory. Pure.
+"""Counts down the time of leases. Only the leader does this, in its own memory. Pure.
 
-    takes over   every lease gets a fresh ttl; keys and idle leases get the time that the log says is left
-    granted      counted from the turn that applied the grant
+    new leader   every lease gets a fresh ttl; keys and idle leases get the time that the log says is left
+    granted      the ttl is counted from the loop iteration that applied the grant
     KEEP_ALIVE   --read barrier--> RESULT [true]: a fresh ttl from this answer on; [false]: the lease has ended
     expired      --OP_EXPIRE in a log entry--> applied: the lease and its keys are deleted
 
 Holding a lease costs no write. Changes of leader can make a lease last longer, never shorter.
 
-**No lease ends before its client expects it.** The client counts from its request, and the leader from its answer. The
-barrier shows that no other leader had been elected when the request arrived, and a later leader starts with a fresh
-ttl. A leader that did not run for a second may have missed keep-alives, so it gives all leases a fresh ttl. A lease
-whose expiry is under way cannot be kept alive: its client gets BUSY, retries, and learns the outcome.
+**No lease ends before its client expects it.** The client counts the ttl from its request, and the leader counts it
+from its answer. The read barrier shows that no other leader had been elected when the request arrived, and a later
+leader starts with a fresh ttl. A leader that was suspended for a second may have missed keep-alives, so it gives all
+leases a fresh ttl. A lease whose expiry is in flight cannot be kept alive: its client gets BUSY, retries, and learns
+the outcome.
 
-**An expiry is proposed only once the whole log before it is committed**, and writes wait for that moment. In Paxos, a
-value that only its proposer has accepted may be chosen much later by a third proposer, unless the second has decided
-that slot. Before it answers anything, the second has decided the first slot that was open, and no others.
+**An expiry is proposed only once the whole log before it is committed**, and client writes wait until then. The reason
+is that Paxos could otherwise choose a stale expiry. A value that only its own proposer has accepted may be chosen much
+later by a third proposer, unless the second proposer has decided that slot. Before the second proposer answers any
+request, it is only certain to have decided the first open slot. So an expiry must be in that slot.
 
 **Time that one leader has counted carries over to the next** (from cluster version 4). Keys with a ttl get a deadline
-on the replicated ttl clock (`node.kv.ttl_clock`). A lease cannot have one, since keep-alives are not in the log. So a
-new leader marks the leases that it inherits as *idle* unless they are kept alive at once, under the same rules as an
-expiry. An idle lease gets a deadline, and its keep-alives get BUSY until OP_RESUME has removed the mark.
+on the replicated ttl clock (`node.kv.ttl_clock`). An active lease cannot have such a deadline, since keep-alives are
+not in the log. So a new leader marks each inherited lease as *idle* unless a keep-alive for it arrives promptly. This
+marking is proposed under the same rules as an expiry. An idle lease gets a deadline, and its keep-alives get BUSY until
+OP_RESUME has made it active again.
 
-Leases that end within the same tenth of a second share a list, keyed by that tick. A lease that is kept alive stays in
-its list and is moved only when that list is due, so a keep-alive costs two look-ups.
+Leases that end within the same tenth of a second (a *tick*) share one list, as in a timer wheel. A lease that is kept
+alive stays in its list and is moved only when that list is due, so a keep-alive costs only two look-ups.
 
 The replicated side of leases is in `machines.kv.leases`.
 """
@@ -40,27 +43,28 @@ from zcluster.node.kv.ttl_clock import TtlClock
 
 TICK: Final[Nanoseconds] = 100 * MS
 PAUSE: Final[Nanoseconds] = 1_000 * MS
-"""A leader whose turn comes this much later than planned was suspended."""
+"""If a loop iteration runs this much later than planned, the leader assumes that it was suspended."""
 ENDED_MAX: Final = 500
-"""Leases that one entry ends."""
+"""The maximum number of leases that one entry ends."""
 KEYS_MAX: Final = 10_000
-"""Keys that one entry deletes with its leases, unless a single lease has more."""
+"""No further leases are added to an expiry entry once it deletes this many keys."""
 LOOKED_AT_MAX: Final = 10_000
-"""Leases that one turn examines, to count them, end them or move them to a later list."""
+"""The maximum number of leases that one iteration examines, to count them, end them or move them to a later list."""
 IDLE_AFTER: Final[Nanoseconds] = 1_000 * MS
 IDLE_MAX: Final = 5_000
-"""Leases that one entry marks as idle."""
+"""The maximum number of leases that one entry marks as idle."""
 SPARE: Final = 1_000
 
 
 class LeaseClock:
-    """Counts the leases of one leadership.
+    """Counts down the leases and the keys' ttls during one term of leadership.
 
     Attributes:
-        counting: whether there is anything to count.
-        due: when to look for leases that are over; NEVER while the end of others is under way.
-        over: leases to be ended, unless they are kept alive meanwhile.
-        ttl_clock: None while there is nothing to count, or the cluster version has none.
+        counting: Whether there is anything to count.
+        due: The time of the next check for expired leases, or NEVER while an entry that ends leases is in flight.
+        over: The expired leases, which will be ended unless they are kept alive meanwhile.
+        ttl_clock: The replicated ttl clock as this leader continues it. It is None while there is nothing to count, or
+            if the cluster version has no ttl clock.
     """
 
     def __init__(self) -> None:
@@ -72,21 +76,24 @@ class LeaseClock:
         self.over: list[LeaseId] = []
         self._term: Term = 0
         self._grants = 0
-        self._expected_at: Nanoseconds = NEVER  # when the next turn is due at the latest
-        self._known: dict[LeaseId, tuple[int, int]] = {}  # what the machine said of each; every grant is a new object
-        self._ends: dict[LeaseId, Nanoseconds] = {}  # when it is over; it stands in a list of that tick or before
-        self._uncounted: list[LeaseId] = []  # what `_count_keys` still has to go through
+        self._expected_at: Nanoseconds = NEVER  # the latest time at which the next iteration is due
+        # Each lease's last seen value in `Leases.ttls`; every grant creates a new tuple.
+        self._known: dict[LeaseId, tuple[int, int]] = {}
+        # When each lease expires; the lease is in the list of that tick or of an earlier tick.
+        self._ends: dict[LeaseId, Nanoseconds] = {}
+        self._uncounted: list[LeaseId] = []  # the keys that `_count_keys` still has to process
         self._counted_at: Nanoseconds = 0
         self._lists: dict[int, list[LeaseId]] = {}
-        self._ticks: list[int] = []  # of the lists, as a heap
-        self._standing = 0  # entries in the lists, those of leases that have gone included
-        self._ending: dict[LeaseId, int | None] = {}  # in an entry that is under way: serial; None: marked as idle
+        self._ticks: list[int] = []  # the keys of `_lists`, as a heap
+        self._standing = 0  # the number of items in the lists, including those of leases that have ended
+        # The leases in the entry in flight, each with its serial, or with None if it is being marked as idle.
+        self._ending: dict[LeaseId, int | None] = {}
         self._ending_at: Index = 0
         self.ttl_clock: TtlClock | None = None
-        self._replaying = False  # the last turn applied ticks of earlier leaders
+        self._replaying = False  # whether the last iteration applied ticks of earlier leaders
         self._unheard: dict[int, None] = {}  # inherited leases that were not kept alive yet
-        self._idle_at: Nanoseconds = NEVER  # when they are marked
-        self._resumed: dict[int, None] = {}  # idle leases whose holders have asked
+        self._idle_at: Nanoseconds = NEVER  # when the leases in `_unheard` are marked as idle
+        self._resumed: dict[int, None] = {}  # idle leases whose holders have sent a keep-alive
 
     def stop(self) -> None:
         """Forget everything, because this replica does not lead or has nothing to count."""
@@ -94,11 +101,11 @@ class LeaseClock:
             self._reset()
 
     def expect(self, next_turn: Nanoseconds) -> None:
-        """Record when the loop plans its next turn."""
+        """Record the time at which the loop plans its next iteration."""
         self._expected_at = next_turn
 
     def update(self, leases: Leases, term: Term, applied: Index, now: Nanoseconds) -> None:
-        """Start counting the grants since the last turn, or all leases after a takeover or a suspension."""
+        """Start counting the grants since the last iteration, or all leases after a takeover or a suspension."""
         if not leases.ttls:
             self.stop()
             return
@@ -116,7 +123,7 @@ class LeaseClock:
             self.ttl_clock = self.ttl_clock or TtlClock(leases.clock_ms, now)
             was_replaying = self._replaying
             self._replaying = self.ttl_clock.follow(leases, applied, now)
-            if was_replaying and not self._replaying:  # once, and not in each turn of a long replay
+            if was_replaying and not self._replaying:  # renew once, and not in each iteration of a long replay
                 self._renew(leases, now)
         if self._uncounted:
             self._count_keys(leases, now)
@@ -127,7 +134,10 @@ class LeaseClock:
         self._set_due()
 
     def inherit(self, leases: Leases, now: Nanoseconds) -> None:
-        """The entries of earlier leaders are applied: mark their leases as idle soon, unless they are kept alive."""
+        """Plan to mark the inherited leases as idle, unless they are kept alive within IDLE_AFTER.
+
+        Call this once the entries of earlier leaders are applied.
+        """
         self._unheard = dict.fromkeys(leases.lease_ids())
         self._idle_at = now + IDLE_AFTER
         self._set_due()
@@ -158,7 +168,7 @@ class LeaseClock:
         """Give leases a fresh ttl.
 
         Returns:
-            Whether each is alive; None: one of them is being ended, or is idle.
+            Whether each lease is alive, or None if any of them is being ended or is idle.
         """
         if self._ending and not self._ending.keys().isdisjoint(asked):
             return None
@@ -166,7 +176,7 @@ class LeaseClock:
         known = self._known
         for lease in asked:
             granted = ttls.get(lease)
-            if granted is not None and known.get(lease) is granted:  # else its time has not even begun
+            if granted is not None and known.get(lease) is granted:  # otherwise its countdown has not begun yet
                 self._ends[lease] = now + granted[0] * MS
             self._unheard.pop(lease, None)
         idle = dict.fromkeys(filter(leases.is_idle, asked))
@@ -176,7 +186,7 @@ class LeaseClock:
         return [lease in ttls for lease in asked]
 
     def end(self, leases: Leases, now: Nanoseconds) -> bytes | None:
-        """Return the frame that ends the leases in `over` and marks idle ones, or None if none remain.
+        """Return the frame that ends the leases in `over` and marks idle leases, or None if there is nothing to do.
 
         Call `proposed` or `refused` afterwards.
         """
@@ -217,7 +227,7 @@ class LeaseClock:
         self._set_due()
 
     def _find_over(self, leases: Leases, now: Nanoseconds) -> None:
-        """Go through the due lists: collect one entry's worth of expired leases, and move the others on."""
+        """Scan the due lists: collect expired leases for one entry, and move renewed leases to later lists."""
         keys = looked_at = 0
         while self._ticks and self._ticks[0] * TICK <= now:
             standing = self._lists[self._ticks[0]]
@@ -237,7 +247,7 @@ class LeaseClock:
             del self._lists[heappop(self._ticks)]
 
     def _settle(self, leases: Leases) -> None:
-        """The entry that ended leases is applied. A key that was put again meanwhile is still there."""
+        """Update the lists after the entry that ends leases is applied. A key that was put again meanwhile survives."""
         for lease in self._ending:
             if lease in leases.ttls:
                 self._stand(lease, self._ends[lease])
@@ -256,10 +266,11 @@ class LeaseClock:
             self.due = self._mark_at()
 
     def _renew(self, leases: Leases, now: Nanoseconds) -> None:
-        """Count everything from now on: a fresh ttl, or what the log says is left.
+        """Restart all countdowns from now, with a fresh ttl or with the time that the log says is left.
 
-        Keys have no keep-alives that could have been missed, so with a ttl clock they keep what was counted for them
-        already. They may be millions, so later turns go through them (`_count_keys`).
+        Keys have no keep-alives that could have been missed. So if there is a ttl clock, the time that was already
+        counted for a key still applies. There may be millions of keys, so they are processed in slices over the
+        following iterations (`_count_keys`).
         """
         if leases.grants != self._grants:
             self._take_granted(leases, now)  # a key that was put again must not end by its earlier ttl meanwhile
@@ -269,7 +280,7 @@ class LeaseClock:
         self._uncounted = list(leases.ttls) if leases.has_clock else []
 
     def _count_keys(self, leases: Leases, now: Nanoseconds) -> None:
-        """Count the next slice of `_uncounted`. The ttl clock is never ahead, so no key ends early."""
+        """Start counting the next slice of `_uncounted`. The ttl clock is never ahead, so no key ends early."""
         keys = self._uncounted[-LOOKED_AT_MAX:]
         del self._uncounted[-LOOKED_AT_MAX:]
         self._counted_at = now
@@ -283,21 +294,21 @@ class LeaseClock:
             self._count(leases, key, end)
 
     def _count(self, leases: Leases, lease: LeaseId, end: Nanoseconds) -> None:
-        """Set the time at which a lease or key ends, and list it again if that is earlier than before."""
+        """Set the time at which a lease or key ends. If the end has moved earlier, add it to that tick's list."""
         if end < self._ends.get(lease, NEVER):
             self._stand(lease, end)
         self._known[lease] = leases.ttls[lease]
         self._ends[lease] = end
 
     def _take_granted(self, leases: Leases, now: Nanoseconds) -> None:
-        """Start counting the ttls granted since the last call, and rebuild the lists if most entries are obsolete."""
+        """Start counting the ttls granted since the last call, and rebuild the lists if most items are obsolete."""
         known = self._known
         ends = self._ends
         for lease, ttl_ms, serial in leases.since(self._grants):
             before = known.get(lease)
             granted = leases.ttls[lease]
             if before is granted or (serial and before == granted):
-                continue  # an older one, named again
+                continue  # `since` may also return older grants, which are already counted
             known[lease] = granted
             end = now + ttl_ms * MS
             stands_at = ends.get(lease, NEVER)
@@ -305,13 +316,14 @@ class LeaseClock:
             if end < stands_at:
                 self._stand(lease, end)
         self._grants = leases.grants
-        if self._standing > 2 * len(leases.ttls) + SPARE and not self._uncounted:  # most of them have gone
+        # Most items in the lists are obsolete.
+        if self._standing > 2 * len(leases.ttls) + SPARE and not self._uncounted:
             self._known = dict(leases.ttls)
             self._ends = {lease: ends[lease] for lease in leases.ttls}
             self._place_all()
 
     def _place_all(self) -> None:
-        """Rebuild the lists from `_ends`, with one entry for each lease."""
+        """Rebuild the lists from `_ends`, with one item for each lease."""
         lists: dict[int, list[LeaseId]] = {}
         for lease, end in self._ends.items():
             tick = _tick(end)
@@ -325,7 +337,7 @@ class LeaseClock:
         self._standing = len(self._ends)
 
     def _stand(self, lease: LeaseId, end: Nanoseconds) -> None:
-        """Add a lease to the list of the first tick at or after `end`. An entry in another list stays there."""
+        """Add a lease to the list of the first tick at or after `end`, without removing it from any other list."""
         tick = _tick(end)
         self._standing += 1
         if tick in self._lists:

@@ -1,4 +1,4 @@
-"""When a leader writes the store's quota into the log. Pure.
+"""Decides when a leader writes the store's quota into the log. Pure.
 
 Replicas must refuse the same writes, so the quota in force is replicated state. Each leader compares it with the figure
 that its own settings and memory give, and proposes OP_QUOTA if they differ.
@@ -14,12 +14,13 @@ from zcluster.machines.kv.quota import Quota
 
 CHECK_EVERY: Final[Nanoseconds] = 2_000 * MS
 CHECK_BYTES: Final = 4 << 20
-"""Memory limits can change under a running process. A leader that is awake anyway recomputes the quota after
-CHECK_EVERY, or after the store has grown by CHECK_BYTES.
+"""A leader recomputes the quota after CHECK_EVERY, or after the store has grown by CHECK_BYTES.
+
+The reason is that memory limits can change while a process runs. An idle leader does not wake up for this check.
 """
 
 QuotaOf = Callable[[int], int]
-"""Number of replicas on the machine -> quota in bytes; 0: none."""
+"""Maps the number of replicas on the machine to the quota in bytes. 0 means no quota."""
 
 
 def no_quota(replicas: int) -> int:
@@ -27,7 +28,7 @@ def no_quota(replicas: int) -> int:
 
 
 class QuotaCheck:
-    """Decides when to ask `quota_of`, which may read files."""
+    """Limits how often `quota_of` is called, because it may read files."""
 
     def __init__(self, quota_of: QuotaOf) -> None:
         self._quota_of = quota_of

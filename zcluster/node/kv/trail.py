@@ -1,10 +1,11 @@
-"""The changes that have just left the history, kept in the memory of each replica for a minute. Pure.
+"""The changes that the store's history has just evicted, which each replica keeps in memory for a minute. Pure.
 
     history --evicted--> blocks, without their large values --> keys alone, packed --> forgotten
 
-Large values or a burst of deletions replace the whole history within milliseconds, which is less than watchers need to
-find a new leader. The keys prove to most of them that they have missed nothing; the small values, and the values that
-the store still has, serve the others. None of this is replicated or written to disk.
+Large values or a burst of deletions can replace the whole history within milliseconds, which is less time than watchers
+need to find a new leader. For most watchers, the retained keys prove that they have missed no change. The other
+watchers are served from the retained small values, and from the values that the store still has. The trail is neither
+replicated nor written to disk.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from zcluster.machines.kv.history import Block, ChangeHistory
 
 VALUE_BYTES_MAX: Final = 4 << 10
 SMALL_CHANGE_BYTES: Final = 512
-"""A block whose changes are no larger on average is not searched for large values."""
+"""A block is not searched for large values if the average size of its changes is at most this."""
 CHANGE_BYTES: Final = 120
 """Memory that a change takes besides its key and values."""
 BLOCKS_BYTES_MAX: Final = 12 << 20
@@ -28,7 +29,10 @@ KEEP: Final[Nanoseconds] = 60_000 * MS
 
 
 class PackedKeys(NamedTuple):
-    """The keys of the changes after revision `first`, up to `last`. `deleted`: a flag for each; empty: none is set."""
+    """The keys of the changes after revision `first`, up to revision `last`.
+
+    `deleted` has one flag per key, which tells whether the change was a deletion. It is empty if no flag would be set.
+    """
 
     first: int
     last: int
@@ -37,7 +41,8 @@ class PackedKeys(NamedTuple):
 
     @classmethod
     def of(cls, block: Block) -> PackedKeys:
-        keys = bytes(memoryview(wire.encode(block.changes[::2])))  # copied: the encoder's result has spare room
+        # Copy, because the encoder's result has unused capacity.
+        keys = bytes(memoryview(wire.encode(block.changes[::2])))
         values = block.changes[1::2]
         return cls(block.first, block.last, keys, b"" if all(values) else bytes(value == b"" for value in values))
 
@@ -55,7 +60,7 @@ class PackedKeys(NamedTuple):
 
 
 class Trail:
-    """Continues one history into the past. `expires_at`: the time at which `extend` forgets everything."""
+    """Extends a history into the past with its evicted changes. At `expires_at`, `extend` forgets all of them."""
 
     def __init__(self, history: ChangeHistory) -> None:
         self.history = history
@@ -98,7 +103,10 @@ class Trail:
             self._packed_bytes -= self._packed.popleft().size_bytes
 
     def blocks(self, after: int) -> Iterator[Block]:
-        """Return the blocks, the history's too, that reach beyond a revision. Later evictions do not affect them."""
+        """Return the blocks of the trail and the history that have changes after revision `after`.
+
+        Later evictions do not affect the result.
+        """
         parts: list[Block | PackedKeys] = []
         if after < self.history.first:
             parts += [packed for packed in self._packed if packed.last > after]

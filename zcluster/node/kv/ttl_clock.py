@@ -4,9 +4,10 @@ The replicated *ttl clock* (`machines.kv.leases`) counts milliseconds of service
 that it inherits, by its own monotonic clock, and writes its reading as OP_TICK. Wall time is never used, and time
 without a leader is not counted.
 
-**The ttl clock never runs ahead of real time.** A tick names the value that it continues, and is void if the clock has
-another one: a deposed leader's tick that Paxos chooses late cannot add to the time that its successor has counted.
-A tick dates only the ttls that the leader had applied when it read its clock, so no deadline is too early either.
+**The ttl clock never runs ahead of real time.** A tick (OP_TICK) carries the clock value that it continues from, and is
+ignored if the clock has a different value. So if Paxos chooses a deposed leader's tick late, that tick cannot add to
+the time that the successor has counted. A tick assigns deadlines only to the ttls that the leader had applied when it
+read its clock, so no deadline is too early either.
 """
 
 from __future__ import annotations
@@ -20,15 +21,18 @@ from zcluster.machines.kv.leases import Leases
 INTERVAL_MIN: Final[Nanoseconds] = 250 * MS
 INTERVAL_MAX: Final[Nanoseconds] = 30_000 * MS
 AGE_SHARE: Final = 20
-"""The interval grows to this share of the time since the newest ttl, or the leadership, began: an idle cluster writes
-rarely, and a crash still loses little of what any ttl has counted."""
+"""The interval between ticks grows to the age of the newest ttl, divided by this number.
+
+The age is counted from the start of the leadership if that is later. So an idle cluster writes rarely, and a crash
+still loses only a small part of the time counted for any ttl.
+"""
 
 
 class TtlClock:
     """One leader's continuation of the ttl clock.
 
     Attributes:
-        due: when to write the next tick; NEVER while one is under way, or nothing needs one.
+        due: The time at which to write the next tick. It is NEVER while a tick is in flight, or if no ttl needs a tick.
     """
 
     def __init__(self, clock_ms: int, now: Nanoseconds) -> None:
@@ -61,11 +65,11 @@ class TtlClock:
         return foreign
 
     def tick(self, leases: Leases, now: Nanoseconds) -> list[Any]:
-        """Make the operation that is due. If `proposed` does not follow, another one is due after an interval."""
+        """Build the OP_TICK operation. Unless `proposed` is called afterwards, another tick is due in INTERVAL_MIN."""
         self._proposed_ms = (now - self._zero_at) // MS
         self._ticked_at, self.due = now, now + INTERVAL_MIN
         return [wire.OP_TICK, self._clock_ms, self._proposed_ms, leases.starts]
 
     def proposed(self, index: Index) -> None:
-        """Record the log index of the tick. No other one is due until `follow` has seen that index applied."""
+        """Record the log index of the tick. No other tick is due until `follow` has seen that index applied."""
         self._proposed_at, self.due = index, NEVER

@@ -1,4 +1,4 @@
-"""Watches: clients that wait for changes of keys with a prefix. Long polls, served by the leader. Pure.
+"""Watches, which are long polls for changes of the keys with a prefix. The leader serves them. Pure.
 
     WATCH [number, prefix, revision, progress]   "what has changed after this revision?"
       |
@@ -8,21 +8,23 @@
       |
       +-- its changes are gone, or the revision was never reached -> RESULT [another revision, nil]
 
-**Every change once, in order.** An answer holds all changes between the revision that was asked for and `up to`, which
-the client asks from next; whatever gets lost on the way is asked for again. No answer depends on what this server
-remembers of a client, so any leader can give the next one. Only committed changes are reported. A deposed leader sends
-all waiting watches to the new one.
+**Every change is delivered once, in order.** An answer holds all changes between the requested revision and `up to`,
+and the client's next request starts from `up to`. If an answer is lost, the client requests the same changes again. No
+answer depends on what this server remembers of a client, so any leader can give the next answer. Only committed changes
+are reported. A deposed leader redirects all waiting watches to the new leader.
 
-**Other keys do not matter.** Between its requests a watch stays open here, and the feed of its prefix (`node.kv.feeds`)
-collects its changes. PROGRESS, one message a client, keeps the revisions of idle watches recent enough for the next
-leader, which fills their feeds from the history and its trail (`node.kv.trail`).
+**Changes of other keys do not affect a watch.** A watch stays open on the leader between its requests, and the feed of
+its prefix (`node.kv.feeds`) collects its changes. The leader advances the revisions of idle watches with one PROGRESS
+message per client. This keeps the revisions recent enough for the next leader, which fills the feeds from the history
+and its trail (`node.kv.trail`).
 
-A request replaces the same client's earlier one with that number, and UNWATCH ends it. Both may be overtaken on the
-way, so request numbers, which rise, decide which is newer. Clients repeat a request after some seconds of silence; a
-watch without one for SILENT_MAX is dropped. Older clients send neither UNWATCH nor `progress`, which says that PROGRESS
-is understood: each of their idle watches gets an answer without changes.
+A request replaces the same client's earlier request with the same watch number, and UNWATCH ends the watch. These
+messages may be reordered in transit, so their increasing request numbers decide which is newer. Clients repeat a
+request after some seconds without an answer, and a watch that gets no request for SILENT_MAX is dropped. Older clients
+send neither UNWATCH nor the `progress` flag, which says that the client understands PROGRESS. Instead of PROGRESS, each
+idle watch of such a client gets an answer without changes.
 
-Not here: the history (`machines`), and whether this replica leads.
+The history itself is in `machines`. This module does not check whether the replica leads.
 """
 
 from __future__ import annotations
@@ -42,15 +44,15 @@ from zcluster.node.kv.trail import Trail
 from zcluster.node.requests import Reply, Waiter
 
 LOOK_MAX: Final = 5_000
-"""Past changes that a turn looks through, and changes that it encodes for watches that are behind."""
+"""The budget of one loop iteration for scanning past changes, and for encoding changes for watches that are behind."""
 ANSWERS_A_TURN: Final = 1_000
 SILENT_MAX: Final[Nanoseconds] = 30_000 * MS
 FEEDS_BYTES_MAX: Final = 64 << 20
-"""Beyond this total the largest feeds lose the changes that have left the history."""
+"""If all feeds together exceed this size, the largest feeds drop the changes that have left the history."""
 MEASURE_EVERY: Final[Nanoseconds] = 100 * MS
 PAUSE_PER_WATCH: Final[Nanoseconds] = MS // 100
 PAUSE_PER_MESSAGE: Final[Nanoseconds] = MS // 2
-"""The pause after a round of progress, which keeps its share of the leader's time at about two percent."""
+"""The pause after a round of PROGRESS, per message. The pauses limit PROGRESS to about 2% of the leader's time."""
 
 WatchKey = tuple[bytes, int]
 """(client, its number for the watch)."""
@@ -68,7 +70,7 @@ _decode_closed = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 
 
 class WatchRequest(msgspec.Struct, eq=False):
-    """The newest request of one watch. `revision`: its client has, or is being sent, all changes up to this one."""
+    """The newest request of one watch. The client has, or is being sent, all changes up to `revision`."""
 
     waiter: Waiter
     number: int
@@ -101,7 +103,7 @@ def decode_watch(waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Wa
 
 
 def decode_unwatch(body: bytes) -> list[tuple[int, int]]:
-    """Decode the body of an UNWATCH request: (number, its last request) of each watch.
+    """Decode the body of an UNWATCH request into one (watch number, number of its last request) per watch.
 
     Raises:
         InvalidInput: The body is not a list of such pairs.
@@ -113,7 +115,11 @@ def decode_unwatch(body: bytes) -> list[tuple[int, int]]:
 
 
 class _Audience:
-    """The watches of one feed. `waiting`: those that have read all of it. `requests`: since it was last trimmed."""
+    """The watches of one feed.
+
+    `waiting` holds the watches that have read the whole feed. `requests` counts the requests since the feed was last
+    trimmed.
+    """
 
     __slots__ = ("requests", "waiting", "watches")
 
@@ -129,16 +135,20 @@ class _Backfill(NamedTuple):
 
 
 class Watches:
-    """All open watches at one replica. `follow` is called in every turn, then `answers` or `clear` if `active`.
+    """All open watches at one replica.
+
+    In every whole loop iteration, call `follow`. Then, if `active` is true, call `answers`, or `clear` after a step
+    down.
 
     Attributes:
-        asked: the open watches; the one that has been silent longest comes first.
+        asked: The open watches, ordered by the time of their last request, oldest first.
     """
 
     def __init__(self, watchers_max: int, history: ChangeHistory) -> None:
         self.watchers_max = watchers_max
         self._trail = Trail(history)
-        self._closed: OrderedDict[WatchKey, int] = OrderedDict()  # the last request of recently closed watches
+        # The last request number of each recently closed watch.
+        self._closed: OrderedDict[WatchKey, int] = OrderedDict()
         self._reset()
 
     def _reset(self) -> None:
@@ -147,13 +157,13 @@ class Watches:
         self._feed_of: dict[WatchRequest, Feed] = {}
         self._audiences: dict[Feed, _Audience] = {}
         self._index = FeedIndex()
-        self._arrived: deque[WatchRequest] = deque()  # to be compared with their feeds
-        self._behind: list[WatchRequest] = []  # their feeds begin too late; they wait for the next backfill
+        self._arrived: deque[WatchRequest] = deque()  # new requests, still to be compared with their feeds
+        self._behind: list[WatchRequest] = []  # watches that start before their feed does, and wait for a backfill
         self._backfill: _Backfill | None = None
-        self._answers: deque[Reply] = deque()  # they leave in this turn and the next ones
+        self._answers: deque[Reply] = deque()  # the replies to send in this iteration and the next ones
         self._seen = 0  # the feeds are complete up to this revision
         self._oldest = 0  # no watch waits with an older revision
-        self._progress_at: Nanoseconds = 0  # not before
+        self._progress_at: Nanoseconds = 0  # the earliest time for the next round of PROGRESS
         self._progress_wanted = False
         self._measure_at: Nanoseconds = 0
 
@@ -172,15 +182,15 @@ class Watches:
 
     # -- opening and closing ------------------------------------------------------------------------------------------
     def ask(self, watch: WatchRequest) -> bool:
-        """Take a request.
+        """Accept a watch request.
 
         Returns:
-            Whether there was room.
+            False if the request would open more than `watchers_max` watches, and otherwise True.
         """
         key, request = watch.key, watch.waiter[1]
         former = self.asked.get(key)
         if request <= self._closed.get(key, -1) or (former is not None and request < former.waiter[1]):
-            return True  # overtaken on the way: datagrams and the connection keep no order between them
+            return True  # a stale request: datagrams and the connection are not ordered relative to each other
         if former is None and self.full:
             self.drop_silent(watch.asked_at)
             if self.full:
@@ -245,9 +255,9 @@ class Watches:
             del self._audiences[feed]
             self._index.remove(feed)
 
-    # -- a turn -------------------------------------------------------------------------------------------------------
+    # -- one loop iteration --------------------------------------------------------------------------------------------
     def follow(self, history: ChangeHistory, now: Nanoseconds) -> None:
-        """Take in the changes that were applied since the last turn."""
+        """Process the changes that were applied since the last iteration."""
         trail = self._trail
         if history is not trail.history:  # a received checkpoint has replaced the state
             self._trail = Trail(history)
@@ -265,7 +275,7 @@ class Watches:
                 self._limit_memory(history)
 
     def answers(self, now: Nanoseconds) -> list[Reply]:
-        """Return the messages that are due, as many as one turn should send."""
+        """Return the messages that are due, at most ANSWERS_A_TURN per call."""
         self.drop_silent(now)
         if self._arrived:
             self._serve_arrived()
@@ -312,7 +322,7 @@ class Watches:
     def _serve_arrived(self) -> None:
         """Answer new requests from their feeds, or let them wait."""
         room = LOOK_MAX
-        bodies: dict[tuple[Feed, int], bytes] = {}  # by the first revision in them
+        bodies: dict[tuple[Feed, int], bytes] = {}  # encoded answers, by feed and first revision
         while self._arrived and room > 0:
             watch = self._arrived.popleft()
             if watch not in self._unanswered:
@@ -337,7 +347,7 @@ class Watches:
                 self._answer(watch, bodies[key])
 
     def _trim(self, feed: Feed) -> None:
-        """Drop the changes that all watches of a feed have read, once for as many requests as it has watches."""
+        """Drop the changes that all watches of a feed have read. With n watches, only every nth call does this work."""
         audience = self._audiences[feed]
         audience.requests += 1
         if feed.records and audience.requests >= len(audience.watches):
@@ -345,7 +355,7 @@ class Watches:
             feed.drop(min(watch.revision for watch in audience.watches))
 
     def _catch_up(self) -> None:
-        """Backfill feeds: at once for watches that are slightly behind, else over several turns."""
+        """Backfill feeds: at once for watches that are slightly behind, and over several iterations for the others."""
         near = [watch for watch in self._behind if watch.revision >= self._seen - LOOK_MAX]
         if near:
             self._behind = [watch for watch in self._behind if watch.revision < self._seen - LOOK_MAX]
@@ -357,7 +367,7 @@ class Watches:
         self._serve_arrived()
 
     def _begin_backfill(self, watches: list[WatchRequest]) -> _Backfill:
-        """Prepare a backfill for those of `watches` that are unanswered and that the trail reaches back to."""
+        """Prepare a backfill for the unanswered `watches` whose revision is still covered by the trail."""
         wanted: dict[Feed, int] = {}
         first = self._trail.first
         for watch in watches:
@@ -367,7 +377,7 @@ class Watches:
         return _Backfill(watches, backfill(wanted, self._trail) if wanted else iter(()))
 
     def _advance(self, running: _Backfill, room: int) -> bool:
-        """Look through about `room` changes.
+        """Continue a backfill by scanning about `room` changes.
 
         Returns:
             Whether the backfill is complete.
@@ -381,13 +391,13 @@ class Watches:
                 floor = self._feed_of[watch].floor
                 if watch.revision >= floor:
                     self._arrived.append(watch)
-                else:  # the history may reach further back than its replaced values do
+                else:  # the history may still have old changes but no longer their replaced values
                     first = self._trail.history.first
                     self._refuse(watch, first if watch.revision < first else floor)
         return True
 
     def _report_progress(self, now: Nanoseconds) -> None:
-        """Move all waiting watches on to the last revision."""
+        """Advance all waiting watches to the latest revision, and queue the messages that tell their clients."""
         requests: dict[bytes, list[int]] = {}
         waiting = [watch for audience in self._audiences.values() for watch in audience.waiting]
         queued, body = len(self._answers), wire.encode([self._seen, []])
@@ -411,6 +421,6 @@ class Watches:
         self._audiences[self._feed_of[watch]].waiting.pop(watch, None)
 
     def _refuse(self, watch: WatchRequest, revision: int) -> None:
-        """End a watch with `Compacted`, which names a revision to go on from."""
+        """End a watch with an answer that raises `Compacted` in the client, and names a revision to continue from."""
         self._answers.append(Reply(watch.waiter, wire.RESULT, wire.encode([revision, None])))
         self._remove(watch)
