@@ -1,6 +1,6 @@
-"""The leader's duties for the streams, whose state is in `zcluster.machines.streams`.
+"""The leader-only work for the streams, whose state is in `zcluster.machines.streams`.
 
 fetches   answers readers
-upkeep    logs the limits, and the time for `max_age`
-feature   registers the service and these duties
+upkeep    writes the limits, and the current time for `max_age`, into the log
+feature   registers the service and its leader-only work
 """

@@ -1,11 +1,12 @@
-"""The leader duty that answers readers: from a stream's tail, from a stream segment, or after the next append. Pure.
+"""The leader-only work that answers readers: from a stream's tail, from a segment, or after the next append. Pure.
 
     FETCH --(read barrier)--> records in the tail     -> reply
                               records in a segment    -> the replica reads the file in a thread, and replies
                               no record yet           -> parked until an append, or until its wait is over
 
-Only applied, and hence committed, records are sent. A reader that may wait and names the stream's id skips the barrier
-unless it would be refused: committed records are the same on every leader, and a leader that lags only delays them.
+Only applied, and hence committed, records are sent. A request skips the read barrier if it may wait and names the
+stream's id, unless the request would be refused. This is safe because committed records are the same on every leader,
+so a stale leader can only delay them.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ from zcluster.node.requests import Parked, Reply, Waiter
 
 PAGE_BYTES: Final = 1 << 20
 TURN_BYTES_MAX: Final = 16 << 20
-"""After sending this much from tails in one turn, the leader tells further readers to ask again.
+"""After sending this many bytes from streams' tails in one iteration, the leader tells further readers to retry.
 
-Otherwise a crowd of readers would delay its heartbeats, and their answers would pile up in its memory.
+Otherwise a large number of readers would delay the leader's heartbeats, and their answers would pile up in its memory.
 """
 _CROWDED: Final = wire.encode(["many readers are being served"])
 EXPIRY_STEP: Final[Nanoseconds] = 20 * MS
-"""Waits end at multiples of this, so that many readers cost few passes over the parked requests."""
+"""Timeouts are rounded up to a multiple of this, so that one pass over the parked requests expires many of them."""
 
 _decode_fetch = msgspec.msgpack.Decoder(Fetch).decode
 
@@ -72,7 +73,7 @@ class Fetches(LeaderDuty[Streams]):
         self._parked_count = 0
         self._change_count = 0
         self._expire_at: Nanoseconds = NEVER
-        self._sent_bytes = 0  # in this turn
+        self._sent_bytes = 0  # the bytes sent in this iteration
 
     def configure(self, settings: Settings) -> None:
         self._parked_max = settings.watchers_max
@@ -105,7 +106,7 @@ class Fetches(LeaderDuty[Streams]):
         return self._expire_at
 
     def turn(self, replica: ReplicaView) -> DutyResult | None:
-        """Answer the readers of the streams that have changed, and those whose wait is over."""
+        """Answer the readers of the streams that have changed, and the readers whose wait has timed out."""
         self._sent_bytes = 0
         if not self._parked:
             return None
@@ -140,11 +141,11 @@ class Fetches(LeaderDuty[Streams]):
         return waiters
 
     def _stream(self, name: str) -> StreamState:
-        """Return the state of a stream. One that does not exist counts as empty."""
+        """Return the state of a stream. A stream that does not exist counts as empty."""
         return self.service.streams.get(name) or StreamState(Head(name, NO_STREAM))
 
     def _position(self, name: str) -> tuple[int, int]:
-        """Return a stream's id and end. Its parked readers have news only if one of these changes."""
+        """Return a stream's id and end. Its parked readers need an answer before their timeout only if these change."""
         stream = self.service.streams.get(name)
         if stream is None:
             return NO_STREAM, 0
@@ -205,7 +206,7 @@ class Fetches(LeaderDuty[Streams]):
         return self._result(waiter, wire.encode(page))
 
     def _refusal(self, waiter: Waiter) -> Reply | None:
-        """Return a reply that tells the reader to ask again, if this turn has sent TURN_BYTES_MAX already."""
+        """Return a reply that tells the reader to retry, if this iteration has already sent TURN_BYTES_MAX."""
         if self._sent_bytes >= TURN_BYTES_MAX:
             return Reply(waiter, wire.BUSY, _CROWDED)
         return None
@@ -224,7 +225,7 @@ class Fetches(LeaderDuty[Streams]):
 
 
 def is_gone(head: Head, fetch: Fetch) -> bool:
-    """Return whether the stream certainly lacks the start of what is asked for."""
+    """Return whether the stream certainly does not hold the position at which the fetch starts."""
     if fetch.stream_id not in (NO_STREAM, head.id):
         return True
     if fetch.offset is not None:
@@ -233,13 +234,13 @@ def is_gone(head: Head, fetch: Fetch) -> bool:
 
 
 def page_of(head: Head, fetch: Fetch, blocks: Blocks | SegmentFile) -> Fetched:
-    """Answer from the blocks in which the fetch starts."""
+    """Build the answer to a fetch from `blocks`, the tail or segment in which the fetch starts."""
     if fetch.offset is None and fetch.time_ms is not None:
         number = blocks.index.since(fetch.time_ms)
         start = head.end
         if number < len(blocks.index):
             start = blocks.index[number].offset
-        if start < head.first:  # a trim has ended within this block or its span
+        if start < head.first:  # the stream was trimmed up to a point within this block or its span
             return Fetched(head.id, head.first, head.end, None)
     else:
         start = head.first if fetch.offset is None else fetch.offset

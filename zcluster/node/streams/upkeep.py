@@ -1,6 +1,7 @@
-"""The leader duty that writes into the log what replicas cannot know by themselves: the limits, and the time. Pure.
+"""The leader-only work that logs what replicas cannot know by themselves: the streams' limits and the time. Pure.
 
-Retention by size and by consumption needs no duty, since the service applies it with each append and each commit.
+Retention by size and by consumption needs no leader-only work, since the service applies it with each append and each
+commit.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from zcluster.node.duty import DutyResult, LeaderDuty, OwnProposal, ReplicaView,
 from zcluster.node.requests import Waiter
 
 AGE_CHECK: Final[Nanoseconds] = 500 * MS
-"""The interval at which a leader looks for records that have passed their `max_age`."""
+"""The interval at which a leader checks for records that have passed their `max_age`."""
 
 
 def limits_of(settings: Settings) -> Limits:
@@ -29,7 +30,7 @@ def limits_of(settings: Settings) -> Limits:
 
 
 class Upkeep(LeaderDuty[Streams]):
-    """Proposes LIMITS when those in force differ from `limits`, and EXPIRE when a record is too old."""
+    """Proposes LIMITS when the limits in force differ from the configured ones, and EXPIRE when a record is too old."""
 
     stage = Stage.BEFORE_WRITES
 
@@ -48,7 +49,7 @@ class Upkeep(LeaderDuty[Streams]):
         self._want(limits_of(settings))
 
     def limits(self) -> dict[str, int]:
-        """Return the limits that are in force, by the names of their settings. They may lag behind those wanted."""
+        """Return the limits in force, by the names of their settings. They may lag behind the configured limits."""
         in_force = self.service.limits
         return {
             "streams_max": in_force.streams_max,
@@ -72,15 +73,18 @@ class Upkeep(LeaderDuty[Streams]):
         return DutyResult([OwnProposal(wire.leader_frame(ops), self._note_proposal)]) if ops else None
 
     def _note_proposal(self, index: Index | None) -> None:
-        """Keep the log index of this duty's proposal, so that no other follows until it is applied.
+        """Record the log index of this duty's proposal, so that the duty proposes nothing more until it is applied.
 
-        None means that it was refused.
+        None means that the proposal was refused.
         """
         if index is not None:
             self._proposed = index
 
     def _needs_the_time(self, replica: ReplicaView) -> bool:
-        """Return whether an entry would remove a record, or record a setback, from which some records' age counts."""
+        """Return whether an entry with the current time would expire a record, or log a backward step of the clock.
+
+        Such a step must be logged, because the age of some records is counted from it.
+        """
         service = self.service
         now_ms = next_log_time(service.now_ms, replica.wall_ms, replica.version)
         if now_ms < service.now_ms:
