@@ -8,7 +8,7 @@ from __future__ import annotations
 import gc
 
 if __name__ == "__main__":
-    gc.disable()  # until `prepare` is done: imports make no garbage, and looking for it costs a tenth of their time
+    gc.disable()  # until `prepare` is done: imports make no garbage, but collections cost a tenth of their time
 
 import os
 import sys
@@ -42,7 +42,7 @@ from zcluster.transport.limits import raise_open_files
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import exit_with_owner, start_ticks
 
-SWITCH_INTERVAL_S = 0.0001  # the log writer's thread must get the interpreter back at once
+SWITCH_INTERVAL_S = 0.0001  # the log writer's thread must get the GIL back at once
 
 
 def main(arguments: list[str]) -> int:
@@ -73,7 +73,8 @@ def main(arguments: list[str]) -> int:
             return EXIT_CANNOT_WRITE
         if isinstance(error, Diverged):
             return EXIT_DATA_REFUSED
-        # A refusal has a class of its own; no other one means that the disk did not do what it was told.
+        # Refused data raise a subclass of StorageError. A plain StorageError, or any StorageError while serving, means
+        # that a disk operation has failed.
         return EXIT_DISK_FAILED if serving or type(error) is StorageError else EXIT_DATA_REFUSED
     return 0
 
@@ -85,7 +86,8 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
         StorageError: The data directory is unusable or refused, or the disk has failed.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    platform.share_heap()  # a thread restores a received checkpoint, and the loop overwrites its values
+    # A thread allocates the values of a received checkpoint, and the loop's thread later replaces them.
+    platform.share_heap()
     raise_open_files()
     exit_with_owner()
     marks.hold(spec.path)
@@ -104,7 +106,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     wakeup.clear()
     new_machine = partial(start.new_machine, spec)
     start.drop_covered(recovered, limits.retained_bytes_max)
-    gc.disable()  # a quarter of the time that a large checkpoint takes
+    gc.disable()  # collections would take a quarter of the time that restoring a large checkpoint needs
     machine = start.restore_machine(disk, new_machine(), recovered)
 
     def make_replica(verify_death: Callable[[int, int], bool], name_of: NameOf, now: Nanoseconds) -> Replica:
@@ -145,12 +147,12 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     )
     _resume_garbage_collection()
     log(node, f"incarnation {incarnation} started, pid {pid}, log up to {start.last_index(recovered)}")
-    recovered.entries.clear()  # the core has them, and decides how long they stay in memory
+    recovered.entries.clear()  # the core has these entries, and decides how long they stay in memory
     return server
 
 
 def _resume_garbage_collection() -> None:
-    """Free the garbage of the start, and exempt all that remains from later collections."""
+    """Free the garbage from start-up, and exempt all remaining objects from later collections."""
     platform.trim_heap(keep_buffers=True)
     gc.collect()
     gc.freeze()

@@ -55,7 +55,8 @@ class AdminRequests:
         elif kind == wire.VERIFY:
             if not self._digests.ask(waiter, self._in_log(decode_number(body, "a request to verify"))):
                 raise Busy("too many requests are waiting for digests")
-            self._checkpoints.awaited = True  # there is no digest while one is written
+            # Hurry the checkpoint, because no digest is computed while a checkpoint is being written.
+            self._checkpoints.awaited = True
         elif kind == wire.TRANSFER:
             self._core.transfer_leadership(decode_number(body, "a request to hand leadership over"), now)
             out.result(waiter, [True])  # without waiting for the outcome
@@ -83,7 +84,7 @@ class AdminRequests:
                 proposals.add_change(index, self._core.term, change, waiter)
 
     def _in_log(self, index: Index) -> Index:
-        """Return `index`, but refuse one beyond the leader's log, since waiting for it might never end."""
+        """Return `index`. Refuse an index beyond the leader's log, because the wait for it might never end."""
         if self._core.is_leader and index > self._core.status().last_index:
             raise InvalidInput(f"there is no entry {index} in the log")
         return index
@@ -101,8 +102,8 @@ def check_hello(body: bytes, cluster_id: str) -> None:
 def propose_change(core: Consensus, request: MembershipRequest, committed: Configuration, now: Nanoseconds) -> Index:
     """Propose a membership change and return its index. A leader that is to be removed starts a handover instead.
 
-    A leader may remove itself (thesis §4.2.2), but then the service stops between the commit of that and the election;
-    a transfer takes a few milliseconds.
+    A leader may remove itself (Raft thesis, §4.2.2), but the cluster would then be unavailable from the commit of the
+    removal until the next election. A handover takes only a few milliseconds.
 
     Raises:
         NotLeader: This replica is not the leader.

@@ -34,36 +34,36 @@ from zcluster.node.snapshots import Checkpoints, Digests
 
 APPLY_BYTES: Final = 1 << 20
 APPLY_TURNS_AHEAD: Final = 4
-"""A replica takes committed entries for this many turns from the core. The rest wait there, or on disk."""
+"""A replica takes enough committed entries from the core for this many iterations. The rest stay in the log."""
 APPLY_DELAY: Final[Nanoseconds] = 20 * MS
-"""While entries keep arriving, a follower delays applying them by up to this long, which saves a turn for each.
+"""While entries keep arriving, a follower delays applying them by up to this long, to save an iteration per entry.
 
-A heartbeat that commits more ends the delay, and so does any client request.
+A heartbeat that commits more entries ends the delay, and so does any client request.
 """
 
 
 class Applied:
-    """The applied state of one replica: a machine, and its position in the log.
+    """The applied state of one replica: a state machine, and its position in the log.
 
-        entry n + 1 --apply--> results      machine, index, epoch, log time, configuration --meta--> names a checkpoint
-        a received checkpoint --replace-->   of exactly that
+    `apply` advances the state by one entry, and `replace` substitutes the state of a received checkpoint. `meta`
+    describes a checkpoint of the current state: its index, epoch, configuration and log time.
 
-    Every entry is applied once, in log order. Log time follows the clocks of the leaders (`next_log_time`). An
-    entry that this version does not understand stops the node, because skipping it would make the state diverge. The
-    same rules hold for a running replica and for reading a dead node's log (`backup.rebuild`).
+    Every entry is applied once, in log order. Log time follows the clocks of the leaders (`next_log_time`). An entry
+    that this version does not understand stops the node, because skipping it would make the state diverge. The same
+    rules hold for a running replica and for reading a dead node's log (`backup.rebuild`).
 
     Attributes:
-        machine: the state; only `apply` and `replace` change it.
-        index, epoch: of the entry applied last; 0: nothing.
-        configuration: the committed one, as of that entry; a new object whenever it changed.
-        knows: the newest cluster version that can be applied here.
-        on_noop: called with the epoch of each no-op. A leader's own writes come after its first one.
+        machine: The state machine. Only `apply` and `replace` change it.
+        index, epoch: The index and epoch of the last applied entry, or 0 if none was applied.
+        configuration: The committed configuration as of that entry. Each change creates a new object.
+        knows: The newest cluster version that can be applied here.
+        on_noop: Called with the epoch of each no-op entry. A leader's own writes follow its first no-op.
     """
 
     __slots__ = ("_history", "_kind", "_log_time_ms", "configuration", "epoch", "index", "knows", "machine", "on_noop")
 
     def __init__(self, machine: Machine, meta: SnapshotMeta, knows: int = wire.VERSION) -> None:
-        """`meta`: of the checkpoint that `machine` has been restored from; index 0: nothing."""
+        """`meta` describes the checkpoint that `machine` was restored from. Index 0 means no checkpoint."""
         self.knows = knows
         self.on_noop: Callable[[Term], None] = lambda epoch: None
         self.replace(machine, meta)
@@ -75,8 +75,8 @@ class Applied:
         self.epoch: Term = meta.epoch
         self.configuration: Configuration = meta.configuration
         self._log_time_ms = meta.log_time_ms
-        self._history = history_of(meta)  # not updated for frames that follow frames, which need no checksum
-        self._kind: int | None = None  # of the entry applied last
+        self._history = history_of(meta)  # not updated for consecutive KIND_FRAMES entries, which need no checksum
+        self._kind: int | None = None  # the kind of the last applied entry
 
     def apply(self, entry: Entry) -> Sequence[bytes]:
         """Apply the next log entry, and return the encoded result of each of its frames, if it has any.
@@ -144,12 +144,14 @@ def _too_new(entry: Entry, what: str) -> FormatTooNew:
 
 
 class Applier:
-    """Applies `apply_bytes` of committed entries in a turn, so that replaying a long log delays no heartbeat.
+    """Applies about `apply_bytes` of committed entries per iteration, so that a long replay delays no heartbeat.
 
     Attributes:
-        committed: The entries that wait. `has_room`: more may be added. `is_unfinished`: the first is applied in part.
-        apply_at: A follower delays them until then.
-        frame_count: Of the frames applied in this incarnation.
+        committed: The entries that wait to be applied.
+        has_room: Whether more entries may be added to `committed`.
+        is_unfinished: Whether the first entry of `committed` is only partly applied.
+        apply_at: The time until which a follower delays applying the entries.
+        frame_count: The number of frames applied in this incarnation.
     """
 
     def __init__(self, applied: Applied, checkpoints: Checkpoints, digests: Digests, apply_bytes: int) -> None:
@@ -161,11 +163,11 @@ class Applier:
         self.unwritten = UnwrittenFiles()
         self._applied, self._checkpoints, self._digests = applied, checkpoints, digests
         self._apply_bytes = apply_bytes
-        self._bytes_left = 0  # in this turn
+        self._bytes_left = 0  # the remaining budget of this iteration
         self._committed_bytes = 0
 
     def add(self, entries: Sequence[Entry], apply_at: Nanoseconds) -> None:
-        """Queue committed entries. `apply_at` counts only if none are waiting yet."""
+        """Queue committed entries. `apply_at` takes effect only if the queue was empty."""
         if apply_at and not self.committed:
             self.apply_at = apply_at
         self.committed += entries
@@ -176,7 +178,7 @@ class Applier:
         self.apply_at = 0
 
     def begin_turn(self, now: Nanoseconds, is_leader: bool) -> bool:
-        """Renew the budget, and return whether entries are due."""
+        """Reset the byte budget for a new loop iteration, and return whether entries are due to be applied."""
         self._bytes_left = self._apply_bytes
         return (is_leader or now >= self.apply_at) if self.committed else False
 
@@ -192,7 +194,7 @@ class Applier:
             entry = self.committed[0]
             try:
                 results = self._applied.apply(entry)
-            except Unfinished:  # the next turn goes on with it
+            except Unfinished:  # the next iteration continues with this entry
                 self.is_unfinished = True
                 self._bytes_left = 0
                 break
@@ -215,7 +217,7 @@ class Applier:
         return True
 
     def replace(self, machine: Machine, meta: SnapshotMeta) -> None:
-        """Replace the state with a received checkpoint, which the core takes only if it covers what is committed."""
+        """Replace the state with a received checkpoint, which the core accepts only if it covers the commit index."""
         assert meta.index > self._applied.index, "a checkpoint must not take the state back"
         self._applied.replace(machine, meta)
         self.committed.clear()
@@ -227,7 +229,7 @@ class Applier:
         return self.unwritten.is_behind and (self.unwritten.is_full or not is_leader)
 
     def _mark(self, index: Index, out: Effects) -> None:
-        """Freeze the state for its digest here, in the middle of a batch: all replicas are to take it at this index."""
+        """Freeze the state for a digest right now, even within a batch, because all replicas must use this index."""
         machine = self._applied.machine
         if self._digests.marked(index, free=self._checkpoints.capturing is None and not machine.is_merging):
             out.digest = (index, machine.capture())

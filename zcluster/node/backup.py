@@ -1,4 +1,4 @@
-"""Take the state out of a cluster, and seed a new cluster with it.
+"""Export the state of a cluster, and seed a new cluster with it.
 
     BARRIER, asked of the leader  ->  index I covers every acknowledged write
     the node writes a checkpoint at I or later (`wire.CHECKPOINT`)
@@ -6,12 +6,13 @@
 
     a backup file (`from_backup`) or one replica's data (`rebuild`)  ->  SeedState  ->  the same store on every node
 
-A backup is verified before it gets its name, or before its first byte enters a pipe. A *restore* seeds a new cluster
-from a backup. A *forced recovery* seeds one from a node's checkpoint and log, including uncommitted entries. In both
-cases the new directory appears in one rename.
+A backup is verified before its file gets the final name, or before its first byte is written to a pipe. A *restore*
+seeds a new cluster from a backup. A *forced recovery* seeds a new cluster from a node's checkpoint and log, including
+uncommitted entries. In both cases the new directory appears through one atomic rename.
 
-The new cluster is a different one: the old clients' sessions end, and its log starts in FIRST_EPOCH. A running replica
-does none of this. The caller (`admin.backups.backup`) decides which node to ask, when, and how to handle a refusal.
+The new cluster is distinct from the old one: the old clients' sessions end, and the new log starts in FIRST_EPOCH. A
+running replica does none of this work. The caller (`admin.backups.backup`) decides which node to ask, when, and how
+to handle a refusal.
 """
 
 from __future__ import annotations
@@ -41,16 +42,17 @@ from zcluster.storage.files import FileDirectory, read_any_copy, reader_of
 from zcluster.storage.recover import CHECKPOINTS, Store, seed_store
 
 BARRIER: Final = wire.encode([wire.LINEARIZABLE, 0, [[wire.OP_INDEX]]])
-"""Body of the read whose answer, [[index, revision]], covers every write that was acknowledged before it was asked."""
+"""The body of a read barrier request. Its answer, [[index, revision]], covers all writes acknowledged earlier."""
 _LOOKS: Final = 5
-"""Attempts to open a checkpoint, which two newer ones may push out between listing and opening it."""
+"""The number of attempts to open a checkpoint, which may be pruned between being listed and being opened."""
 FIRST_EPOCH: Final = 1
-"""The epoch in which the new log starts, whatever the old one had reached. It is below every ballot of a proposer."""
+"""The epoch in which the new log starts, regardless of the old log's epoch. It is below every proposer's ballot."""
 
 
 def open_covering(disk: Disk, checkpoints: Path, node: str, covering: Index) -> CheckpointReader:
-    """The newest checkpoint of a node, if it covers an index. It stays readable while it is open, even if it is pruned
-    meanwhile.
+    """Open the newest checkpoint of a node, which must cover the index `covering`.
+
+    The checkpoint stays readable while it is open, even if it is pruned meanwhile.
 
     Raises:
         StorageError: No checkpoint covers the index, or the checkpoints cannot be listed or opened.
@@ -58,7 +60,7 @@ def open_covering(disk: Disk, checkpoints: Path, node: str, covering: Index) -> 
     for look in range(_LOOKS):
         try:
             newest = list_checkpoints(disk, checkpoints)[:1]
-        except OSError as error:  # its data may have been taken away meanwhile
+        except OSError as error:  # the node's data directory may have been removed meanwhile
             raise storage_error("list", checkpoints, error) from error
         for info in newest:
             if info.index >= covering:
@@ -74,12 +76,13 @@ def open_covering(disk: Disk, checkpoints: Path, node: str, covering: Index) -> 
 def open_for_backup(
     disk: Disk, spec: ClusterSpec, node: str, covering: Index, token: str
 ) -> Iterator[tuple[CheckpointReader, ReadFile]]:
-    """Open a checkpoint as `open_covering` does, and keep the node from deleting its files.
+    """Open a checkpoint as `open_covering` does, and keep the node from deleting the files that it refers to.
 
-    Yield the checkpoint, and a reader of its files that turns to the other nodes where this one's copy is damaged.
+    Yield the checkpoint and a reader of its files. If this node's copy of a file is damaged, the reader falls back to
+    the other nodes' copies.
 
     Args:
-        token: Names the hold; different for each backup that may run at the same time.
+        token: Identifies this hold on the files. Backups that may run at the same time need different tokens.
     """
     directory = spec.data_directory(node)
     for _ in range(_LOOKS):
@@ -106,7 +109,7 @@ def file_directories(disk: Disk, spec: ClusterSpec, first: str) -> list[FileDire
 def manifest_of(
     spec: ClusterSpec, node: str, checkpoint: CheckpointReader, *, zcluster: str, created_ms: int
 ) -> Manifest:
-    """The manifest of a backup that `node` gives. zcluster: version of the program.
+    """Build the manifest of a backup that is taken from `node`. `zcluster` is the version of this program.
 
     Raises:
         StorageError: The checkpoint is unreadable or damaged.
@@ -141,9 +144,15 @@ def _summary(checkpoint: CheckpointReader) -> SnapshotSummary:
 
 # -- the state of a dead cluster ---------------------------------------------------------------------------------------
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
-    """`index`, `epoch`: of the last entry applied (0: nothing). `lost`: why the log was cut, if it was. `left_out`:
-    entries that were read but cannot be applied, because one before them is missing (Paxos chooses out of order).
-    `unwritten`: the content of the files that the entries after the checkpoint have created."""
+    """The state that `rebuild` has reconstructed from one replica's data.
+
+    Attributes:
+        index, epoch: The index and epoch of the last applied entry, or 0 if none was applied.
+        lost: The reason why the log was truncated, or None if it was not.
+        left_out: The number of entries that were read but cannot be applied, because an earlier entry is missing. Paxos
+            chooses values out of order.
+        unwritten: The content of the files that the entries after the checkpoint have created.
+    """
 
     machine: ClusterMachine
     index: Index
@@ -155,7 +164,7 @@ class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
     unwritten: dict[OwnedFile, Sequence[bytes]] = {}
 
     def seed(self, directories: Sequence[FileDirectory]) -> SeedState:
-        """Return the state for a new cluster. Its files are read from `directories`, or made again from the log."""
+        """Return the state for a new cluster. Its files are read from `directories`, or recreated from the log."""
 
         def read_file(file: OwnedFile) -> ReadAt:
             return reader_of(self.unwritten[file]) if file in self.unwritten else read_any_copy(directories, file)
@@ -167,9 +176,9 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     """Rebuild the state from one replica's data, applying its log up to the first gap, committed or not.
 
     Use this only to seed a new cluster after the old one has lost its majority. Any entry in the log may have been
-    committed and acknowledged, and no replica is left to tell, so all of them count.
+    committed and acknowledged, and no replica is left that could tell which. So all entries are treated as committed.
 
-    `machine`: a new one, to be filled.
+    `machine` is an empty state machine to fill. By default, a new one is built.
 
     Raises:
         StorageError: Nothing can be read.
@@ -178,7 +187,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     recovered = store.recovered
     machine = machine or machine_for(spec.initial_settings)
     meta, path = recovered.checkpoint, recovered.checkpoint_path
-    if recovered.wiped:  # the log is lost as a whole; a checkpoint may be left
+    if recovered.wiped:  # the whole log is lost, but a checkpoint may be left
         for info in list_checkpoints(disk, store.checkpoints):
             try:
                 meta, path = verify(disk, info.path, spec.cluster_id), info.path
@@ -198,7 +207,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     unwritten: dict[OwnedFile, Sequence[bytes]] = {}
     for entry in entries:
         if entry.index != applied.index + 1:
-            break  # a hole: what lies after it may have been chosen, but what it was to be applied to is not known
+            break  # a hole in the log: later entries may have been chosen, but the state before them is unknown
         for created, dropped in apply_whole(applied, entry):
             unwritten.update(created)
             for file in dropped:
@@ -216,7 +225,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
 
 
 def apply_whole(applied: Applied, entry: Entry) -> list[FileChanges]:
-    """Apply the next entry to its end, and return the files that the services have created and dropped."""
+    """Apply the next entry completely, and return the files that the services have created and dropped."""
     while applied.index < entry.index:
         with suppress(Unfinished):
             applied.apply(entry)
@@ -225,8 +234,13 @@ def apply_whole(applied: Applied, entry: Entry) -> list[FileChanges]:
 
 # -- a new cluster -----------------------------------------------------------------------------------------------------
 class SeedState(msgspec.Struct, frozen=True):
-    """The state to begin with: a machine, the index of its last entry (which the new log continues), its log time.
-    `read_file` reads the files that the machine's services own."""
+    """The initial state of a new cluster.
+
+    Attributes:
+        index: The index of the last entry that `machine` has applied. The new log continues after it.
+        log_time_ms: The log time at that entry.
+        read_file: Reads the files that the machine's services own.
+    """
 
     machine: ClusterMachine
     index: Index
@@ -259,15 +273,16 @@ def seed_nodes(
     progress: Progress = lambda done, size: None,
     lost: Callable[[OwnedFile], None] | None = None,
 ) -> SnapshotMeta:
-    """Make the stores of all nodes of a new cluster, with the same state in each, synced.
+    """Create and sync the stores of all nodes of a new cluster, with the same state in each.
 
     Args:
-        disk_of: the disk of a node, by its name. The directories that `spec` names there are absent or empty.
-        progress: of copying the files.
-        lost: if given, a damaged file is reported here and left out. The state still names it, so reading it fails.
+        disk_of: Returns the disk of a node, given its name. The nodes' data directories must be absent or empty.
+        progress: Called with the progress of copying the files.
+        lost: If given, it is called with each damaged file, and the file is left out. The state still refers to that
+            file, so reading the file fails.
 
     Returns:
-        Where the log begins. The sessions in `seed.machine` have ended.
+        The position at which the new log begins. As a side effect, the sessions in `seed.machine` have ended.
 
     Raises:
         Conflict: A node's data directory is in use, or is not empty.

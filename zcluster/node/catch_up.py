@@ -1,4 +1,4 @@
-"""A leader's record of the followers that answer it but do not catch up. It only observes, for the status. Pure."""
+"""A leader's record of the followers that respond but do not catch up. It is used only for the status. Pure."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ FAILURES_MIN: Final = 3
 
 @dataclass(slots=True)
 class _Lag:
-    """A follower that has stood still behind the commit index.
+    """A follower that is behind the commit index and makes no progress.
 
     Attributes:
         position: The leader's term, and the follower's incarnation and match index.
-        idle_since: No checkpoint was seen on its way to the follower after this time.
-        failures, first_failure, last_failure: The number and the times of the transfers that have failed.
+        idle_since: The last time at which a checkpoint was being written for the follower or sent to it. Initially it
+            equals `since`.
+        failures, first_failure, last_failure: The number of failed checkpoint transfers, and the times of the first and
+            the last failure.
     """
 
     position: tuple[Term, int, Index]
@@ -37,7 +39,10 @@ class _Lag:
 
 
 class CatchUpWatch:
-    """See above. Call `sample` about once a second. Any progress, and any silence, ends a follower's record."""
+    """Detects followers that respond to the leader but do not catch up.
+
+    Call `sample` about once a second. A follower's record is dropped when the follower progresses or stops responding.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica

@@ -1,11 +1,11 @@
-"""All sockets of a replica process: how it is reached, and reaches others. Opened together, and closed together.
+"""All sockets of a replica process. They are opened together and closed together.
 
-    peers                  messages among replicas; `network` stands before them while faults are ordered for it
+    peers                  messages among replicas; while faults are injected, the messages pass through `network`
     clients                requests, answers, announcements
     senders, receiver      checkpoints to and from replicas that are too far behind, in pieces
     file_links             requests for the files that services own, to the peers' receivers
 
-Checkpoints have sockets of their own, so that they hold up nothing else, least of all heartbeats:
+Checkpoints have sockets of their own, so that a transfer delays no other messages, especially no heartbeats:
 
     leader   DEALER --> [envelope][term, meta, size, offset][bytes]      at most WINDOW pieces unanswered
     follower ROUTER --> [index, epoch, next offset, verdict]
@@ -13,10 +13,10 @@ Checkpoints have sockets of their own, so that they hold up nothing else, least 
     any      DEALER --> [envelope][file, offset, size]                   see `files.fetch`
     peer     ROUTER --> [request, verdict][bytes]
 
-Which piece is next and which one fits is decided in `snapshot_transfer`. Consensus hears of a checkpoint only when its
-file is complete and verified, and the state machine restored from it.
+The module `snapshot_transfer` decides which piece to send next and which pieces to accept. Consensus learns of a
+checkpoint only after its file is complete and verified, and a state machine has been restored from it.
 
-Threads: the event loop's (`server`), which alone uses the sockets; one verifies and restores a received checkpoint.
+Only the event loop's thread (`server`) uses the sockets. A separate thread verifies and restores a received checkpoint.
 """
 
 from __future__ import annotations
@@ -78,14 +78,16 @@ _decode_envelope = msgspec.msgpack.Decoder(Envelope).decode
 
 
 class Connections:
-    """See above.
+    """Opens and closes all sockets of one replica process.
 
     Args:
-        node, me: whose they are, by name and as peers see it.
-        checkpoints: the directory that checkpoints are sent from and received into.
-        files: fetches the files of a received checkpoint, and answers requests for files.
-        new_machine, notify: to restore a received one, and to wake the loop when that is done.
-        name_of, faults_ended: see `InjectedFaults`.
+        node: The name of this node.
+        me: The identity of this replica, as its messages carry it.
+        checkpoints: The directory that checkpoints are sent from and received into.
+        files: Fetches the files of a received checkpoint, and answers requests for files.
+        new_machine: Creates the empty state machine into which a received checkpoint is restored.
+        notify: Wakes the loop when a received checkpoint has been restored.
+        name_of, faults_ended: See `name_of` and `ended` of `InjectedFaults`.
     """
 
     def __init__(
@@ -137,7 +139,7 @@ class Connections:
         )
 
     def connect(self, spec: ClusterSpec) -> None:
-        """Link to every other node of the description, even those that are not members yet, and drop other links."""
+        """Connect to every other node in `spec`, even if it is not a member yet, and drop all other links."""
         others = {n.replica_id: n.name for n in spec.nodes if n.replica_id != self._me.sender}
         self.peers.connect({replica: spec.endpoint(name, PEER) for replica, name in others.items()})
         self.file_links.connect({replica: spec.endpoint(name, SNAPSHOT) for replica, name in others.items()})
@@ -166,7 +168,7 @@ class Connections:
 
 
 class _Sending:
-    """One checkpoint on its way to one replica, and its socket."""
+    """The transfer of one checkpoint to one replica, together with its socket."""
 
     def __init__(
         self, context: Context, endpoint: str, security: Security | None, envelope: bytes, outgoing: OutgoingTransfer
@@ -177,7 +179,8 @@ class _Sending:
             connect=endpoint,
             security=security,
             high_water=WINDOW + 1,
-            immediate=False,  # the first chunks may wait for the connection; silence ends it
+            # The first chunks may be queued before the connection exists; a timeout ends a transfer without replies.
+            immediate=False,
         )
         self.inbox = Inbox(self.socket)
         self.outgoing = outgoing
@@ -214,10 +217,11 @@ class _Sending:
 
 
 class SnapshotSender:
-    """All checkpoints being sent, at most one a replica. Owned by the event loop.
+    """The outgoing checkpoint transfers, at most one per replica. Only the event loop uses this object.
 
     Args:
-        is_cut: whether the network between us and a replica is cut, on purpose; a transfer ends then.
+        is_cut: Returns whether an injected partition separates this replica from a peer. A partition ends the transfer
+            to that peer.
     """
 
     def __init__(
@@ -259,7 +263,7 @@ class SnapshotSender:
             sending.close()
 
     def files(self) -> Iterator[OwnedFile]:
-        """Yield the files that the checkpoints in transfer name."""
+        """Yield the files that the checkpoints in transfer refer to."""
         for sending in self._sending.values():
             yield from sending.outgoing.files
 
@@ -267,7 +271,7 @@ class SnapshotSender:
         return [sending.inbox for sending in self._sending.values()]
 
     def receive(self, now: Nanoseconds) -> list[tuple[ReplicaId, bool]]:
-        """Read answers, send on. Returns the transfers that ended, well or not."""
+        """Read replies and send more pieces. Return (replica, whether delivered) for each transfer that has ended."""
         if not self._sending:
             return []
         ended: list[tuple[ReplicaId, bool]] = []
@@ -318,7 +322,7 @@ class FileLinks:
         self._links: dict[ReplicaId, tuple[zmq.Socket[bytes], Inbox]] = {}
 
     def connect(self, endpoints: dict[ReplicaId, str]) -> None:
-        """Set the peers, and close the sockets of those that are gone."""
+        """Set the peers' endpoints, and close the sockets of peers that were removed or have a new endpoint."""
         for peer in [peer for peer in self._links if endpoints.get(peer) != self.endpoints[peer]]:
             self._links.pop(peer)[0].close()
         self.endpoints = endpoints
@@ -366,9 +370,9 @@ class FileLinks:
 
 
 class SnapshotReceiver:
-    """The follower's end: one transfer at a time, then a thread that verifies and restores.
+    """The follower's end of checkpoint transfers. It receives one checkpoint at a time.
 
-    Its socket also takes the peers' requests for files.
+    A thread then verifies and restores the checkpoint. The same socket also receives the peers' requests for files.
     """
 
     def __init__(
@@ -417,7 +421,7 @@ class SnapshotReceiver:
         return self._incoming.offset
 
     def keep_alive(self, now: Nanoseconds) -> Nanoseconds:
-        """Keep the sender from giving up while its checkpoint is being loaded. Return when to call again."""
+        """Keep the sender from timing out while its checkpoint is being loaded. Return when to call this again."""
         if self._loading is None or now >= self._hung_at:
             self._loading = None
             return NEVER
@@ -486,8 +490,8 @@ class SnapshotReceiver:
         try:
             machine = self._incoming.finish()
         except MemoryError:
-            raise  # ends the replica (`memory_exit`), which would else be sent this checkpoint again and again
-        except Exception as error:  # whatever it is, the leader must hear that this one did not work
+            raise  # ends the replica (`memory_exit`), which would otherwise be sent this checkpoint again and again
+        except Exception as error:  # after any error, the leader must learn that the transfer has failed
             reason = error
             self._incoming.failure = repr(error)
         if machine is None:
@@ -498,7 +502,7 @@ class SnapshotReceiver:
     def installed(self) -> Installed | None:
         """If `_finish` has ended, answer the sender and return the restored checkpoint, once. Otherwise return None.
 
-        The result is also None if the checkpoint was invalid. The caller installs it in the replica.
+        The result is also None if the checkpoint was invalid. The caller installs a returned checkpoint in the replica.
         """
         if self._result is None:
             return None

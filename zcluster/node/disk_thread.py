@@ -1,4 +1,4 @@
-"""Runs disk jobs beside the event loop, one after the other, and hands their results back to it."""
+"""Runs disk jobs one at a time in a background thread, and returns their results to the event loop."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Callback = Callable[[], None]
 
 
 class DiskThread:
-    """A thread that starts with its first job. All methods belong to the event loop.
+    """A thread that starts with its first job. Only the event loop may call the methods.
 
     Args:
         notify: Called in the thread after each job. It must wake the loop, which then calls `deliver`.
@@ -41,7 +41,7 @@ class DiskThread:
         self._jobs.put(partial(_attempt, job, done))
 
     def deliver(self) -> None:
-        """Call `done` for each finished job. Any other exception of a job is raised here."""
+        """Call `done` for each finished job. If a job raised anything but a `StorageError`, raise that here."""
         while self._finished:
             self._finished.popleft()()
 

@@ -1,4 +1,4 @@
-"""What a replica asks of the world, and the messages that must wait for its disk. Pure."""
+"""The actions that a replica asks its loop to carry out, and the messages that must wait for its disk. Pure."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ class Effects:
     """The actions that the loop must carry out, in this order.
 
     Args:
-        name_of: Names the nodes in error messages.
+        name_of: Supplies the names of nodes for error messages.
 
     Attributes:
-        hands_over: The code and text of the reason, if this replica starts to give its leadership away.
+        hands_over: The code and text of the reason, if this replica starts to transfer its leadership.
         configuration: The new members, which must be reachable from here on.
         messages: Messages to peers that may leave at once.
         writes: Batches for the log writer, in the order of their `seq`.
@@ -40,10 +40,11 @@ class Effects:
         announce: The leader and its term, to be sent to all clients.
         snapshot_sends: Checkpoints that other replicas need. Call `snapshot_status` afterwards.
         loads: Read these entries from the log's files, then call `loaded`.
-        compacted: The checkpoints before this one, and the log up to it and below `core.keeps_from`, may be deleted.
+        compacted: The newest durable checkpoint. Older checkpoints may be deleted, and so may the entries that it
+            covers if they are below `core.keeps_from`.
         capture: Write this checkpoint, then call `checkpoint_done`.
         digest: Compute this digest in slices, then call `digest_done`.
-        file_changes: Write the created files, then call `file_written` for each. The dropped ones may be deleted.
+        file_changes: Write the created files, then call `file_written` for each. Dropped files may be deleted.
         file_reads: Answer these requests from files.
     """
 
@@ -94,7 +95,7 @@ class Effects:
             self.reply(waiter, wire.NOT_LEADER, wire.encode([error.leader, error.term]))
             return
         told: list[Any] = [str(error)]
-        if error.code:  # consensus knows replicas, people know nodes
+        if error.code:  # consensus reports replica ids, but users know the names of nodes
             nodes = tuple(self._name_of(replica) or f"replica {replica}" for replica in error.replicas)
             step = ChangeStep(error.code, nodes, error.facts)
             told = [text(step), step.code, step.nodes, step.facts]
@@ -108,12 +109,12 @@ class Effects:
 
 
 class AfterPersistQueue:
-    """Messages that wait for the disk. Each leaves once the write that it reports is persisted.
+    """Messages that wait for the disk. Each message is released once the write that it reports is persisted.
 
-    They leave in the order of the writes (`seq` never falls), and in sending order within one write. While the disk
-    stalls, a leader that gets no answer asks again at every heartbeat. So among the messages that wait for one write,
-    only the newest of each kind to each receiver is kept; receivers cope with lost messages anyway. An acknowledgement
-    never replaces one that acknowledges more.
+    Messages are released in the order of the writes (`seq` never decreases), and in sending order within one write.
+    While the disk stalls, a leader that gets no answer asks again at every heartbeat. So among the messages that wait
+    for one write, only the newest of each kind to each receiver is kept; receivers cope with lost messages anyway. As
+    an exception, an acknowledgement never replaces an earlier one with a higher match index.
     """
 
     def __init__(self) -> None:
@@ -150,7 +151,7 @@ class AfterPersistQueue:
 
 
 def _says_more(earlier: AnyMessage, later: AnyMessage) -> bool:
-    """Whether the earlier of two acknowledgements acknowledges more."""
+    """Return whether both messages acknowledge entries in the same term, and `earlier` has the higher match index."""
     if type(earlier) is not AppendReply or type(later) is not AppendReply or earlier.term != later.term:
         return False
     return earlier.success and later.success and earlier.match_index > later.match_index

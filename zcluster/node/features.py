@@ -1,4 +1,4 @@
-"""The features of a replica: the services in its state machine, and their leader duties.
+"""The features of a replica: the services in its state machine, and their leader-only work (`LeaderDuty`).
 
 Every cluster has the key-value store. To add a feature, write a package with a module that defines `FEATURE`, and add
 that module's name to `MODULES`. Modules are named rather than imported here, because each of them imports
@@ -25,7 +25,7 @@ MODULES: Final[list[str]] = ["zcluster.node.streams.feature"]
 
 
 class Feature(NamedTuple, Generic[S]):
-    """The factories of a service and of its duties. Both get the cluster's settings."""
+    """The factories of a service and of its `LeaderDuty` objects. Both factories get the cluster's settings."""
 
     new_service: Callable[[Settings], S]
     new_duties: Callable[[S, Settings], Sequence[LeaderDuty[S]]] = lambda service, settings: ()
@@ -46,7 +46,7 @@ def machine_for(settings: Settings) -> ClusterMachine:
 
 
 def duties_for(machine: Machine, settings: Settings, default_quota: QuotaOf) -> list[LeaderDuty[Any]]:
-    """Build the duties for the services of `machine`. `default_quota` applies if `settings` has no quota."""
+    """Build the `LeaderDuty` objects of the machine's services. `default_quota` applies if `settings` has no quota."""
     if not machine.services:
         return []
     store, *others = machine.services.values()

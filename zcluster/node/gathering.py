@@ -1,16 +1,16 @@
-"""When a leader waits for more frames before it proposes an entry. Pure.
+"""Decides when a leader waits for more frames before it proposes an entry. Pure.
 
-An entry costs a sync and a round of messages, however few frames it has. Busy writers that are answered together come
-back one after another. If the first of them got an entry at once, they would split into groups that take turns, and
-each group would pay that cost. So frames wait in two cases:
+An entry costs a sync and a round of messages, however few frames it has. Busy writers that are answered together send
+their next writes one after another. If the first of these writes got an entry at once, the writers would split into
+alternating groups, and each group would pay that cost. So the leader delays frames in two cases:
 
-    for an entry in flight    small frames then share the next one
-    for writers               those that an entry has just answered, if they came back promptly the time before;
-                              at most as long as that entry took, plus a little for each of them
+* An entry is in flight. Small frames wait for that entry, and then share the next entry.
+* An entry has just answered writers that sent their previous write promptly. Frames wait for the next writes of these
+  writers, at most as long as that entry took, plus a short time per writer.
 
 A single writer never waits, and no frame waits for a client that reads or sleeps between its writes.
 
-Safety does not depend on any of this: a waiting frame is like one that is still on its way.
+Safety does not depend on these rules, because a delayed frame is equivalent to a frame that is still in transit.
 """
 
 from __future__ import annotations
@@ -22,25 +22,31 @@ from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.node.requests import Waiter
 
 GATHERED_BYTES_MAX: Final = 64 << 10
-"""Frames of this total size are worth an entry, however few they are."""
+"""Frames stop waiting for more frames once their total size reaches this, however few they are."""
 SMALL_FRAME_BYTES: Final = 1 << 10
-"""A larger frame comes from a client that batches its calls. Its entries gain more from being in flight together."""
+"""A larger frame comes from a client that batches its calls. It gains more from pipelining than from waiting."""
 FRAMES_PER_DUE_WRITER: Final = 4
-"""More frames do not wait for each writer that is due. The last writers then run while the entry is replicated."""
+"""Frames stop waiting for writers once there are this many frames per missing writer.
+
+The remaining writers then run while the entry is being replicated.
+"""
 CLIENTS_MAX: Final = 4096
-"""Clients that never return are forgotten beyond this number."""
+"""Above this number of tracked clients, all are forgotten, so that clients that never return do not pile up."""
 
 
 class GatheringLimits(NamedTuple):
-    """The numbers of the rule.
+    """The time limits and thresholds for delaying frames.
 
     Attributes:
-        wait_per_writer: About the time that a writer needs to take its answer and call again.
+        wait_per_writer: About the time that a writer needs to process its answer and send the next write.
         wait_max: The longest wait for writers.
         pause_per_writer: The loop ignores input for this long per missing writer, which saves a wake-up for each.
-        pause_max: A long pause delays reads, and overflows a queue of ten datagrams, Linux's default.
-        follow_for: Small frames wait this long at most for an entry in flight, so a slow network gets several at once.
-        crowd: Larger frames wait only for so many writers, and the loop pauses only while so many are missing.
+        pause_max: The longest such pause. A longer pause would delay reads, and overflow Linux's default queue of ten
+            datagrams.
+        follow_for: The longest time that small frames wait for an entry in flight. With this limit, a slow network
+            still has several entries in flight at once.
+        crowd: A number of writers. Larger frames wait only if at least this many writers are expected, and the loop
+            pauses only while at least this many are missing.
     """
 
     wait_per_writer: Nanoseconds = MS // 8
@@ -52,11 +58,11 @@ class GatheringLimits(NamedTuple):
 
 
 class Gathering:
-    """Decides for one replica whether its waiting frames wait for more.
+    """Decides for one replica whether to delay its queued frames until more frames arrive.
 
     Attributes:
         due: When to call `holds` again, or NEVER if no frames are held.
-        is_pausing: The loop may ignore input until then.
+        is_pausing: Whether the loop may ignore input until `due`.
     """
 
     def __init__(self, limits: GatheringLimits | None = None) -> None:
@@ -64,8 +70,8 @@ class Gathering:
         self.is_pausing = False
         self._limits = limits or GatheringLimits()
         self._proposed_at: Nanoseconds = 0
-        self._prompt_until: dict[bytes, Nanoseconds] = {}  # for each answered writer
-        self._prompt: set[bytes] = set()  # those that have written again in time
+        self._prompt_until: dict[bytes, Nanoseconds] = {}  # per answered writer, the deadline for a prompt next write
+        self._prompt: set[bytes] = set()  # the writers that have written again before their deadline
         self._awaited: set[bytes] = set()
         self._wait_ends: Nanoseconds = 0
         self._awaits_crowd = False
@@ -75,7 +81,7 @@ class Gathering:
         self._awaited.clear()
 
     def answered(self, waiters: Iterable[Waiter], now: Nanoseconds) -> None:
-        """Expect the prompt ones back among the clients whose writes were just answered."""
+        """Record that these clients' writes were answered, and expect new writes from those that were prompt before."""
         clients, limits = {client for client, _ in waiters}, self._limits
         self._awaited = clients & self._prompt
         self._prompt -= clients
@@ -92,7 +98,7 @@ class Gathering:
             self._prompt.add(client)
 
     def holds(self, is_in_flight: bool, frames: int, size_bytes: int, now: Nanoseconds) -> bool:
-        """Return whether the waiting frames must wait on."""
+        """Return whether the queued frames must keep waiting."""
         self.due, self.is_pausing = NEVER, False
         if size_bytes >= GATHERED_BYTES_MAX:
             return False

@@ -1,22 +1,22 @@
 """Decides when a leader transfers its leadership to another replica of its own accord. Pure.
 
-`Replica` asks this policy while it leads: `strained` at the end of each turn of the server's loop, `maybe_hand_over` at
-its deadlines, and `files_fail` when owned files cannot be written. The reasons for a transfer are:
+`Replica` calls this policy's `strained` at the end of each whole loop iteration, `maybe_hand_over` at its deadlines,
+and `files_fail` when owned files cannot be written. The reasons for a transfer are:
 
-    stuck disk     nothing submitted became durable for half an election timeout plus SLOW_SYNCS times the longest
-                   recent sync, while a majority without this replica holds more on its disks than this one (the commit
-                   index is past what is durable here)
-    lagging loop   three turns of half an election timeout or more within ten seconds
-    suspicion      a voter is suspect until the next term, so the cluster might not survive the loss of another one
-    preference     another replica is preferred, is heard, and has kept up for a while
+    stuck disk     no submitted write became durable for half an election timeout plus SLOW_SYNCS times the longest
+                   recent sync, while the other replicas commit without this one (the commit index is past the last
+                   entry that is durable here)
+    lagging loop   three iterations within ten seconds each took half an election timeout or more
+    suspicion      a voter is suspect until the next term, so the cluster might not survive the loss of another voter
+    preference     another replica is the preferred leader, responds, and has kept up with the log for a while
 
-A stuck disk that stops all replicas is no reason to hand over: nothing commits then, and no election could succeed.
-Nor is a slow disk that all replicas share, on which each of them is the last by turns.
-If a loop hangs for longer, the followers' timeouts replace the leader; this policy concerns repeated shorter hangs.
-A preferred leader that has stepped down for one of these reasons would soon get the leadership back, and lose it again.
-So each time that this replica hands back, it waits twice as long before it does so again.
+A stuck disk that stops all replicas is no reason to hand over: nothing commits then, and no election could succeed. Nor
+is a slow disk that all replicas share, because the replicas then alternate in being the slowest. If a loop hangs for a
+whole election timeout, the followers elect a new leader; this policy handles repeated shorter hangs. A preferred leader
+that has stepped down because of its disk or its loop would soon get the leadership back, and lose it again. So this
+replica doubles its waiting time after each handover to the preferred leader.
 
-Not here: how leadership is transferred (consensus), and the measuring (`server`).
+Consensus performs the transfer itself, and `loop` measures the delays.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ LAGS: Final = 3
 LAGS_WITHIN: Final[Nanoseconds] = 10_000 * MS
 LAG_REST: Final[Nanoseconds] = 30_000 * MS
 NEW_TERM_REST: Final = 4
-"""The election timeouts between two attempts to begin a new term. Writes wait during each attempt."""
+"""The number of election timeouts between two attempts to begin a new term. Writes wait during each attempt."""
 LOOK_EVERY: Final[Nanoseconds] = 500 * MS
 STEADY_MIN: Final[Nanoseconds] = 2_000 * MS
 STEADY_MAX: Final[Nanoseconds] = 300_000 * MS
 
 
 class HandoverPolicy:
-    """Decides, for one replica, when it lets another one lead.
+    """Decides when one replica transfers its leadership to another replica.
 
     Args:
-        preferred: the replica that should lead if it can; 0: no preference.
-        election_timeout: NEVER: no strain is a reason.
+        preferred: The replica that should lead if it can, or 0 for no preference.
+        election_timeout: The cluster's election timeout. With NEVER, a slow disk or loop causes no handover.
 
     Attributes:
-        tolerance: how long a stuck disk, or one turn of the loop, may take before it counts.
+        tolerance: How long the disk may be stuck, or one loop iteration may take, before that counts as a fault.
     """
 
     def __init__(self, me: ReplicaId, preferred: ReplicaId, election_timeout: Nanoseconds) -> None:
@@ -76,7 +76,7 @@ class HandoverPolicy:
         Args:
             stuck_since: No submitted write has become durable since this time. NEVER if no write is waiting.
             last_sync: The duration of the last sync.
-            late: The duration of the last turn.
+            late: The duration of the last loop iteration.
 
         Returns:
             (code, text) if leadership is being handed over.
@@ -97,32 +97,32 @@ class HandoverPolicy:
         """Hand the leadership over if no write has become durable here since `since`, while the others commit.
 
         Returns:
-            Whether leadership is being handed over because of that.
+            Whether a handover has begun.
         """
         if not core.is_leader or now - since < self.tolerance or now < self._again_at:
             return False
         status = core.status()
         if status.commit_index <= status.match_index.get(self._me, 0):
             return False
-        self._again_at = now + self._election_timeout  # an attempt is given up after that long
+        self._again_at = now + self._election_timeout  # consensus abandons a transfer after one election timeout
         return _transfer(core, NO_REPLICA, now)
 
     def files_fail(self, core: Consensus, now: Nanoseconds) -> bool:
         """Hand the leadership over because owned files cannot be written, at most once in LAG_REST.
 
         Returns:
-            As `disk_stuck`.
+            Whether a handover has begun.
         """
         if not core.is_leader or now < self._lag_again_at:
             return False
-        self._lag_again_at = now + LAG_REST  # the others may share the disk
+        self._lag_again_at = now + LAG_REST  # the other replicas may share the failing disk
         return _transfer(core, NO_REPLICA, now)
 
     def lagged(self, core: Consensus, span: Nanoseconds, now: Nanoseconds) -> bool:
-        """Record a turn that took `span`, and hand the leadership over after LAGS slow ones within LAGS_WITHIN.
+        """Record an iteration that took `span`, and hand over after LAGS slow iterations within LAGS_WITHIN.
 
         Returns:
-            As `disk_stuck`.
+            Whether a handover has begun.
         """
         if span < self.tolerance:
             return False
@@ -136,9 +136,10 @@ class HandoverPolicy:
 
     # -- preference ---------------------------------------------------------------------------------------------------
     def prefer(self, preferred: ReplicaId) -> None:
-        """Set the replica that should lead. 0, or this replica's own id, means that there is none to hand over to.
+        """Set the replica that should lead. With 0 or this replica's own id, there is no replica to hand over to.
 
-        The id can change: a node whose disk was wiped, or that was removed and came back, is another replica.
+        The preferred id can change, because a node gets a new replica id when its disk is wiped, or when it is removed
+        and added again.
         """
         self._preferred = preferred if preferred != self._me else NO_REPLICA
 
@@ -147,10 +148,10 @@ class HandoverPolicy:
         return self._look_at if self._preferred and core.is_leader else NEVER
 
     def maybe_hand_over(self, core: Consensus, now: Nanoseconds) -> bool:
-        """Hand over to the preferred replica if it could lead as well.
+        """Hand over to the preferred replica if it has been responsive and up to date for long enough.
 
         Returns:
-            Whether that was begun.
+            Whether a handover has begun.
         """
         if not self._preferred or not core.is_leader:
             self._steady_since = NEVER
@@ -179,7 +180,7 @@ class HandoverPolicy:
 
 
 def _transfer(core: Consensus, to: ReplicaId, now: Nanoseconds) -> bool:
-    """Start a transfer to `to` (0: the most up-to-date voter). Return False if it must fail, or is refused."""
+    """Start a transfer to `to` (0: the most up-to-date voter). Return False if it cannot succeed, or is refused."""
     if core.must_stay:
         return False
     try:

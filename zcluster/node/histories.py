@@ -1,31 +1,35 @@
-"""Keeps a replica apart from peers that have applied other entries than it has. Pure.
+"""Detects diverged logs, and makes a replica ignore the peers that have applied different entries. Pure.
 
-Consensus assumes that committed entries agree, and never compares them. Files that were put back can break that. So
-heartbeats and requests for votes carry a `Claim` with the sender's `History`. That states only what is committed, so a
-late message raises no false alarm.
+Consensus assumes that committed entries agree, and never compares them. Restoring old copies of a node's files can
+break that assumption. So heartbeats and vote requests carry a `Claim` with the sender's `History`, which is a summary
+of its entries by checksums. The history covers only committed entries, so a delayed message raises no false alarm.
 
-    a claim contradicts this replica     it ignores that process, as in a partition, and writes a checkpoint, so that
-                                         a crash does not make it forget what it has applied
-    a quorum goes on following that one  it stores a `Divergence`, and stops
-    it starts again                      it is *quarantined*: it ignores each process whose claim has not yet matched
-    it has a leader again                it removes the `Divergence`
+The replica reacts to a divergence in these steps:
 
-Nothing is repaired, because either history may hold the wanted writes.
+1. When a peer's claim contradicts this replica's history, the replica ignores that peer's process, as in a partition.
+   It also writes a checkpoint, so that a crash does not make it forget what it has applied.
+2. If a quorum continues to follow that peer, the replica stores a `Divergence` and stops.
+3. After a restart the replica is *quarantined*: it ignores each process until a claim from that process matches.
+4. Once the replica has a leader again, it removes the `Divergence`.
 
-A restarted peer may not know yet which of its entries are committed. So a claim also describes the log that its sender
-has found at its start, until any of that is replaced. That log is never a reason to stop. But a current leader is about
-to commit its log. If that contradicts this replica, the leader is ignored until it follows, so that no log gets entries
-of both histories.
+Nothing is repaired automatically, because either history may hold the writes that the user wants to keep.
 
-In quarantine, a peer's log decides which of its messages count:
+A restarted peer may not know yet which of its entries are committed. So a claim also describes the log that the sender
+found at its start, until any part of that log is replaced. A contradiction in such a log never makes this replica stop.
+But a current leader is about to commit its log. If a leader's log contradicts this replica, the replica ignores that
+leader until the leader becomes a follower, so that no log gets entries of both histories.
 
-    the peer has this replica's whole history      all: as a leader, it would replace none of those entries
-    it differs where the histories had parted      none: its vote would let this replica replace the other history
-    otherwise                                      only its replies, so that this replica can lead
+In quarantine, a peer's log decides which of the peer's messages are accepted:
 
-A peer whose checksums no longer reach back to where the histories had parted counts as contradicting.
+* If the peer's log has this replica's whole history, all its messages are accepted. As a leader, the peer would replace
+  none of those entries.
+* If the peer's log differs at the index where the histories diverged, no message is accepted. The peer's vote would let
+  this replica overwrite the other history.
+* Otherwise only the peer's replies are accepted, so that this replica can lead.
 
-Not here: the checksums (`base.history`), the file (`storage.divergence`).
+A peer counts as contradicting if its checksums no longer reach back to the index where the histories diverged.
+
+The checksums are computed in `base.history`, and `storage.divergence` stores the `Divergence`.
 """
 
 from __future__ import annotations
@@ -67,9 +71,10 @@ class Diverged(StorageError):
 
 
 class Contradiction(msgspec.Struct, frozen=True):
-    """The history of a peer's `incarnation` differs at `index`. It first said so at `since`, by its own clock.
+    """A peer's `incarnation` has a history that differs from this replica's history at `index`.
 
-    `is_committed` is false if only the log with which it has become the leader differs.
+    `since` is the time, on the peer's clock, of the first claim that showed the difference. `is_committed` is false if
+    the difference is only in the uncommitted log with which the peer became the leader.
     """
 
     incarnation: int
@@ -79,14 +84,16 @@ class Contradiction(msgspec.Struct, frozen=True):
 
 
 class DivergenceDetector:
-    """One replica's history, and its verdicts on those of its peers.
+    """Tracks one replica's history, and compares it with the histories that its peers claim.
 
     Attributes:
-        contradictions: The peers that it ignores.
-        divergence: Why it is quarantined, or why it `must_stop`.
-        needs_storing: The loop must bring the files into line with `divergence` and `own`, and then reset this.
-        logged: The history of the log at the start, until that is applied or changed. Call `writes` while it is set.
-        checkpoint_needed: A checkpoint should cover this index.
+        contradictions: The peers that the replica ignores.
+        divergence: The reason why the replica is quarantined or `must_stop`, or None.
+        needs_storing: Whether the loop must update the files on disk to match `divergence` and `own`. The loop then
+            resets this flag.
+        logged: The history of the log that was found at the start. It becomes None after that log is applied or partly
+            replaced. While it is set, pass each write batch to `writes`.
+        checkpoint_needed: The index that a checkpoint should cover.
     """
 
     def __init__(self, applied: Applied) -> None:
@@ -97,13 +104,13 @@ class DivergenceDetector:
         self.checkpoint_needed: Index = 0
         self._applied = applied
         self.logged: History | None = None
-        self._committed = applied.history  # of the entries that were known to be committed at the start
-        self._received: set[History] = set()  # of the checkpoints on the disk that are ahead of this replica
-        self._may_lead: set[Process] = set()  # in quarantine, all messages of these count
+        self._committed = applied.history  # covers the entries that were known to be committed at the start
+        self._received: set[History] = set()  # the histories of received checkpoints that are ahead of this replica
+        self._may_lead: set[Process] = set()  # in quarantine, all messages of these processes are accepted
         self._may_reply: set[Process] = set()
 
     def recover(self, entries: Sequence[Entry], commit_index: Index, divergence: Divergence | None) -> None:
-        """Take what the start has found on the disk. Call this before the first turn."""
+        """Initialize from the log and the divergence that were found on disk. Call this before the first iteration."""
         checkpointed = self._applied.history
         self.logged = extended(checkpointed, entries)
         if divergence is not None and is_in_log(divergence, self.logged):
@@ -113,7 +120,7 @@ class DivergenceDetector:
         self._committed = extended(checkpointed, entries, commit_index)
 
     def writes(self, batch: WriteBatch) -> None:
-        """Note a change of the log."""
+        """Record a write to the log, and clear `logged` if the log from the start is now replaced or applied."""
         assert self.logged is not None
         last = self.logged.last
         is_replaced = batch.truncate_after is not None or any(entry.index <= last for entry in batch.entries)
@@ -126,7 +133,7 @@ class DivergenceDetector:
         return self._committed if self._applied.index < self._committed.last else self._applied.history
 
     def with_claim(self, message: AnyMessage, now: Nanoseconds) -> AnyMessage:
-        """Return an outgoing message with this replica's claim, if it is of a kind that has one."""
+        """Return an outgoing message with this replica's claim added, if messages of its type carry a claim."""
         if type(message) not in WITH_CLAIM:
             return message
         own = self.own
@@ -134,7 +141,10 @@ class DivergenceDetector:
         return msgspec.structs.replace(message, claim=Claim(own, now, logged))
 
     def admits(self, sender: ReplicaId, incarnation: int, message: AnyMessage, term: Term) -> bool:
-        """Compare a message's claim, if it has one. Return whether consensus, which is in `term`, may see it."""
+        """Check a message's claim, if any, and return whether consensus may see the message.
+
+        `term` is this replica's current term.
+        """
         process = sender, incarnation
         claim: Claim | None = getattr(message, "claim", None)
         if claim is not None:
@@ -151,7 +161,7 @@ class DivergenceDetector:
         return False
 
     def admits_checkpoint(self, sender: ReplicaId, incarnation: int, meta: SnapshotMeta) -> bool:
-        """Return whether a peer's checkpoint may replace the state, which may be the last copy of this history."""
+        """Return whether a peer's checkpoint may replace the state, which may be the last copy of the local history."""
         return self._is_trusted((sender, incarnation)) and not first_difference(self.own, history_of(meta))
 
     def received(self, meta: SnapshotMeta) -> None:
@@ -159,7 +169,7 @@ class DivergenceDetector:
         self._received.add(history_of(meta))
 
     def end_turn(self, *, has_leader: bool) -> None:
-        """Look whether a received checkpoint contradicts this replica by now, and whether a quarantine is over."""
+        """Check whether a received checkpoint now contradicts this replica, and whether the quarantine is over."""
         if self._received:
             own = self.own
             foreign = {history for history in self._received if first_difference(own, history)}
@@ -178,7 +188,7 @@ class DivergenceDetector:
         return self._contradiction_of(process) is None and (self.divergence is None or process in self._may_lead)
 
     def _compare(self, process: Process, claim: Claim, *, leads: bool) -> None:
-        """Record that a claim contradicts this replica or, in quarantine, how far it agrees."""
+        """Record a claim that contradicts this replica. In quarantine, also record which messages to accept."""
         own, divergence = self.own, self.divergence
         index = first_difference(own, claim.history)
         if divergence is not None and claim.history.first > divergence.index:
@@ -192,7 +202,7 @@ class DivergenceDetector:
                 self.checkpoint_needed = max(self.checkpoint_needed, found.index)
             return
         if known is not None and not known.is_committed and claim.history.last >= known.index:
-            del self.contradictions[process[0]]  # another leader has replaced that log
+            del self.contradictions[process[0]]  # another leader has replaced the peer's contradicting log
         if divergence is not None:
             if not logged_index and (claim.logged or claim.history).last >= own.last:
                 self._may_lead.add(process)
@@ -201,7 +211,7 @@ class DivergenceDetector:
 
 
 def is_in_log(divergence: Divergence, logged: History) -> bool:
-    """Return whether a log still holds the entry at which its replica has diverged. It may have been replaced since."""
+    """Return whether a log still holds the entry at which its replica diverged. The entry may have been replaced."""
     return logged.last >= divergence.index and not first_difference(divergence.history, logged)
 
 

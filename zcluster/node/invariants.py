@@ -1,6 +1,6 @@
 """The replica's invariants, for tests and the simulator. A check visits every waiting request, so no server runs it.
 
-Not here: the invariants of the core (`consensus.invariants`), and those across replicas (`sim.checkers`).
+The core's invariants are in `consensus.invariants`, and the invariants across replicas are in `sim.checkers`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from zcluster.node.requests import Backlog, Reads
 
 
 def check_invariants(replica: Replica) -> None:
-    """Assert that the replica's queues, counters and indices agree. Valid after any turn, or either half of one."""
+    """Assert that the replica's queues, counters and indices agree. Call this after an iteration or half of one."""
     _check_reads(replica._reads)
     _check_backlog(replica._backlog)
     checkpoint, applied, committed = replica.checkpoints.index, replica.applied.index, replica.commit_index

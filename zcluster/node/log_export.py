@@ -1,7 +1,8 @@
-"""Answers `wire.ENTRIES`: committed entries of the log, for an archive. Any replica answers, from what it has applied.
+"""Answers `wire.ENTRIES` requests, by which an archive fetches committed log entries.
 
-Recent entries come from memory, and older ones from the log's files, in a disk thread. While the cluster has an
-archive, the replica keeps the files that are not archived yet: up to HELD_SEGMENTS, and only if the disk has room.
+Any replica answers with entries that it has applied. Recent entries come from memory, and a disk thread reads older
+entries from the log's files. While the cluster has an archive, the replica keeps the log files that are not archived
+yet. It stops keeping them if they exceed the size of HELD_SEGMENTS segments, or if the disk is low on free space.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _decode_request = msgspec.msgpack.Decoder(wire.EntriesRequest).decode
 
 
 class LogExport:
-    """The readers' side of one replica's log. `send` takes a client, a head and a body."""
+    """Serves one replica's log to readers such as the archiver. `send` takes a client, a head and a body."""
 
     def __init__(
         self,
@@ -52,11 +53,11 @@ class LogExport:
         self._final_from = store.recovered.final_from
         self._directory = store.directory
         self._settings = settings
-        self._held_from: Index = 1  # until the archiver tells
+        self._held_from: Index = 1  # the archive needs the whole log until the archiver reports its position
         self._reads = 0
 
     def checkpoint_received(self) -> None:
-        """Stop trusting the files after a received checkpoint, since they may hold entries that never committed."""
+        """Stop serving the log files that precede a received checkpoint, since they may hold uncommitted entries."""
         self._final_from = self._core.log.first_index
 
     def keeps_from(self) -> Index:

@@ -9,10 +9,13 @@ from typing import Final
 from zcluster.platform.cgroups import SELF, cgroup_limits
 
 REPLICA_BYTES: Final = 160 << 20
-"""Memory that a busy replica needs whatever it stores: the interpreter, buffers, the history, a short log."""
+"""The memory that a busy replica needs apart from its data: the interpreter, buffers, the history, a short log."""
 COPIES: Final = 6
-"""A replica whose large values are overwritten at full speed takes twice its data: a checkpoint that is being
-written holds the old values. The rest is a reserve, and for workers."""
+"""The ratio of a replica's available memory to its quota.
+
+A replica needs twice the size of its data if large values are overwritten at full speed, because a checkpoint in
+progress holds the old values. The rest of the memory is a reserve, and is also used by workers.
+"""
 QUOTA_BYTES_MIN: Final = 8 << 20
 
 

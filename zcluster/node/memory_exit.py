@@ -1,6 +1,6 @@
 """How a replica ends when an allocation fails: at once, with a reason that the supervisor and `status` can read.
 
-No clean-up runs, since that would allocate too. The log and the checkpoints survive any sudden end.
+No clean-up runs, since clean-up would allocate memory too. The log and the checkpoints survive any sudden exit.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from zcluster.base.problems import OUT_OF_MEMORY
 from zcluster.system import log_streams
 
 PROBE_BYTES: Final = 16 << 20
-"""A process that cannot map this much more cannot start a thread either."""
+"""The size of a test allocation. A process that cannot map this many more bytes cannot start a thread either."""
 
 
 def lacks_memory(error: BaseException | None) -> bool:
@@ -27,7 +27,8 @@ def lacks_memory(error: BaseException | None) -> bool:
         if isinstance(error, MemoryError) or getattr(error, "errno", None) == errno.ENOMEM:
             return True
         if isinstance(error, RuntimeError | SystemError | ImportError) and not _has_headroom():
-            return True  # a thread's stack, a lock, or a shared library: their errors do not name the cause
+            # These errors do not name the cause if memory for a thread's stack, a lock or a shared library is lacking.
+            return True
         error = error.__cause__ or error.__context__
     return False
 
@@ -43,7 +44,7 @@ def _has_headroom() -> bool:
 class MemoryExit:
     """Ends the process after a failed allocation. Create it early, while there is memory for its message.
 
-    For `error_file`, see `status.Failure`.
+    `status.Failure` describes the content of `error_file`.
     """
 
     def __init__(self, error_file: Path) -> None:
@@ -51,7 +52,7 @@ class MemoryExit:
         self._text = f"{OUT_OF_MEMORY}: it ran out of memory: an allocation failed\n".encode()
 
     def cover_threads(self) -> None:
-        """End the process too when another thread dies for lack of memory: the replica would wait for it forever."""
+        """End the process if another thread dies for lack of memory, since the replica would wait for it forever."""
         report = threading.excepthook
 
         def check(failure: threading.ExceptHookArgs) -> None:

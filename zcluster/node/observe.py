@@ -29,13 +29,13 @@ from zcluster.text.escaping import escape_lines
 
 SLOW_SYNC: Final[Nanoseconds] = 100 * MS
 SLOW_SYNC_PAUSE: Final[Nanoseconds] = 1000 * MS
-"""At most one slow sync in this time is recorded."""
+"""At most one slow sync is recorded per interval of this length."""
 
 
 def log(node: str, text: str) -> None:
-    """One line on standard error, which the launcher sends to a file and rotates: `2026-01-31T12:00:00.123 n1 text`.
+    """Write one line to standard error, which the launcher sends to a rotated file: `2026-01-31T12:00:00.123 n1 text`.
 
-    Never raises (a full disk must not stop a node over its log).
+    This never raises, because a node must not stop when a full disk rejects a log line.
     """
     now = time.time()
     stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(now))
@@ -47,23 +47,27 @@ def log(node: str, text: str) -> None:
 
 
 class EventRecorder:
-    """Looks at the replica after each turn and records in the cluster's event file (`zcluster.events`) what has
-    changed: elections, leaders, members, slow syncs and so on. It decides nothing.
+    """Records the changes of a replica in the cluster's event file (`zcluster.events`).
 
-    The leader that serves after an outage measures its length. The outage begins when this node last *saw a leader
-    serve*: an entry was committed, or a majority confirmed a round of heartbeats. Merely hearing a leader is not
-    enough, since it may be cut off from the others. Under a new leader the outage ends when the first entry of the new
-    term is applied; under the same leader, when it is seen to serve again. One process measures with one clock, so the
-    result is an upper bound; in an idle cluster it may be too long by two heartbeats. If the old leader is known to
-    have exited, the time since that was noticed is reported too. A process that started during the outage takes its
-    beginning from the event file.
+    After each whole loop iteration, the recorder checks the replica for elections, new leaders, membership changes,
+    slow syncs and so on. The recorder only observes, and makes no decisions.
+
+    The leader that serves after an outage measures the outage's length. The outage begins when this node last *saw a
+    leader serve*: an entry was committed, or a majority confirmed a round of heartbeats. Merely hearing from a leader
+    is not enough, since that leader may be partitioned from the other replicas. Under a new leader, the outage ends
+    when the first entry of the new term is applied. Under the same leader, it ends when that leader is seen to serve
+    again. One process measures both ends with one clock, so the result is an upper bound; in an idle cluster it may be
+    too long by two heartbeats. If the old leader is known to have exited, the time since the exit was noticed is
+    reported too. A process that started during the outage reads the outage's start time from the event file.
 
     Args:
-        name_of: replica id -> node name; None for one that is not known.
-        interruption: a gap of this length in a leader's service counts as an outage. It must exceed two heartbeats,
-            so that one lost or late heartbeat does not count.
-        before: the last leader before this process, and when it ceased to serve; None: not known.
-        on_lead: told when this node begins to serve as the leader of a term (True), and when it is none any more.
+        name_of: Maps a replica id to the name of its node, or to None if the id is unknown.
+        interruption: A gap of this length in a leader's service counts as an outage. It must exceed two heartbeats, so
+            that one lost or late heartbeat does not count.
+        before: The last leader before this process started, and the time at which it ceased to serve. None means
+            unknown.
+        on_lead: Called with True when this node begins to serve as the leader of a term, and with False when it steps
+            down.
     """
 
     def __init__(
@@ -91,15 +95,15 @@ class EventRecorder:
         self._served: Nanoseconds | None = None  # when a leader was last seen to serve
         if before:
             self._previous, self._served = before
-        self._exited: dict[ReplicaId, Nanoseconds] = {}  # since the last change of leader: when it was noticed
-        self._taking_over: dict[str, Any] | None = None  # facts of the leader event that is to come
-        self._exit_noticed: Nanoseconds | None = None  # of the leader before
-        self._stopped = False  # this process was, since it was last seen to serve
+        self._exited: dict[ReplicaId, Nanoseconds] = {}  # when each exit since the last change of leader was noticed
+        self._taking_over: dict[str, Any] | None = None  # the facts for the pending "leader" event
+        self._exit_noticed: Nanoseconds | None = None  # when the previous leader's exit was noticed
+        self._stopped = False  # whether this process was suspended since it last saw a leader serve
         self._configuration = replica.applied.configuration
         self._syncs = 0
         self._slow_at: Nanoseconds = 0
         self._repairing = False
-        self._contradictions: dict[ReplicaId, Contradiction] = {}  # those that have their event
+        self._contradictions: dict[ReplicaId, Contradiction] = {}  # the contradictions already recorded as events
         self._on_lead = on_lead
         replica.applied.on_noop = self._noop_applied
         self._counts: Counter[str] = Counter()
@@ -108,7 +112,7 @@ class EventRecorder:
         self._sync_times = Histogram()
 
     def record(self, event: str, **facts: Any) -> None:
-        """One event of this node."""
+        """Record one event of this node."""
         self._counts[event] += 1
         self._events.record(event, self._node, **facts)
 
@@ -128,12 +132,12 @@ class EventRecorder:
         self.record("replica_started", incarnation=incarnation, last_index=status.last_index, damage=damage)
 
     def found_older_copy(self) -> None:
-        """Record, after `started`, that this process has found files older than those that the last one left."""
+        """Record that this process has found older files than the previous process left. Call this after `started`."""
         log(self._node, older_copy_text(rolled_back=not self._repairing))
         self.record("older_copy", rolled_back=not self._repairing)
 
     def diverged(self, command: str) -> None:
-        """Record that this process stops for its history. `command`: see `problems.text`."""
+        """Record that this process stops because its history has diverged. For `command`, see `problems.text`."""
         divergence = self._replica.histories.divergence
         assert divergence is not None
         self.record(
@@ -141,12 +145,12 @@ class EventRecorder:
         )
 
     def exited(self, peer: ReplicaId, now: Nanoseconds) -> None:
-        """Record that a peer's process has exited, and keep the time for the event of a takeover from it."""
+        """Record that a peer's process has exited, and keep the time in case this node succeeds that peer as leader."""
         self._exited[peer] = now
         self.record("peer_exited", peer=self._name(peer))
 
     def observe(self, now: Nanoseconds, completion: Completion, stopped: Nanoseconds = 0) -> None:
-        """Record what the last turn changed. `stopped` is how long this process was suspended before it."""
+        """Record what the last iteration changed. `stopped` is how long this process was suspended before it."""
         core = self._replica.core
         self._stopped = self._stopped or stopped > 0
         if self._seen != (core.term, core.leader):
@@ -164,7 +168,9 @@ class EventRecorder:
                 self._serves(now, self._served, term=core.term, resumed=True)
             elif core.leader == self._me or (core.commit_index > self._evidence[0] and not self._stopped):
                 self._served_at(now)
-            else:  # it was confirmed then; it may have lost touch since, or these may be words that waited for us
+            # Only `quorum_time` is proof of service: the leader may have lost its quorum since, or its messages may
+            # have been queued while this process was suspended.
+            else:
                 self._served_at(max(core.quorum_time, self._served or 0))
         if self._replica.applied.configuration is not self._configuration:
             self._record_members()
@@ -178,7 +184,7 @@ class EventRecorder:
                 self.record("history_differs", peer=self._name(peer), index=contradiction.index)
 
     def observe_syncs(self, now: Nanoseconds, completion: Completion) -> None:
-        """Count the log's new syncs, and record a slow one. Quick turns call only this."""
+        """Count the log's new syncs, and record a slow sync. Quick iterations call this method but not `observe`."""
         if completion.syncs != self._syncs:
             self._sync_times.add(completion.last_sync_ns, completion.syncs - self._syncs)
             self._syncs = completion.syncs
@@ -187,7 +193,7 @@ class EventRecorder:
                 self.record("slow_sync", ms=completion.last_sync_ns // MS)
 
     def _noop_applied(self, epoch: Term) -> None:
-        """Report the lead at once, because the same turn may go on to apply this leader's first writes."""
+        """Call `on_lead` at once, because the same iteration may also apply this leader's first writes."""
         core = self._replica.core
         if core.is_leader and epoch == core.term:
             self._on_lead(True)
@@ -231,11 +237,11 @@ class EventRecorder:
             if core.term > term and core.status().role == "candidate":
                 self.record("election", term=core.term)
         if core.leader:
-            self._evidence = (core.commit_index, core.quorum_time)  # what is known by now is another one's
+            self._evidence = (core.commit_index, core.quorum_time)  # these values came from the previous leader
             self._previous = self._name(core.leader)
             self._exited.clear()
             if self._served is None and core.leader != self._me:
-                self._served = now  # it serves from about now on, as far as we know
+                self._served = now  # assume that the new leader starts to serve about now
 
     def _record_members(self) -> None:
         before = self._configuration
@@ -250,7 +256,7 @@ class EventRecorder:
 
 
 def damage_of(recovered: RecoveredStore) -> str | None:
-    """Return the damage that was found at the start. An older copy is not damaged."""
+    """Return the damage that was found at the start. An older copy of the data directory does not count as damage."""
     return None if recovered.damage is None or recovered.older_copy else str(recovered.damage)
 
 
@@ -268,7 +274,7 @@ def describe_node(
     recovered: RecoveredStore,
     faults: list[dict[str, Any]],
 ) -> dict[str, Any]:
-    """The answer to a STATUS request. `counters`: messages dropped and unsent, for those who look for trouble."""
+    """Build the answer to a STATUS request. `counters` has the numbers of dropped and unsent messages."""
     core = replica.core.status()
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return {
@@ -354,8 +360,11 @@ def describe_log(replica: Replica, completion: Completion, count: int) -> dict[s
     """Describe the end of the log, for displays. A status includes this only on request.
 
     Returns:
-        "log": {"first": first index that is still here, "last": last one, "durable": up to here it is on disk, "runs":
-            [[first, last, term or ballot], ...] of the last `count` entries; slots that hold nothing are left out}.
+        A dict whose key "log" maps to these fields:
+
+        * "first" and "last" are the first and the last index that the log holds.
+        * "durable" is the last index that is on disk.
+        * "runs" describes the last `count` entries as [[first, last, term or ballot], ...], without empty slots.
     """
     core = replica.core
     if not isinstance(core, Core):

@@ -1,6 +1,6 @@
-"""The other replicas, as this one sees them: where they are, who has died, and the faults that stand in between.
+"""A replica's view of its peers: their addresses, their exits, and the network faults injected between them.
 
-Threads: the event loop's.
+Only the event loop's thread uses this module.
 """
 
 from __future__ import annotations
@@ -26,15 +26,17 @@ REFRESH_EVERY: Final[Nanoseconds] = 500 * MS
 
 
 class AddressBook:
-    """Which nodes there are and where: the cluster's description, as this replica last took it over.
+    """The nodes and their addresses, from the cluster's description as this replica last read it.
 
-        configuration in force --expect--> all known: nothing to do
-                                      \\-> a stranger --refresh, until it is known--> the description as it is by now
+    `expect` sets the members of the configuration in force. If the description lacks one of these members, `refresh` is
+    due repeatedly until the description has all of them.
 
     The supervisor writes a new member into the description before it asks for the change (`supervisor.reconcile`). So a
-    configuration that names a stranger means that the description has changed, or, on a slow disk, is about to.
+    configuration with an unknown member means that the description has changed or, on a slow disk, is about to change.
 
-    `spec`: the description. `refresh_at`: when `refresh` is due; NEVER: no member is a stranger.
+    Attributes:
+        spec: The cluster's description.
+        refresh_at: The time at which `refresh` is due, or NEVER if all members are known.
     """
 
     def __init__(self, spec: ClusterSpec, node: str, me: ReplicaId) -> None:
@@ -49,11 +51,11 @@ class AddressBook:
         self.refresh_at = NEVER if self._all_known() else 0
 
     def refresh(self, now: Nanoseconds) -> bool:
-        """Read the cluster's description again. After an error, it is still tried again later.
+        """Reread the cluster's description. The next attempt is scheduled even if this one raises an error.
 
         Returns:
-            Whether the new description is in use. It is not if this replica is none of its nodes: the replica has then
-            been removed, and has not been told yet.
+            Whether the new description was adopted. It is not adopted if it does not list this replica, which means
+            that the replica has been removed but has not been told yet.
 
         Raises:
             Error: The description is missing or damaged.
@@ -73,9 +75,10 @@ class AddressBook:
 
 
 class DeathWatch:
-    """Turns pidfds into death certificates: watches the processes that the peers' envelopes name.
+    """Watches the peers' processes through pidfds, to obtain proof of their exit (a death certificate).
 
-    One watch a peer, of its newest incarnation. Knows of deaths until a newer incarnation shows up.
+    The envelope of a peer's message identifies its process. Only the newest incarnation of each peer is watched. An
+    exit is remembered until a newer incarnation of that peer appears.
     """
 
     def __init__(self) -> None:
@@ -99,11 +102,11 @@ class DeathWatch:
         return True
 
     def descriptors(self) -> list[int]:
-        """Descriptors to poll: those of processes not yet known to be dead."""
+        """Return the pidfds to poll, which are those of the processes that are not yet known to have exited."""
         return [watch.fd for _, watch in self._watched.values() if watch.fd >= 0 and not watch.dead]
 
     def newly_dead(self) -> list[tuple[ReplicaId, int]]:
-        """(replica, incarnation) of watched processes that were found to have exited since the last call."""
+        """Return (replica, incarnation) of the watched processes that were found to have exited since the last call."""
         dead = [
             (replica, incarnation)
             for replica, (incarnation, watch) in self._watched.items()
@@ -113,7 +116,7 @@ class DeathWatch:
         return dead
 
     def verify(self, replica: ReplicaId, incarnation: int) -> bool:
-        """Has that very incarnation exited? Asks the system; False when it is not known here."""
+        """Ask the operating system whether exactly this incarnation has exited. Return False if it is not watched."""
         known = self._watched.get(replica)
         return known is not None and known[0] == incarnation and known[1].check()
 
@@ -124,14 +127,16 @@ class DeathWatch:
 
 
 class InjectedFaults(Generic[MessageT]):
-    """The faults injected into this replica's network. `faults` stands between it and its links.
+    """The faults injected into this replica's network. `faults` filters the messages on the replica's links.
 
-    A rule that names a peer's process ends with it. `DeathWatch` cannot tell: it knows only who has spoken to us.
+    A fault rule that names a peer's process ends when that process exits. This class watches such processes itself,
+    because `DeathWatch` knows only the peers that have sent a message to this replica.
 
     Args:
-        send: hands a message to the link of a replica.
-        name_of: the node that a replica is now; members come and go.
-        ended: called when rules end by themselves, with `code`, `why` in words, and how many are `left`.
+        send: Passes a message to the link to a replica.
+        name_of: Returns the current name of a replica's node. The names change with the membership.
+        ended: Called when rules end without a request. It gets a `code`, the reason in words as `why`, and the number
+            of remaining rules as `left`.
     """
 
     def __init__(
@@ -146,7 +151,7 @@ class InjectedFaults(Generic[MessageT]):
         expired = partial(self._over, "expired", "its time is over")
         self.faults: FaultyNetwork[MessageT] = FaultyNetwork(send, draw, expired)
         self._name_of = name_of
-        self._watches: dict[ReplicaId, ProcessWatch] = {}  # the processes that rules are about
+        self._watches: dict[ReplicaId, ProcessWatch] = {}  # the processes that the rules name
 
     def order(self, body: bytes, now: Nanoseconds) -> tuple[int, Any]:
         """Apply a request to inject or lift network faults.
@@ -167,14 +172,14 @@ class InjectedFaults(Generic[MessageT]):
         return wire.RESULT, self.describe(now)
 
     def load(self, directory: Path, node: str, now: Nanoseconds) -> None:
-        """Apply the persistent faults of a node. Call this before its first message."""
+        """Apply the persistent faults of a node. Call this before the node sends its first message."""
         for path in directory.glob(STORED_ORDER.format(node=node, kind="*")):
-            with suppress(OSError):  # `heal` has just removed it
+            with suppress(OSError):  # `heal` may have just removed the file
                 self.order(path.read_bytes(), now)
         self.faults.rules.expire(now)
 
     def forget_dead(self, now: Nanoseconds) -> None:
-        """End the rules about processes that have exited."""
+        """End the rules that name a process that has exited."""
         for peer in [peer for peer, watch in self._watches.items() if watch.check()]:
             self._watches.pop(peer).close()
             if self.faults.forget(peer, now):
@@ -185,7 +190,7 @@ class InjectedFaults(Generic[MessageT]):
         self._ended(code=code, why=why, left=left)
 
     def descriptors(self) -> list[int]:
-        """To poll: one becomes readable when a process that rules are about exits. `order` changes them."""
+        """Return the pidfds of the processes that the rules name, for polling. `order` replaces these descriptors."""
         return [watch.fd for watch in self._watches.values() if watch.fd >= 0 and not watch.dead]
 
     def describe(self, now: Nanoseconds) -> list[dict[str, Any]]:

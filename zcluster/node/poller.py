@@ -1,4 +1,4 @@
-"""How a replica's process sleeps between two turns."""
+"""How a replica's process sleeps between two loop iterations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zcluster.base.types import MS, SECOND, Nanoseconds
 from zcluster.transport.sockets import Inbox
 from zcluster.transport.waiting import EVENTS_MAX, AdaptiveSpin
 
-LATE: Final[Nanoseconds] = 100 * MS  # woken this much too late: the process, or the machine, was stopped
+LATE: Final[Nanoseconds] = 100 * MS  # a wake-up that is this late means that the process or the machine was suspended
 LONGEST_MS: Final = 3_600_000
 CATCH_UP_MS: Final = 10
 
@@ -20,8 +20,8 @@ CATCH_UP_MS: Final = 10
 class Poller:
     """Puts the loop to sleep until a descriptor is readable, and notices when it has overslept.
 
-    A process that was suspended (by SIGSTOP, or by swapping) wakes up late, with messages waiting. It must read them
-    before it concludes from the clock that a peer has been silent.
+    A process that was suspended (by SIGSTOP, or by swapping) wakes up late, with messages waiting. It must read these
+    messages before it concludes from the clock that a peer has been silent.
 
     Args:
         sources: Returns the inboxes and other descriptors that may wake the loop. Called again when `stale` is set.
@@ -37,9 +37,9 @@ class Poller:
     def poll(self, due: Nanoseconds, *, spin: bool = False, pause: bool = False) -> tuple[Collection[int], Nanoseconds]:
         """Wait until a descriptor is readable, but no longer than `due`. With `spin`, poll briefly before sleeping.
 
-        With `pause`, sleep until `due` whatever arrives, which leaves the processor to the senders.
+        With `pause`, sleep until `due` even if input arrives, which leaves the processor to the senders.
 
-        Return the readable descriptors, and how late the wake-up was if that exceeds LATE, or else 0.
+        Return the readable descriptors and the delay of the wake-up. The delay is reported as 0 unless it exceeds LATE.
         """
         if self.stale:
             self._update()
@@ -63,7 +63,7 @@ class Poller:
         return ready, overslept
 
     def watch(self, descriptor: int) -> None:
-        """Add a descriptor that `sources` now returns. Its owner may close it without `stale`."""
+        """Add a descriptor that `sources` now returns too. Its owner may close it without setting `stale`."""
         self._poller.register(descriptor, select.POLLIN)
 
     def close(self) -> None:
@@ -73,7 +73,7 @@ class Poller:
         return self._poller.poll(timeout_ms / 1000, EVENTS_MAX)
 
     def _update(self) -> None:
-        """Build a new poller: a closed descriptor leaves the old one silently, and its number may be reused."""
+        """Build a new poller, because a closed descriptor silently leaves the old one and its number may be reused."""
         self._poller.close()
         self._poller = platform.open_poller()
         self._inboxes, others = self._sources()

@@ -1,18 +1,18 @@
-"""Both ends of a checkpoint's way to a follower, without the sockets: which piece is next, and which one fits.
+"""The logic of both ends of a checkpoint transfer, without the sockets: which piece to send, and which to accept.
 
-    OutgoingTransfer   next_piece() -> (Piece, bytes) ... answered(PieceReply) -> True: it has it all; False: refused
-    IncomingTransfer   take(...) -> MORE or REFUSED to be answered, or nothing: all bytes are here
+    OutgoingTransfer   next_piece() -> (Piece, bytes) ... answered(PieceReply) -> True: delivered; False: refused
+    IncomingTransfer   take(...) -> MORE or REFUSED as the reply, or None once all bytes have arrived
                        -> gather(...): the files that the checkpoint names are fetched -> finish() -> `Installed`
 
-At most WINDOW pieces are unanswered. A piece that does not continue the transfer in progress (other sender,
-incarnation, checkpoint or offset) is refused; the whole file is verified by its own checksums before anything is
-believed. Pieces are raw bytes of the checkpoint file, so what arrives is a checkpoint file. A refusal names no
-reason, so after any failed transfer the sender checks its own file (`snapshots.Checkpoints`).
+At most WINDOW pieces are unanswered. A piece is refused if it does not continue the transfer in progress, because its
+sender, incarnation, checkpoint or offset differs. The whole file is verified by its own checksums before it is used.
+Pieces are raw bytes of the checkpoint file, so the received file needs no conversion. A refusal gives no reason, so
+after any failed transfer the sender checks its own file (`snapshots.Checkpoints`).
 
-In Paxos several replicas may offer theirs at once, again and again. Only the leader takes the place of another sender
-whose pieces still come: else they would end each other's transfers for ever.
+In Paxos, several replicas may repeatedly offer their checkpoints at the same time. Only the leader may displace a
+sender whose pieces are still arriving. Otherwise the senders would abort each other's transfers forever.
 
-Not here: sockets and threads (`connections`); the simulator has its own way of moving pieces.
+The sockets and threads are in `connections`. The simulator moves the pieces in its own way.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ SNAPSHOT_BYTES_MAX: Final = 1 << 40
 MORE, DONE, REFUSED = 0, 1, 2
 
 Admits = Callable[[ReplicaId, int, SnapshotMeta], bool]
-"""Says whether the checkpoint of a sender and its incarnation fits this replica's history."""
+"""Given a sender, its incarnation and its checkpoint, returns whether the checkpoint fits this replica's history."""
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
@@ -57,7 +57,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PieceReply(msgspec.Struct, frozen=True, array_like=True):
-    """`next_offset`: all bytes before it have arrived."""
+    """The receiver's reply to a piece. All bytes before `next_offset` have arrived."""
 
     index: int
     epoch: int
@@ -91,7 +91,7 @@ class FileSource(Protocol):
 
 
 class OutgoingTransfer:
-    """One checkpoint on its way to one replica. `heard`: when the follower last answered."""
+    """The transfer of one checkpoint to one replica. `heard` is the time of the follower's last reply."""
 
     def __init__(self, file: CheckpointFile, term: int, now: Nanoseconds, chunk_bytes: int = CHUNK_BYTES) -> None:
         self.heard = now
@@ -103,7 +103,9 @@ class OutgoingTransfer:
         self._answered = 0
 
     def next_piece(self) -> tuple[Piece, bytes] | None:
-        """Return the next piece, until `sent` is called; None while the window is full or all is sent.
+        """Return the next piece, or None if the window is full or all pieces are sent.
+
+        The same piece is returned again until `sent` is called.
 
         Raises:
             StorageError: The checkpoint file cannot be read, or has become shorter.
@@ -119,7 +121,7 @@ class OutgoingTransfer:
         self._sent += size_bytes
 
     def answered(self, reply: PieceReply, now: Nanoseconds) -> bool | None:
-        """Take the follower's reply. Return True if it has everything, False if the transfer has failed, else None."""
+        """Process a reply. Return True if the checkpoint is delivered, False if the transfer has failed, else None."""
         if (reply.index, reply.epoch) != (self._file.meta.index, self._file.meta.epoch):
             return None
         self.heard = now
@@ -152,10 +154,10 @@ def open_outgoing(
 
 
 class IncomingTransfer:
-    """The follower's end: one transfer at a time, then `finish` verifies and restores.
+    """The follower's end of checkpoint transfers. It receives one at a time, which `finish` verifies and restores.
 
-    Between the end of `gather` and `finished`, pieces of other transfers are refused.
-    `failure` says why the last checkpoint could not be stored, until one is.
+    Between the end of `gather` and the call of `finished`, pieces of other transfers are refused. `failure` says why
+    the last checkpoint could not be stored. It is cleared when a checkpoint is stored successfully.
     """
 
     def __init__(
@@ -193,8 +195,11 @@ class IncomingTransfer:
         leader: ReplicaId,
         now: Nanoseconds,
     ) -> int | None:
-        """One piece from `source` (a connection). `leader`: whom this replica follows. Returns the verdict to answer
-        with; None: this was the last piece, and it is time to `gather`."""
+        """Store one piece from the connection `source`, and return the verdict for the reply.
+
+        None means that this was the last piece, so the caller must now call `gather`. `leader` is the replica that this
+        replica follows.
+        """
         key = (source, sender, incarnation, piece.meta.index, piece.meta.epoch, piece.size)
         if self.complete:
             return REFUSED if key != self._key else MORE
@@ -221,9 +226,10 @@ class IncomingTransfer:
         return None if complete else MORE
 
     def gather(self, keep_alive: Callable[[], None], ready: Callable[[], None]) -> None:
-        """Fetch the files of the checkpoint that has arrived, then call `ready`, unless another transfer replaces it.
+        """Fetch the files that the received checkpoint refers to, and then call `ready`.
 
-        `keep_alive` is called while the files arrive, and must answer MORE so that the sender does not give up.
+        `ready` is not called if another transfer replaces this one. `keep_alive` is called while the files arrive, and
+        must reply MORE so that the sender does not time out.
         """
 
         def progress(now: Nanoseconds) -> None:
@@ -254,7 +260,7 @@ class IncomingTransfer:
         return machine
 
     def finished(self) -> None:
-        """After `finish`: ready for the next transfer. `offset` is zero from here on."""
+        """Reset `offset` to zero and get ready for the next transfer. Call this after `finish`."""
         self.complete = False
         self._files.release()
         self._file = self._key = None

@@ -1,10 +1,10 @@
 """Background work on a frozen state: checkpoints, and digests for comparing replicas. Pure.
 
-    Checkpoints    when the next one is due, and who waits for it
-    Digests        which ones are known, and who waits for one
-    SnapshotPump   does the work of both, in slices between the turns of the loop
+    Checkpoints    when the next checkpoint is due, and which clients wait for it
+    Digests        which digests are known, and which clients wait for a digest
+    SnapshotPump   writes checkpoints and computes digests, in slices between loop iterations
 
-Not here: freezing the state (the machine), writing the file (`storage.checkpoint`), trimming the log.
+The state machine freezes the state, `storage.checkpoint` writes the file, and the loop trims the log.
 """
 
 from __future__ import annotations
@@ -25,38 +25,44 @@ from zcluster.storage.checkpoint import BackgroundCheckpoint
 WAITERS_MAX: Final = 1_000
 DIGESTS_MAX: Final = 16
 REST: Final = 2
-"""The pause after a slice, as a multiple of its duration. Without pauses a checkpoint doubles the 99th percentile of
-writes.
+"""The pause after a slice of work, as a multiple of the slice's duration.
+
+Without pauses, a checkpoint doubles the 99th percentile of write latency.
 """
 SPREAD_PER_BYTE: Final[Nanoseconds] = 150
 SPREAD_LEAD: Final = 3
-"""A checkpoint that no client waits for is slowed to 7 MB a second, or to this multiple of the log's growth."""
+"""A checkpoint that no client waits for is throttled to 7 MB a second, or to this multiple of the log's growth."""
 LOG_PER_CHECKPOINT: Final = 4
-"""A checkpoint does not pause while the log has grown by more than this multiple of the bytes written so far.
+"""A checkpoint skips its pauses while the log has grown by more than this multiple of the checkpoint's size so far.
 
-Overwritten values stay in memory until the checkpoint is complete, and one turn may log far more than a slice holds.
+Overwritten values stay in memory until the checkpoint is complete, and one loop iteration may log far more bytes than a
+slice holds.
 """
 SPACING_PER_BYTE: Final[Nanoseconds] = 200
 BUSY_FACTOR: Final = 4
-"""For one second per 5 MB of the last checkpoint, the next one needs this multiple of `checkpoint_bytes` of log.
+"""Soon after a checkpoint, the log must grow by this multiple of `checkpoint_bytes` to trigger the next one.
 
-Otherwise a busy cluster would write checkpoints back to back, and give them half of its disk's time.
+This rule lasts one second per 5 MB of the last checkpoint (SPACING_PER_BYTE). Without it, a busy cluster would write
+checkpoints back to back, and spend half of its disk's time on them.
 """
 RELEASE_SPACING: Final = 5
-"""A checkpoint that frees less than its own size waits for this multiple of the spacing: 1 s per MB of the last one."""
+"""A checkpoint is delayed if it is only meant to free files, and would free less than its own size.
+
+The delay is this multiple of SPACING_PER_BYTE, which gives one second per MB of the last checkpoint.
+"""
 RETRY_AFTER: Final[Nanoseconds] = 10_000 * MS
 """The wait after a failed checkpoint. The cause, usually a full disk, tends to last, and each attempt writes a lot."""
 CHECK_SPACING: Final[Nanoseconds] = 1000 * MS
-"""While transfers keep failing, a checkpoint is read again after this long, plus SPACING_PER_BYTE."""
+"""While transfers keep failing, the checkpoint is verified again after this long, plus SPACING_PER_BYTE per byte."""
 
 
 class CheckpointPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """When to write a checkpoint. An unchanged state is written again only to release files, or after damage.
 
     Attributes:
-        checkpoint_bytes: After this many bytes of applied entries, or the size of the last checkpoint if that is
-            larger.
-        checkpoint_interval: Or this long after the last one. 0 turns the timer off.
+        checkpoint_bytes: A checkpoint is due after this many bytes of applied entries, or after the size of the last
+            checkpoint if that is larger.
+        checkpoint_interval: A checkpoint is also due this long after the last checkpoint. 0 turns this timer off.
         recovered_bytes: The size of the checkpoint that this incarnation started from.
     """
 
@@ -72,13 +78,18 @@ class Checkpoints:
           ^                                                          |
           +------------------ failed: not again for a while <--------+
 
-    `index`: of the newest one that is complete. `bytes_since`: of entries applied since the last capture that became
-    one. `capturing`: what is being written. `awaited`: a client or a peer waits for it.
-    `due`: when `wanted` turns True by time alone. `repeat`: the next one is wanted even if nothing has changed.
+    The newest checkpoint file may be damaged after it was written. So the file is verified after a failed transfer, and
+    before it serves as the answer to a client's later request for a checkpoint.
 
-    The newest file may be damaged after it was written. So it is checked when its transfer has failed, and before a
-    client is answered with it. `check_due`: when the loop is to `begin_check`. `is_lost`: the check has failed, and a
-    new checkpoint is wanted even if nothing has changed.
+    Attributes:
+        index: The index of the newest complete checkpoint.
+        bytes_since: The size of the entries that were applied since that checkpoint was captured.
+        capturing: The checkpoint that is being written, or None.
+        awaited: Whether a client or a peer waits for the checkpoint.
+        due: The time at which `wanted` becomes True regardless of the log's growth.
+        repeat: Whether the next checkpoint is wanted even if nothing has changed.
+        check_due: The time at which the loop must call `begin_check` and verify the newest checkpoint.
+        is_lost: Whether that verification has failed. A new checkpoint is then wanted even if nothing has changed.
     """
 
     __slots__ = (
@@ -109,8 +120,8 @@ class Checkpoints:
         self.capturing: SnapshotMeta | None = None
         self.due: Nanoseconds = NEVER
         self._policy = policy
-        self._captured = 0  # of `bytes_since`, those that the capture holds
-        self._repeats = 0  # checkpoints written again at `index`
+        self._captured = 0  # the part of `bytes_since` that the running capture covers
+        self._repeats = 0  # how often the checkpoint at `index` was written again
         self._size_bytes = policy.recovered_bytes
         self._retry_at: Nanoseconds = 0
         self._spaced_at: Nanoseconds = 0
@@ -132,16 +143,18 @@ class Checkpoints:
     def release(self, held_bytes: int, now: Nanoseconds) -> None:
         """Make a checkpoint due now, so that the sweeper can delete files that the state has dropped.
 
-        `held_bytes` is the size of the dropped files that only the kept checkpoints name. A node without a checkpoint
-        passes 0 to get its first one, because it sweeps nothing until then. The request is ignored during a capture,
-        soon after a failure, and when it would free too little this early (see RELEASE_SPACING).
+        `held_bytes` is the size of the dropped files to which only the retained checkpoints still refer. A node without
+        a checkpoint passes 0 to get its first checkpoint, because it deletes no files until it has one. The request is
+        ignored during a capture and soon after a failure. It is also ignored if the last checkpoint is recent and a new
+        one would free too little (see RELEASE_SPACING).
         """
         is_spaced = now >= self._spaced_at + (RELEASE_SPACING - 1) * SPACING_PER_BYTE * self._size_bytes
         if self.capturing is None and now >= self._retry_at and (is_spaced or held_bytes >= self._size_bytes):
-            self.due, self.repeat = now, self._repeats < 2  # two cannot push out a newer one that was received
+            # Repeat at most twice, because repeats cannot displace a newer checkpoint that was received.
+            self.due, self.repeat = now, self._repeats < 2
 
     def doubt(self, now: Nanoseconds, waiters: Sequence[Waiter] = ()) -> None:
-        """Have the newest checkpoint checked: at once if there are `waiters`, who are to be answered with it."""
+        """Schedule a verification of the newest checkpoint, at once if `waiters` need that checkpoint as an answer."""
         self._check_waiters += waiters
         if waiters and not self._is_checking:
             self.check_due = now
@@ -152,7 +165,10 @@ class Checkpoints:
         self._is_checking, self.check_due = True, NEVER
 
     def end_check(self, now: Nanoseconds, *, is_intact: bool) -> list[Waiter]:
-        """Return those who can be answered with the newest checkpoint. If it is lost, they wait for the next."""
+        """End a verification, and return the waiters that can be answered with the newest checkpoint.
+
+        If that checkpoint is not intact, the waiters wait for the next checkpoint instead.
+        """
         waiters, self._check_waiters = self._check_waiters, []
         self._is_checking = False
         self._check_spaced_at = now + CHECK_SPACING + SPACING_PER_BYTE * self._size_bytes
@@ -165,14 +181,15 @@ class Checkpoints:
         return []
 
     def wanted(self, now: Nanoseconds, applied: Index, needed: Index = 0) -> bool:
-        """Whether to begin a checkpoint. `needed`: another replica waits for one that covers this index."""
+        """Return whether to begin a checkpoint. `needed` is an index that a checkpoint must cover, or 0."""
         if self.capturing is not None:
             return False
         if (self.is_lost or self.index < needed <= applied) and now >= self._retry_at:
             return True
         if now >= self.due or (self._waiters and min(covering for _, covering in self._waiters) <= applied):
             return True
-        # Writing the state again must not cost more than writing the log did: a large state waits for as large a log.
+        # Checkpoints must not write more bytes than the log does, so the log must first grow by the size of the last
+        # checkpoint.
         needed = self._policy.checkpoint_bytes * (BUSY_FACTOR if now < self._spaced_at else 1)
         return self.bytes_since >= needed and self.bytes_since >= self._size_bytes and now >= self._retry_at
 
@@ -194,12 +211,14 @@ class Checkpoints:
         return True
 
     def replaced(self) -> None:
-        """The state is another one now, a received checkpoint's; a capture of the old one counts for nothing."""
+        """Reset the byte counts, because a received checkpoint has replaced the state that they refer to."""
         self.bytes_since = self._captured = 0
 
     def end(self, now: Nanoseconds, index: Index, *, size_bytes: int = 0, failed: bool = False) -> list[Waiter]:
-        """The capture at `index` was written, or failed, or there was nothing newer to write. Returns those who wait
-        for that: all of them after a failure."""
+        """Record that the checkpoint at `index` was written or has failed, or that there was nothing new to write.
+
+        Return the waiters that `index` satisfies. After a failure, return all waiters.
+        """
         self.capturing, self.repeat = None, False
         if size_bytes:
             self._size_bytes = size_bytes
@@ -218,23 +237,27 @@ class Checkpoints:
 
 
 class Digests:
-    """Digests of the state at agreed indices, for finding out that replicas differ.
+    """Digests of the state at agreed indices, which reveal whether the replicas' states differ.
 
-    A mark goes through the log like any write, and changes nothing. Where it is applied, at the same index on every
-    replica, the state is frozen as for a checkpoint and its digest is computed in slices in the background. The result
-    must be the same everywhere. The `status` and `verify` commands ask all replicas and compare.
+    A *digest entry* (a "mark" in the code) goes through the log like any write, but changes nothing. Every replica
+    applies it at the same index, freezes its state as for a checkpoint, and computes the state's digest in slices in
+    the background. The result must be the same on all replicas. The `status` and `verify` commands ask all replicas and
+    compare the digests.
 
-        mark applied --+-- state is free ------------> running --> known[index] = digest
-                       +-- a capture is under way ---> known[index] = None          (no answer; mark again)
+        digest entry applied --+-- state is not frozen ------> running --> known[index] = digest
+                               +-- state is already frozen --> known[index] = None     (a new digest entry is needed)
 
-    A leader marks by itself, every so often, if anything was written since the last mark.
+    A leader proposes a digest entry periodically, if anything was written since its last digest entry.
 
-    `known`: the last ones by index, oldest first. `running`: the index whose digest is being worked out.
-    `due`: before it no mark is wanted. `waiters`: who wants the digest of which index.
+    Attributes:
+        known: The latest digests by index, oldest first.
+        running: The index whose digest is being computed, or None.
+        due: The earliest time for the leader's next digest entry.
+        waiters: The waiting clients, each with the index of the digest that it wants.
     """
 
     def __init__(self, interval: Nanoseconds, now: Nanoseconds) -> None:
-        """`interval`: between marks by a leader; 0: it makes none by itself."""
+        """`interval` is the time between a leader's periodic digest entries. 0 turns them off."""
         self.known: OrderedDict[Index, str | None] = OrderedDict()
         self.running: Index | None = None
         self._interval = interval
@@ -243,10 +266,10 @@ class Digests:
         self.waiters: list[tuple[Waiter, Index]] = []
 
     def marked(self, index: Index, *, free: bool) -> bool:
-        """Record that a mark was applied at `index`. `free` says that no other capture is under way.
+        """Record that a digest entry was applied at `index`. `free` says that the state may be frozen now.
 
         Returns:
-            Whether the state is to be frozen now.
+            Whether the caller must freeze the state and compute its digest.
         """
         if free and self.running is None:
             self.running = index
@@ -278,17 +301,20 @@ class Digests:
         self.waiters = waiting
         return answers
 
-    # -- marks by a leader itself -------------------------------------------------------------------------------------
+    # -- a leader's periodic digest entries ----------------------------------------------------------------------------
     def next_deadline(self, applied_total: int) -> Nanoseconds:
-        """NEVER while nothing new was written: an idle cluster is not woken up."""
+        """Return when a digest entry is due, or NEVER if nothing was written, so that an idle cluster stays asleep."""
         return self.due if applied_total > self._applied else NEVER
 
     def wants_mark(self, applied_total: int, now: Nanoseconds) -> bool:
-        """Return whether a mark is due, and if so start the next interval. `applied_total` counts marks too."""
+        """Return whether a digest entry is due, and if so start the next interval.
+
+        `applied_total` is the number of applied frames, including those of digest entries.
+        """
         if now < self.next_deadline(applied_total):
             return False
         self.due = now + self._interval
-        self._applied = applied_total + 1  # the mark itself is nothing new
+        self._applied = applied_total + 1  # the digest entry itself does not count as a new write
         return True
 
     def _learn(self, index: Index, digest: str | None) -> None:
@@ -298,18 +324,18 @@ class Digests:
 
 
 class SnapshotPump:
-    """Work on a frozen state, in slices between the turns of the loop: a checkpoint goes to its thread, a digest comes
-    out.
+    """Writes a checkpoint or computes a digest from a frozen state, in slices between loop iterations.
 
-    Each slice is followed by a pause of REST times its duration. The replica freezes the state only once at a time, so
-    at most one of the two runs. `due` is the time of the next slice, or NEVER while the pump waits for other work.
+    Each slice is followed by a pause of REST times its duration. The replica has only one frozen state at a time, so a
+    checkpoint and a digest never run together. `due` is the time of the next slice, or NEVER while the pump is idle or
+    waits for the writing thread.
 
     Args:
-        begin: makes the thread that writes a checkpoint's file; it wakes the loop up.
-        written: told of each checkpoint that is complete or has failed, with its size in bytes.
-        digested: told of each digest; None: it was given up.
-        clock: monotonic.
-        logged: bytes written to the log so far.
+        begin: Creates the thread that writes a checkpoint's file. That thread wakes the loop.
+        written: Called for each checkpoint that is complete or has failed, with its size in bytes.
+        digested: Called with each digest, or with None if the digest was abandoned.
+        clock: Returns the monotonic time.
+        logged: Returns the number of bytes written to the log so far.
     """
 
     def __init__(
@@ -357,23 +383,23 @@ class SnapshotPump:
         """End the digest, whether it is complete or abandoned."""
         if self._digest is not None:
             index, _ = self._digest
-            self._digest, self.due = None, NEVER  # the view goes with its iterator
+            self._digest, self.due = None, NEVER  # dropping the iterator releases the frozen state
             self._digested(index, digest)
 
     def abort(self) -> None:
-        """Abandon the checkpoint that is being written, without calling `written`. The server does this at its end."""
+        """Abandon the checkpoint that is being written, without calling `written`. The server does this at shutdown."""
         if self._capture is not None:
             self._capture[2].abort()
 
     def _pump_checkpoint(self, hurry: bool, spread: bool) -> bool:
-        """Feed the writing thread, or report its result once it has ended. Return as `pump` does."""
+        """Feed the writing thread, or report its result once it has ended. Return True if the loop must not sleep."""
         assert self._capture is not None
         meta, chunks, background = self._capture
         error: Exception | None = None
         try:
             if not self._fed and background.room() > 0:
                 return self._feed(chunks, background, hurry, spread)
-            self.due = NEVER  # its thread wakes us
+            self.due = NEVER  # the writing thread wakes the loop
             if background.result() is None:
                 return False
         except StorageError as failed:
@@ -386,7 +412,10 @@ class SnapshotPump:
         return True
 
     def _feed(self, chunks: Iterator[bytes], background: BackgroundCheckpoint, hurry: bool, spread: bool) -> bool:
-        """Pass the next chunks to the writing thread except during a pause, and set `due`. Return as `pump` does."""
+        """Pass the next chunks to the writing thread, except during a pause, and set `due`.
+
+        Return True if the loop must not sleep.
+        """
         began, before = self._clock(), self._bytes
         logged = self._logged() - self._logged_before
         owed = logged // LOG_PER_CHECKPOINT

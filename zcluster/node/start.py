@@ -1,10 +1,10 @@
-"""From a data directory to a replica that may speak: the steps of starting a node, in order.
+"""The steps that start a node, from its data directory to a replica that may send messages.
 
-    open the store -> refuse what must not be served -> a new incarnation, durable -> the machine, from the newest
-    checkpoint -> the consensus core, as the disk remembers it -> the replica around it
+    open the store -> refuse unsafe data -> make a new incarnation durable -> restore the state machine from the newest
+    checkpoint -> build the consensus core from the recovered data -> build the replica around the core
 
-These functions receive their disk, clock and writer, so the simulator starts nodes by the same steps as the
-process does. Not here: sockets, signals, the event loop.
+These functions receive their disk, clock and writer as arguments, so the simulator starts nodes by the same steps as
+the real process. Sockets, signals and the event loop are in other modules.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ from zcluster.storage.writer import Completion
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass
 
-THRIFTY_DELAY: Nanoseconds = 5 * MS  # measured, one caller: 10 to 15 % off a write; with 3 ms two thirds of that
+# With one caller, this delay was measured to lower write latency by 10 to 15 %. 3 ms gives two thirds of that gain.
+THRIFTY_DELAY: Nanoseconds = 5 * MS
 
 
 class Refused(StorageError):
@@ -61,7 +62,7 @@ class DataLost(Refused):
 
 
 class PumpedWriter(Protocol):
-    """The part of a log writer that a start needs."""
+    """The part of a log writer that is needed to start a node."""
 
     def submit(self, batch: WriteBatch) -> None: ...
 
@@ -71,7 +72,7 @@ class PumpedWriter(Protocol):
 
 
 def witness_for(spec: ClusterSpec, node: str, disk_of: Callable[[str], Disk]) -> Witness:
-    """Return the evidence by which `node` notices an older copy of its files. `disk_of` gives each node's disk."""
+    """Return the evidence by which `node` detects that its files are an older copy. `disk_of` gives a node's disk."""
     voters = [member for member in spec.nodes if member.phase in (MEMBER, LEAVING)]
     peers = [voter for voter in voters if voter.name != node]
     return Witness(
@@ -96,9 +97,9 @@ def open_node_store(
 ) -> Store:
     """Open the data directory of `node`. For `memory_bytes_max` and `witness`, see `open_store`.
 
-    `create` is set for the nodes of a new cluster until all have been seen up, and likewise for a node that joins
-    later. A process that died in between finds its store already created. A joining node starts with an empty
-    configuration, so it cannot campaign and waits for the leader.
+    `create` is set for the nodes of a new cluster until all of them have been seen running, and likewise for a node
+    that joins later. If such a node crashes and restarts in that period, its store already exists and is simply opened.
+    A joining node starts with an empty configuration, so it cannot campaign and waits for the leader.
     """
     directory = spec.data_directory(node)
     joins = spec.node(node).phase == FRESH
@@ -139,7 +140,7 @@ def _data_lost(spec: ClusterSpec, node: str, what: str) -> Refused:
 
 
 def _last_resorts(spec: ClusterSpec) -> str:
-    """Return the advice for the only node of a cluster, if its files cannot be put back. The harmless way is first."""
+    """Return the advice for a one-node cluster whose files cannot be restored. The harmless option comes first."""
     zcluster = command(spec.path)
     return (
         f"To save the data that is still readable: {zcluster} down, then: {zcluster} recover. "
@@ -148,7 +149,7 @@ def _last_resorts(spec: ClusterSpec) -> str:
 
 
 def check_usable(store: Store, spec: ClusterSpec, node: str) -> None:
-    """Refuse to serve from data that could break promises made earlier.
+    """Refuse to serve from data that could make the replica contradict its earlier votes or acknowledgements.
 
     Raises:
         Refused: The node must not start; the message says why.
@@ -156,9 +157,11 @@ def check_usable(store: Store, spec: ClusterSpec, node: str) -> None:
     recovered = store.recovered
     if recovered.wiped:
         raise _data_lost(spec, node, f"its vote and term are lost ({recovered.damage})")
-    # In Paxos a checkpoint may come from a replica that has promised more than this one ever had.
+    # In Paxos a checkpoint's ballot may validly exceed this replica's promise, because its sender may have promised a
+    # higher ballot.
     exact = store.identity.engine != PAXOS
-    # But a replica that has a checkpoint, and was not seeded with it, has had an incarnation before.
+    # But a blank hard state is invalid in Paxos too: a replica with a checkpoint has run before, unless it was seeded
+    # with that checkpoint.
     blank = recovered.incarnation == 0 and recovered.hard_state.term == 0
     behind = (
         recovered.checkpoint is not None and recovered.checkpoint.epoch > recovered.hard_state.term and (exact or blank)
@@ -187,10 +190,11 @@ def _is_alone(store: Store, spec: ClusterSpec, node: str) -> bool:
 
 
 def hard_state(recovered: RecoveredStore) -> HardState:
-    """Term and vote as the disk remembers them, but never below the term of the checkpoint.
+    """Return the term and vote from the disk, but never a term below that of the checkpoint.
 
-    A checkpoint is received beside the log: its file may be whole while its term is still on the way to a disk that
-    stalls. No vote of that term was given then, since a vote is durable before it is sent.
+    A checkpoint is received independently of the log. So its file may be complete while the log write with its term
+    still waits for a stalled disk. In that case the replica has not voted in that term, since a vote is durable before
+    it is sent.
     """
     if recovered.checkpoint is not None and recovered.checkpoint.epoch > recovered.hard_state.term:
         return HardState(recovered.checkpoint.epoch, NO_REPLICA)
@@ -310,12 +314,13 @@ def recovered_core(recovered: RecoveredStore, initial: Configuration, locked_at:
     """Convert the recovered data into the core's input.
 
     Args:
-        locked_at: A moment at which this process held the lock on the data directory; NEVER means now. Its predecessor
-            had ended by then, so that one's promises expire while a large checkpoint is being read.
+        locked_at: A time at which this process held the lock on the data directory. NEVER means now. The previous
+            process had ended by that time, so its promise not to vote for other candidates can expire while a large
+            checkpoint is being read.
     """
     ended_at = locked_at
     if not recovered.same_boot:
-        ended_at = 0  # all processes of an earlier boot are dead, leaders as well
+        ended_at = 0  # all processes of an earlier boot are dead, including any leader
     elif recovered.clean_stop and recovered.stopped_at:
         ended_at = recovered.stopped_at
     return Recovered(

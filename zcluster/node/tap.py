@@ -1,9 +1,10 @@
-"""Notes a replica's messages and syncs during a recording (`system.message_notes`).
+"""Records a replica's messages and syncs as *notes* while `zcluster messages` runs (`system.message_notes`).
 
-The tap only observes, and never waits or raises. The server calls it only while `is_on`, except for `look`. A message
-is noted just before it is sent, and when the loop gets it, so injected faults lie between its two notes.
+The tap only observes, and never waits or raises. Apart from `look`, the server calls the tap only while `is_on` is
+true. The sender notes a message just before sending it, and the receiver notes it when its loop gets it. So injected
+faults take effect between the two notes.
 
-Threads: the event loop's, except that the log's helper thread reports its own syncs.
+The tap runs in the event loop's thread, except that the log's helper thread reports its own syncs.
 """
 
 from __future__ import annotations
@@ -35,17 +36,17 @@ REQUESTS: Final = {
     wire.WATCH_PREVIOUS: "Watch",
     wire.FETCH: "Fetch",
 }
-"""The others greet a node, or inspect it."""
+"""The kinds of request that are recorded. The other kinds only greet or inspect a node."""
 REPLIES: Final = {wire.RESULT: "Result", wire.NOT_LEADER: "NotLeader", wire.BUSY: "Busy", wire.FAILED: "Failed"}
 REGISTRATION_BYTES_MAX: Final = 32
 
-# `wire.Payload` and `wire.Frame`, without copying or decoding what they carry
+# Decoders for `wire.Payload` and `wire.Frame` that neither copy nor decode the contents.
 _decode_payload = msgspec.msgpack.Decoder(tuple[int, int, list[memoryview]]).decode
 _decode_frame = msgspec.msgpack.Decoder(tuple[int, int, int, list[msgspec.Raw]]).decode
 
 
 class Tap:
-    """One replica's end of all recordings of its cluster."""
+    """Writes one replica's notes to all active recordings of its cluster."""
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class Tap:
         self._note("present", self._state.role, term=self._state.term, number=self._incarnation, detail=WHOLE_LOG)
 
     def look_soon(self, *_: object) -> None:
-        """Look before the next input. This handles SIGCONT, since a paused node cannot be told of a recording."""
+        """Check for recordings before the next input. This handles SIGCONT, because a paused node is not notified."""
         self._must_look = self.is_on = True
 
     def _switch(self) -> None:
@@ -128,7 +129,7 @@ class Tap:
                 self._note("reply", REPLIES[kind], number=hash((client, number)))
 
     def batches(self, batches: Sequence[WriteBatch]) -> None:
-        """Note what leaves the log and what enters it. A commit of the same turn is about the new entries."""
+        """Note the entries that leave and enter the log, and then any commit, which refers to the new entries."""
         self._note_role(self._core.status())
         for batch in batches:
             self._note_removals(batch)
@@ -177,9 +178,10 @@ class Tap:
 
 
 def find_discarded(held: Mapping[Index, Entry], batch: WriteBatch) -> list[list[Entry]]:
-    """Return those of the `held` entries that a batch removes, in runs of consecutive indexes and one term.
+    """Return the `held` entries that a batch removes, grouped into runs of consecutive indexes with the same term.
 
-    Raft truncates its log. Paxos overwrites single slots, and loses nothing if only a value's ballot changes.
+    Raft truncates its log. Paxos overwrites single slots, and an entry does not count as removed if only its ballot
+    changes.
     """
     new = {entry.index: entry for entry in batch.entries}
     if batch.truncate_after is not None:

@@ -1,15 +1,16 @@
-"""Runs the event loop while its own thread is held up by the disk.
+"""Runs the event loop in a second thread while the loop's own thread is blocked by the disk.
 
-Handing every sync to another thread costs two thread switches a write, on each replica: a fifth of a write's latency.
-So the loop's thread syncs by itself, and a second thread, the watchdog, stands by: when the sync has taken longer than
-`STALL`, it runs the loop's turns, so that heartbeats, votes and reads go on, until the disk has answered.
+Handing every sync to another thread would cost each replica two thread switches per write, which is a fifth of a
+write's latency. So the loop's thread syncs the log itself, and a second thread, the watchdog, stands by. When a sync
+has taken longer than `STALL`, the watchdog runs loop iterations until the sync returns, so that heartbeats, votes and
+reads continue.
 
-    loop thread    turn  turn  [sync ............................]  turn  turn
-    watchdog       (asleep)           | STALL |  turn  turn  turn |  (asleep)
+    loop thread    iter  iter  [sync ............................]  iter  iter
+    watchdog       (asleep)           | STALL |  iter  iter  iter |  (asleep)
 
-Only one of the two is ever inside a turn: the loop's thread is blocked in `cover` meanwhile, and the change-over goes
-through a lock, which is the fence that ZeroMQ asks for when a socket changes threads. The watchdog looks every `TICK`
-while there are syncs and sleeps when there are none.
+Only one of the two threads runs an iteration at a time, because the loop's thread is blocked in `cover` while the
+watchdog runs. The switch between the threads goes through a lock, which provides the memory barrier that ZeroMQ
+requires when a socket changes threads. The watchdog polls every `TICK_S` while syncs occur, and sleeps otherwise.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ from zcluster.base.types import MS, Nanoseconds
 
 TICK_S: Final = 0.010
 STALL: Final[Nanoseconds] = 15 * MS
-QUIET_TICKS: Final = 20  # without a sync: back to sleep
+QUIET_TICKS: Final = 20  # after this many ticks without a sync, the watchdog goes back to sleep
 
 
 class StallWatchdog:
-    """A thread that runs the loop's turns while the loop's own thread is stalled inside `cover`.
+    """A thread that runs loop iterations while the loop's own thread is stalled inside `cover`.
 
     Args:
-        turn: one turn of the loop; may block until something happens or `wake` is called.
-        wake: ends a `turn` that is blocking; callable from any thread.
+        turn: Runs one loop iteration. It may block until input arrives or `wake` is called.
+        wake: Unblocks a call of `turn`. Any thread may call it.
     """
 
     def __init__(self, turn: Callable[[], None], wake: Callable[[], None]) -> None:
-        self.covered = 0  # how often the disk was so slow
+        self.covered = 0  # how often the watchdog has taken over the loop
         self._turn = turn
         self._wake = wake
         self._lock = threading.Lock()
@@ -52,7 +53,10 @@ class StallWatchdog:
         self._thread.start()
 
     def cover(self, action: Callable[[], None]) -> None:
-        """Run `action` in this thread (the loop's); the loop goes on if that takes long. Raises what either raised."""
+        """Run `action` in the loop's own thread. If it takes long, the watchdog runs the loop meanwhile.
+
+        An exception from `action` or from the watchdog's iterations is raised here.
+        """
         with self._lock:
             self._since = time.monotonic_ns()
             self._count += 1
@@ -83,7 +87,7 @@ class StallWatchdog:
             self._watch()
 
     def _watch(self) -> None:
-        """Check for a stall at every tick, and cover it. Return after QUIET_TICKS ticks without a call of `cover`."""
+        """Run the loop whenever a tick finds a stall. Return after QUIET_TICKS ticks without a call of `cover`."""
         quiet, seen = 0, -1
         while not self._closed.wait(TICK_S):
             with self._lock:
@@ -112,7 +116,7 @@ class StallWatchdog:
                     if self._back:
                         break
                 self._turn()
-        except BaseException as failure:  # for the loop's own thread, which is the one to end the process
+        except BaseException as failure:  # `cover` raises it in the loop's own thread, which ends the process
             self._failure = failure
         finally:
             with self._lock:
