@@ -1,13 +1,13 @@
-"""Find out whether an import has left something that forks of this process would lack.
+"""Detect whether an import has started threads that a forked child of this process would lack.
 
-A fork has only the thread that called it. If a library has started others, as OpenMP does at its first parallel loop,
-the fork waits for them forever. `threading` does not know the threads of C libraries, so the kernel is asked. A thread
-does no harm only in these cases:
+A forked child has only the thread that called `fork`. If a library has started other threads, as OpenMP does at its
+first parallel loop, the child waits for those threads forever. `threading` does not know the threads of C libraries, so
+this module asks the kernel. A thread is harmless only in these cases:
 
-  * Its library stops it before each fork, as OpenBLAS does. A trial fork shows that.
-  * It belongs to a library that is known to do without it in a fork; see FORK_AWARE_THREADS.
+  * Its library stops the thread before each fork, as OpenBLAS does. A trial fork detects this case.
+  * Its library is known not to need the thread in a forked child; see FORK_AWARE_THREADS.
 
-If the kernel cannot be asked, or the trial fails, forks count as unsafe.
+If the kernel cannot list the threads, or the trial fork fails, forking counts as unsafe.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from zcluster.platform.clock import monotonic
 FORK_AWARE_THREADS: Final = (
     "zcluster",
     "owner-watch",
-    f"{platform.ZEROMQ_THREAD_PREFIX}/ZMQbg",  # a client of zcluster makes a new context in a fork
+    f"{platform.ZEROMQ_THREAD_PREFIX}/ZMQbg",  # a zcluster client creates a new ZeroMQ context in a forked child
     "sentry",
     "Otel",
     "jemalloc_bg_thd",  # the allocator of Arrow and Polars, whose fork handler turns these threads off in the child
 )
-"""The beginnings of the names of threads that a fork does not need, or starts again by itself."""
+"""Name prefixes of the threads that a forked child does not need, or that the child restarts by itself."""
 SETTLE_S: Final = 1.0
-"""The longest wait for a running thread. It may be about to exit, or to give itself its name."""
+"""The longest wait for a running thread to settle. Such a thread may be about to exit, or to set its name."""
 _POLL_S: Final = 0.002
 
 
 def thread_ids() -> set[int]:
-    """Return the kernel's ids of this process's threads, as far as they can be listed."""
+    """Return the kernel's ids of this process's threads, or an empty set if they cannot be listed."""
     try:
         return {thread.id for thread in platform.list_threads()}
     except OSError:
@@ -47,7 +47,9 @@ def thread_ids() -> set[int]:
 
 
 def missing_threads(earlier: Collection[int] = ()) -> list[str]:
-    """Describe the threads that a fork would lack and may need. This may fork, to run the libraries' fork handlers.
+    """Describe the threads that a forked child would lack and may need.
+
+    This function may fork, in order to run the libraries' fork handlers.
 
     Args:
         earlier: the `thread_ids` from before the import. These threads are left out.
@@ -95,7 +97,10 @@ def _native_threads(earlier: Collection[int]) -> list[platform.Thread]:
 
 
 def _settled_native_threads(earlier: Collection[int]) -> list[platform.Thread]:
-    """Like `_native_threads`, but wait until one of them sleeps: a thread is still listed just after its join."""
+    """Like `_native_threads`, but poll until the threads are gone, one of them sleeps, or SETTLE_S has passed.
+
+    The wait is needed because the kernel still lists a thread just after it has been joined.
+    """
     give_up_at = monotonic() + SETTLE_S
     while True:
         threads = _native_threads(earlier)
@@ -113,6 +118,6 @@ def _run_fork_handlers() -> None:
     pid = platform.fork()
     if not pid:
         os._exit(0)
-    with suppress(ProcessLookupError, ChildProcessError):  # the program reaps all of its children itself
+    with suppress(ProcessLookupError, ChildProcessError):  # the program may reap all of its children itself
         os.kill(pid, signal.SIGKILL)  # a fork handler may hang in the child
         os.waitpid(pid, 0)

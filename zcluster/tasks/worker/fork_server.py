@@ -6,11 +6,12 @@
 
     worker --request--> zygote --> template --the same request and descriptors--> fork server
 
-For an executor, workers ask for these runners as for all others, and the template passes the requests on (`zygote`).
-The server serves only processes of the same user.
+For an executor, workers request these runners from the zygote like any other runner, and the program's template
+forwards the requests to the fork server (see `zygote`). The server accepts requests only from processes of the same
+user.
 
-The server ends when the executor closes it or the program exits, however that happens. It kills the process groups of
-its runners first.
+The server exits when the executor closes it, or when the program exits for any reason. Before it exits, the server
+kills the process groups of its runners.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ class ForkServer:
     """The program's handle of its fork server. Creating it forks the program.
 
     Args:
-        inherits: the runners need the program's memory. Otherwise they are new interpreters in portable mode.
+        inherits: whether the runners need the program's memory. If this is false, then in portable mode each runner
+            execs a new interpreter.
 
     Raises:
         LimitReached: If the system refuses the fork.
@@ -55,7 +57,7 @@ class ForkServer:
         self._closing = threading.Lock()
         address = peers.new_address("fork")
         program.before_fork(address)
-        runner.flush_output()  # or each runner would write the buffered text again
+        runner.flush_output()  # otherwise each runner would write the buffered text again
         try:
             with ExitStack() as opened, ExitStack() as on_error:
                 listener = opened.enter_context(peers.listen(address))
@@ -82,8 +84,8 @@ class ForkServer:
             ) from None
 
     def order_spares(self, order: SpareRequest) -> None:
-        """Have the server start spares. It takes only one order."""
-        with suppress(OSError):  # the first request reports a server that has died
+        """Ask the server to start spares. The server accepts only one such request."""
+        with suppress(OSError):  # if the server has died, the first request for a runner reports that
             self._orders.sendall(msgspec.msgpack.encode(order))
             self._orders.shutdown(socket.SHUT_WR)
 
@@ -94,7 +96,7 @@ class ForkServer:
         return False
 
     def close(self) -> None:
-        """End the server and its runners, and wait for that. Idempotent; does nothing in a forked child."""
+        """End the server and its runners, and wait until they have exited. Idempotent; a no-op in a forked child."""
         if os.getpid() != self._owner:
             return
         with self._closing:
@@ -103,17 +105,17 @@ class ForkServer:
                 self._stop.set()
                 self._stop.close()
                 self._orders.close()
-                with suppress(ChildProcessError):  # the program reaps all of its children itself
+                with suppress(ChildProcessError):  # the program may reap all of its children itself
                     os.waitpid(pid, 0)
 
 
 def _serve(make_server: Callable[[], _Server]) -> NoReturn:
     """Run the server in the child, without ever returning into the program's code or running its exit handlers."""
     try:
-        os.setsid()  # Ctrl-C is for the program, which then ends its tasks
+        os.setsid()  # leave the terminal's session: Ctrl-C should reach only the program, which then ends its tasks
         gc.freeze()  # the program's garbage is not finalized a second time, and its pages stay shared
         atexit._clear()
-        signal.set_wakeup_fd(-1)  # it belongs to the program's event loop
+        signal.set_wakeup_fd(-1)  # the wakeup descriptor belongs to the program's event loop
         make_server().run()
     except BaseException:
         sys.excepthook(*sys.exc_info())
@@ -194,10 +196,10 @@ class _Server(zygote.Forker):
     def _start_runner(
         self, request: zygote.Request, end: socket.socket, descriptors: zygote.Descriptors
     ) -> tuple[int, int]:
-        """Pass the request on to a spare, or else fork a runner."""
+        """Forward the request to a spare that has the matching purpose, or else fork a runner."""
         for spare in self._spares:
             if spare.purpose == purpose_of(descriptors.record):
-                with suppress(OSError):  # it has just died
+                with suppress(OSError):  # the spare has just died
                     zygote.request_runner(spare.requests, request, descriptors)
                     self._forget_spare(spare)
                     return spare.pid, spare.pidfd

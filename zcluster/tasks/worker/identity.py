@@ -1,9 +1,11 @@
 """Give each runner of a `Pool` the name, number and daemon flag that a process of the standard pool would have.
 
-`multiprocessing` numbers all children of a program with one counter. So a new runner asks its program for them.
+`multiprocessing` numbers all children of a program with one counter, so a new runner must ask its program for these
+attributes.
 
 On a private cluster, the runner also gets the program's standard output and error, unless the program has replaced
-those streams. A slow reader then makes the calls wait, where the router would drop their lines.
+those streams. A slow reader of the streams then applies backpressure to the calls, whereas the router would drop their
+output.
 """
 
 from __future__ import annotations
@@ -30,12 +32,12 @@ _Stream = tuple[int, str, str | None]
 
 
 def copy_streams(opened: ExitStack) -> dict[int, _Stream]:
-    """In the program, flush the streams that are to be shared. Return them by a copy of their descriptor."""
+    """In the program, flush the streams to be shared. Return a dict from a duplicated descriptor to each stream."""
     flush_output()
     streams = {}
     for number, used, original in ((1, sys.stdout, sys.__stdout__), (2, sys.stderr, sys.__stderr__)):
         if used is original and original is not None:
-            with suppress(OSError):  # the program has closed it
+            with suppress(OSError):  # the program has closed the stream
                 copy = os.dup(number)
                 opened.callback(os.close, copy)
                 streams[copy] = number, original.encoding, original.errors
@@ -43,7 +45,7 @@ def copy_streams(opened: ExitStack) -> dict[int, _Stream]:
 
 
 def answer(listener: socket.socket, next_process: Callable[[], Any], streams: dict[int, _Stream]) -> None:
-    """In the program, send a runner the attributes of a `Process` that is never started."""
+    """In the program, send a runner the streams, and the attributes of a new `Process` that is never started."""
     with suppress(OSError):  # the runner has died
         if (runner := peers.accept(listener)) is not None:
             with runner:
@@ -52,10 +54,14 @@ def answer(listener: socket.socket, next_process: Callable[[], Any], streams: di
 
 
 def ask(address: str) -> None:
-    """In a new runner, fetch the attributes. One in another container than its program keeps an executor's name."""
+    """In a new runner, fetch the process attributes and the standard streams from the program.
+
+    A runner in another container cannot reach its program, and keeps the default name of an executor's runner.
+    """
     startup.process_attributes = {"daemon": True}
     use_inherited_streams()
-    script.want_module_setup()  # as its program has, so that lost set-up gives a notice here too
+    # The program has made the same call. The runner repeats it, so that it too gives a notice about lost module set-up.
+    script.want_module_setup()
     with suppress(OSError, msgspec.DecodeError), peers.connect(address) as program:
         message, descriptors, _, _ = socket.recv_fds(program, _MESSAGE_MAX, 2)
         startup.process_attributes, streams = msgspec.msgpack.decode(message, type=tuple[_Attributes, list[_Stream]])

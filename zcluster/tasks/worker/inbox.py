@@ -17,10 +17,10 @@ TASK_OVERHEAD_BYTES: Final = 100
 
 
 class DefinitionStore:
-    """Everything that the router has sent ahead of the tasks.
+    """The definitions and contexts that the router has sent ahead of the tasks that need them.
 
     Attributes:
-        definitions, contexts: by key. They stay until the router says to forget them.
+        definitions, contexts: indexed by key. They are kept until the router tells the worker to forget them.
         timed_contexts: the timeouts of the contexts that have one, by key.
     """
 
@@ -38,7 +38,7 @@ class DefinitionStore:
                 self.timed_contexts[context.key] = context.options.timeout_ns
 
     def forget(self, keys: list[bytes], given: Iterable[HeldTask]) -> None:
-        """Drop definitions and contexts. The `given` tasks may outlive their client, and keep their timeouts."""
+        """Drop definitions and contexts, but keep the timeouts of the `given` tasks, which may outlive their client."""
         for key in keys:
             self.definitions.pop(key, None)
             self.contexts.pop(key, None)
@@ -56,9 +56,10 @@ class DefinitionStore:
         return (context.options.name if context else "") or (function.name if function else "")
 
     def next_batch(self, waiting: Iterable[HeldTask], program: bytes) -> list[HeldTask]:
-        """Return the first waiting tasks, as far as they can go to the program's runner in one message.
+        """Return as many of the first waiting tasks as can be sent to the program's runner in one message.
 
-        A task that has buffers or `needs_own_batch` travels alone. A chunk whose calls have tickets comes last.
+        A task that has buffers or `needs_own_batch` is sent alone. A DIVISIBLE chunk ends the batch, because its calls
+        use the following sequence numbers.
         """
         batch: list[HeldTask] = []
         size, checked_context = 0, None

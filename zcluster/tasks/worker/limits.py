@@ -1,8 +1,8 @@
 """Ending a run early: when it exceeds its timeout or the worker's memory limit, or is cancelled.
 
 A run can only be ended together with its runner. A timeout or a cancellation interrupts the task, so that its `finally`
-blocks run (see `tasks.interrupt`); the memory limit kills at once. The loop reports the reason when the runner has
-exited.
+blocks run (see `tasks.interrupt`). A runner that exceeds the memory limit is killed at once. The worker's loop reports
+the reason once the runner has exited.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
 from zcluster.tasks.worker.runners import Runners
 
 START_POLL_NS: Final = 10 * MS
-"""Interval between checks whether a task that has a timeout, or is cancelled, has started."""
+"""How often the worker checks whether a task has started, if that task has a timeout or has been cancelled."""
 MEMORY_POLL_NS: Final = 100 * MS
 
 
 class LimitEnforcer:
-    """Watches the worker's current runner, and ends a run that passes a limit or is cancelled."""
+    """Watches the worker's current runner, and ends a run that exceeds a limit or is cancelled."""
 
     def __init__(self, spec: ClusterSpec, inbox: DefinitionStore, outbox: ResultBuffer, runners: Runners) -> None:
         self._spec = spec
@@ -34,7 +34,7 @@ class LimitEnforcer:
         self._inbox = inbox
         self._outbox = outbox
         self._runners = runners
-        self._cancelled: set[p.TaskId] = set()  # their runs are still to be ended
+        self._cancelled: set[p.TaskId] = set()  # cancelled tasks whose runs have not been ended yet
         self._cancel_at: Nanoseconds = NEVER
         self._memory_at: Nanoseconds = NEVER
 
@@ -51,7 +51,7 @@ class LimitEnforcer:
         return deadline
 
     def check(self, now: Nanoseconds) -> None:
-        """End the current run if a limit says so."""
+        """End the current run if it has exceeded a limit or has been cancelled."""
         runner = self._runners.current
         if runner is not None:
             if self._inbox.timed_contexts and self._has_timed_task(runner):
@@ -74,7 +74,7 @@ class LimitEnforcer:
         timeout_ns = 0 if task is None else self._inbox.timeout_ns(task)
         if not timeout_ns:
             return now + START_POLL_NS
-        # While the runner prepares the task, `began` lies in the future and may move closer.
+        # While the runner prepares the task, `began` lies in the future. It is reset when the preparation ends.
         return min(began, now) + timeout_ns
 
     def _check_timeout(self, runner: RunnerProcess, now: Nanoseconds) -> None:
@@ -86,7 +86,7 @@ class LimitEnforcer:
             self._interrupt(runner, task, timed_out(timeout_ns))
 
     def _interrupt(self, runner: RunnerProcess, task: HeldTask, ending: Ending) -> None:
-        """Interrupt a task, unless the runner may have gone on to another one, which the signal would hit."""
+        """Interrupt a task, unless the runner may have moved on to another task, which the signal would hit instead."""
         self._runners.revoke_unstarted()
         runner.loan.revoke()
         if self._runners.running()[0] is task and not runner.has_message():
@@ -95,12 +95,15 @@ class LimitEnforcer:
 
     # -- cancellation -------------------------------------------------------------------------------------------------
     def cancel(self, task_ids: list[p.TaskId]) -> None:
-        """Handle END: return the tasks that have not started, and end the run of one that has."""
+        """Handle END: hand back the tasks that have not started, and interrupt the task that is running."""
         self._cancelled.update(task_ids)
         self._end_cancelled()
 
     def _end_cancelled(self) -> None:
-        """Hand back the cancelled tasks that wait, and interrupt one that runs. Repeat that while any is held."""
+        """Hand back the cancelled tasks that are waiting, and interrupt the running task if it is cancelled.
+
+        This is repeated every START_POLL_NS for as long as the runner holds a cancelled task.
+        """
         self._cancel_at = NEVER
         self._runners.revoke_unstarted()
         for task_id in self._cancelled:
@@ -127,7 +130,7 @@ class LimitEnforcer:
 
 
 def over_memory(used: int, limit: int, spec: ClusterSpec, *, is_used: bool) -> Ending:
-    """Return the ending of a run whose process has `used` bytes. `is_used`: the process had earlier tasks."""
+    """Return the `Ending` for a run whose process uses `used` bytes. `is_used`: the process has run earlier tasks."""
     text = f"the task was ended: it needed {used >> 20} MiB of memory, and a worker may have {limit >> 20} MiB"
     earlier = f". {p.AFTER_EARLIER_TASKS}" if is_used else ""
     advice = f"to raise the limit: {command(spec.path)} config set worker_memory_bytes N"

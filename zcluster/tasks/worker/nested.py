@@ -1,8 +1,9 @@
-"""Running a nested task that no worker has started, for the task that waits for it (see `client.futures`).
+"""Running a nested task that no worker has started, on behalf of the task that waits for it (see `client.futures`).
 
-Most such tasks run in the waiting process. A task with a timeout must be killable, one with an initializer needs a
-process of its own, and an actor's process runs no tasks. For these the waiting process acts as a worker: it asks the
-node's zygote for an extra runner, gives it the one task, and ends it. If the waiting process dies, so does that runner.
+Most nested tasks run in the waiting process itself. There are three exceptions: a task with a timeout must be killable,
+a task with an initializer needs a process of its own, and an actor's process runs no tasks. In these cases the waiting
+process acts as a worker: it asks the node's zygote for an extra runner, gives that runner the one task, and then ends
+the runner. If the waiting process dies, the extra runner is killed too.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _POLL_MS: Final = 10
 def run(
     spec: ClusterSpec, task_id: p.TaskId, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int
 ) -> Outcome:
-    """Run a call with its timeout and its retries, and again after a death as the router would."""
+    """Run a call with its timeout and its retries. If its process dies, rerun the call as the router would."""
     options = prepared.context.wire.options
     retried = deaths = 0
     pauses_ns = iter(p.SHORTAGE_PAUSES_NS)
@@ -45,7 +46,7 @@ def run(
             outcome = _run_in_extra_runner(spec, task_id, prepared, data, buffers, flags)
         else:
             outcome = Program.current().run_here(prepared, data, buffers, flags)
-        if interrupt.requested:  # the signal was meant for the waiting task
+        if interrupt.requested:  # the interrupt was meant for the waiting task, not for the nested task
             raise interrupt.Interrupted
         if outcome.status == p.LOST and outcome.data.startswith(p.NO_PROCESS.encode()):
             if (pause_ns := next(pauses_ns, None)) is not None:
@@ -64,7 +65,10 @@ def run(
 
 
 def _needs_initializer(prepared: PreparedCall) -> bool:
-    """Return whether the call has an initializer that has not run here. An executor's own runners have run it."""
+    """Return whether the call has an initializer that has not run in this process.
+
+    A runner that an executor has set up has already run the initializer.
+    """
     return not startup.set_up_by_executor and any(
         definition.blob[0] == Kind.INITIALIZER for definition in prepared.context.definitions
     )
@@ -82,7 +86,8 @@ def _run_in_extra_runner(
             record = opened.enter_context(closing(RunningTask.in_memory(startup.worker_name)))
             runner = opened.enter_context(closing(RunnerProcess(definitions[context.program], record)))
             path = zygote.socket_path(load_spec(startup.directory), startup.worker_name)
-            connection = opened.enter_context(zygote.connect(path))  # the zygote exits with its last connection
+            # Keep the connection open, because the zygote exits when its last connection closes.
+            connection = opened.enter_context(zygote.connect(path))
             runner.start(connection, spec, "")
             task = p.Assignment(task_id, prepared.function.key, context.key, data, flags, len(buffers or ()))
             runner.give([HeldTask(task, buffers)], {context.key: context}, definitions)
@@ -92,7 +97,7 @@ def _run_in_extra_runner(
 
 
 def _supervise(runner: RunnerProcess, record: RunningTask, timeout_ns: Nanoseconds) -> Outcome:
-    """Pass on the runner's output until it has exited, and end it when it is overdue."""
+    """Forward the runner's output until the runner exits, enforce the timeout, and return the task's outcome."""
     outcome: Outcome | None = None
     give_up_at = NEVER
     while runner.exit_code is None and not runner.failed_to_start():

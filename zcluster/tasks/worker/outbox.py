@@ -2,7 +2,8 @@
 
     add_... --> collected --flush--> one DONE message --> unacknowledged --acknowledge--> dropped
 
-A DONE message is kept until the router has acknowledged its sequence number, and a new router gets it again.
+A DONE message is kept until the router has acknowledged its sequence number. If a new router connects before that, the
+message is resent.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class ResultBuffer:
             self._buffers += buffers
 
     def add_error(self, task_id: p.TaskId, status: int, text: str) -> None:
-        """Add a result that comes from the worker, because no runner has produced one."""
+        """Add an error result that the worker itself produces, because no runner has produced a result."""
         self._results.append(p.RunResult(task_id, status, text.encode()))
         self.flush_within(0)
 
@@ -83,7 +84,7 @@ class ResultBuffer:
         self.flush_at = min(self.flush_at, time.monotonic_ns() + delay_ns)
 
     def flush_soon(self) -> None:
-        """Wait a moment for further results, unless there are enough to fill a message."""
+        """Flush within RESULT_DELAY_NS, or at once if there are enough results to fill a message."""
         if len(self._results) < RESULTS_PER_FRAME:
             self.flush_within(RESULT_DELAY_NS)
         else:
@@ -107,13 +108,16 @@ class ResultBuffer:
             self.unacknowledged.popleft()
 
     def resend(self) -> None:
-        """Repeat the messages, but no reply to a recall: the router may assign such a task again meanwhile."""
+        """Resend the unacknowledged messages, but without their recall replies.
+
+        The router may meanwhile have assigned a recalled task to this worker again, which would make the reply stale.
+        """
         for sent in self.unacknowledged:
             _, done = p.unpack(bytes(sent.frames[0]))
             self._send([p.pack(p.DONE, msgspec.structs.replace(done, recalled=[])), *sent.frames[1:]])
 
     def finished_ids(self) -> list[p.TaskId]:
-        """Return the tasks whose results are here, sent or not, oldest first."""
+        """Return the ids of the tasks whose results are unsent or unacknowledged, oldest first."""
         messages = (p.unpack(bytes(sent.frames[0]))[1] for sent in self.unacknowledged)
         return [*(result.id for done in messages for result in done.results), *(result.id for result in self._results)]
 

@@ -25,7 +25,7 @@ from zcluster.tasks.worker.outbox import ResultBuffer
 from zcluster.tasks.worker.runner_protocol import BatchProgress
 
 READ_BYTES: Final = 64 << 10
-"""Size of one read, and the length at which an unfinished line is passed on anyway."""
+"""The size of one read. An unfinished line that reaches this length is forwarded without waiting for its end."""
 STDOUT: Final = 1
 STDERR: Final = 2
 
@@ -39,10 +39,10 @@ class OutputPipes:
     """The reading ends of one runner's stdout and stderr.
 
     Attributes:
-        streams: descriptor -> STDOUT or STDERR, for the pipes that still have a writer.
+        streams: maps the descriptor of each pipe that still has a writer to STDOUT or STDERR.
         hung_up: descriptors without a writer, which the owner must stop watching and close.
-        client: receives the output; the client of the task that wrote last.
-        mode: the `output` option of that task; see `protocol`.
+        client: the client that receives the output, which is the client of the task that wrote last.
+        mode: the `output` option of the task that wrote last; see `protocol`.
     """
 
     def __init__(self, progress: BatchProgress) -> None:
@@ -68,7 +68,7 @@ class OutputPipes:
         return writing
 
     def read(self, *, partial: bool = False) -> list[OutputLines]:
-        """Return the whole lines that have arrived. `partial`: also an unfinished line, as at the end of a task."""
+        """Return the whole lines that have arrived. With `partial`, as at a task's end, include an unfinished line."""
         output = []
         for descriptor, events in self._poll.poll(0):
             pending = self._partial_lines[self.streams[descriptor]]
@@ -104,7 +104,7 @@ class OutputRelay:
         self._outbox = outbox
 
     def forward(self, pipes: OutputPipes, output: list[OutputLines], writer: HeldTask | None) -> None:
-        """Pass on output of the task `writer`. If that is None, the output goes where the previous output went."""
+        """Forward output that the task `writer` wrote. If `writer` is None, send it where the previous output went."""
         if writer is not None:
             context = self._inbox.contexts.get(writer.assignment.context)
             pipes.mode = p.OUTPUT_LOG if context is None else context.options.output

@@ -2,8 +2,8 @@
 
     start --> active --dismiss--> leaving --remove--> gone         a runner that dies is removed from either state
 
-Only the `current` runner gets tasks. Another one becomes current only when that one is idle, because all of them write
-to the same running-task record.
+Only the `current` runner gets tasks. All runners write to the same running-task record, so another runner can become
+current only while the current runner is idle.
 """
 
 from __future__ import annotations
@@ -29,25 +29,27 @@ from zcluster.transport.limits import SHORTAGES
 from zcluster.transport.reactor import Reactor
 
 RUNNERS_MAX: Final = 32
-"""With this many runners, a worker ends the least recently used idle one before it starts another. It never ends one
-that an executor has set up (`RunnerProcess.keep`), so there may be more."""
+"""With this many runners, a worker ends the least recently used idle runner before it starts another. A runner that an
+executor has set up (`RunnerProcess.keep`) is never ended for this reason, so the limit can be exceeded."""
 FAILED_STARTS_MAX: Final = 5
-"""Give up the waiting tasks, or an actor, after this many runners in a row exit before starting one."""
+"""The waiting tasks, or an actor, are given up after this many consecutive runners exit before starting any work."""
 SHARED_KEPT_NS: Final = 60_000 * MS
 """How long the runner of a shared program (`protocol.SHARED`) is kept after its last client has gone."""
 LEAVE_NS: Final = 2_000 * MS
-"""Time for the last task and the clean-up of a runner whose program has gone. Until then there is no limit."""
+"""How long a runner may take for its last task and its clean-up once its program has disconnected. While the program is
+connected, `dismiss(wait=True)` sets no limit."""
 
 
 class Runners:
     """All runners of one worker, and its connection to the zygote.
 
     Attributes:
-        active: by program key, least recently used first.
-        leaving: runners that were asked to exit -> when they are killed.
-        current: the runner that was given tasks last.
-        custody: the worker's tasks.
-        socket_directory: the cluster's; empty with tcp, where there are no direct answers and no loans.
+        active: the runners that take tasks, by program key, least recently used first.
+        leaving: maps each runner that was asked to exit to the time at which it is killed.
+        current: the runner that was most recently given tasks.
+        custody: the worker's task table.
+        socket_directory: the cluster's socket directory. It is empty with the tcp transport, which has neither direct
+            answers nor loans.
     """
 
     def __init__(
@@ -74,8 +76,10 @@ class Runners:
         self._outbox = outbox
         self._reactor = reactor
         self._on_event = on_event
-        self._unused: dict[RunnerProcess, Nanoseconds] = {}  # of shared programs without a client -> when dismissed
-        self._retiring: dict[int, bytes] = {}  # client -> the program whose runners it waits for
+        # Maps each runner of a shared program that has no client to the time at which the runner is dismissed.
+        self._unused: dict[RunnerProcess, Nanoseconds] = {}
+        # Maps a client to the program whose runners must exit before the client is notified.
+        self._retiring: dict[int, bytes] = {}
         self._zygote_path = zygote.socket_path(spec, worker)
         self._zygote = zygote_connection
         if zygote_connection is not None:
@@ -89,7 +93,7 @@ class Runners:
 
     # -- tasks --------------------------------------------------------------------------------------------------------
     def feed(self) -> None:
-        """Give the waiting tasks to their runners, in order, until one has to wait."""
+        """Give the waiting tasks to their runners, in order, and stop at the first task that cannot be given yet."""
         inbox, custody = self._inbox, self.custody
         while custody.waiting:
             task_id, task = next(iter(custody.waiting.items()))
@@ -101,7 +105,7 @@ class Runners:
                 continue
             current, runner = self.current, self.active.get(program.key)
             if current is not None and current.ending is not None:
-                return  # it is about to exit
+                return  # the current runner is about to exit
             if current is not None and current is not runner and custody.is_busy:
                 current.loan.shut()
                 return
@@ -115,7 +119,9 @@ class Runners:
                 self.current = runner
                 self.active.move_to_end(program.key)
                 self._record.set_runner(runner.pid)
-            if not runner.output.client:  # its first output may come after its tasks, from a clean-up handler
+            # Set the recipient now, because the runner's first output may come after its tasks, from a clean-up
+            # handler.
+            if not runner.output.client:
                 runner.output.client, runner.output.mode = task_id.client, context.options.output
             batch = inbox.next_batch(custody.waiting.values(), program.key) if runner.has_gate else [task]
             try:
@@ -127,7 +133,7 @@ class Runners:
                 custody.give(batch)
 
     def revoke_unstarted(self) -> None:
-        """Requeue the tasks that the current runner has not started. Works after its death too."""
+        """Requeue the tasks that the current runner has not started. This also works after the runner's death."""
         if self.current is None:
             return
         if self.custody.open_batches:
@@ -136,7 +142,7 @@ class Runners:
             self.custody.end_batch(batch)
 
     def running(self) -> tuple[HeldTask | None, Nanoseconds]:
-        """Return the given task that the current runner is in or has just ended, and when it began."""
+        """Return the GIVEN task that the current runner is running or has just finished, and the task's start time."""
         reached = 0 if self.current is None else self.current.reached()
         run = self._record.run()
         if run is None:
@@ -144,7 +150,7 @@ class Runners:
         return self.custody.running(reached, run.id), run.began
 
     def likely_writer(self, runner: RunnerProcess) -> HeldTask | None:
-        """Return the task that has probably written a runner's latest output: the running one, or else the next one."""
+        """Return the task that probably wrote a runner's latest output: the running task, or else the next task."""
         if runner is not self.current:
             return None
         given = self.custody.given
@@ -163,7 +169,7 @@ class Runners:
             self._outbox.add_error(task.assignment.id, p.DIED, text)
 
     def hand_back_unstartable(self, program: bytes, shortage: str) -> None:
-        """Hand back the waiting tasks of a program for which the system refuses a runner; see `router.shortages`."""
+        """Hand back a program's waiting tasks, because the system refuses to start its runner (`router.shortages`)."""
         for task_id, task in list(self.custody.waiting.items()):
             context = self._inbox.contexts.get(task.assignment.context)
             if context is None or context.program != program:
@@ -176,12 +182,12 @@ class Runners:
 
     # -- starting -----------------------------------------------------------------------------------------------------
     def start_early(self, program: p.Definition) -> None:
-        """Start a runner for a program that has no task yet, if there is room for one."""
+        """Start a runner for a program that has no task yet, unless the worker already has RUNNERS_MAX runners."""
         if program.key not in self.active and len(self.active) < RUNNERS_MAX:
             self.start(program)
 
     def start(self, program: p.Definition) -> None:
-        """Start a runner, which can be given tasks at once. If that fails, give up the waiting tasks."""
+        """Start a runner, which can be given tasks at once. If the start fails, give up the waiting tasks."""
         idle = [runner for runner in self.active.values() if runner.pid and not (runner.keep or self._is_busy(runner))]
         while len(self.active) >= RUNNERS_MAX and idle:
             self.dismiss(idle.pop(0))
@@ -238,7 +244,10 @@ class Runners:
         return runner
 
     def disconnect_zygote(self) -> None:
-        """Close the connection to a zygote that has exited. A runner that it had yet to fork `failed_to_start`."""
+        """Close the connection to a zygote that has exited.
+
+        A requested runner that the zygote had not forked yet is detected by `RunnerProcess.failed_to_start`.
+        """
         if self._zygote is not None:
             self._reactor.unwatch(self._zygote.fileno())
             self._zygote.close()
@@ -264,8 +273,8 @@ class Runners:
         """Ask a runner to exit.
 
         Args:
-            wait: its clean-up has no time limit while its program is connected.
-            join_threads: it first waits for the threads and also the processes that its tasks have started.
+            wait: set no time limit for the runner's clean-up while its program is connected.
+            join_threads: the runner first waits for the threads and processes that its tasks have started.
         """
         self._unused.pop(runner, None)
         self.active.pop(runner.program.key, None)
@@ -274,9 +283,10 @@ class Runners:
         runner.leave(join_threads)
 
     def retire(self, client: int, program: bytes, join_threads: bool) -> None:
-        """End the runner of a client's program, and tell the client when it has exited; see `client.retirement`."""
+        """End the runner of a client's program, and notify the client of the runner's exit (`client.retirement`)."""
         runner = self.active.get(program)
-        # The client's own tasks may be held only because their results are unread. Another client's task may be slow.
+        # The client's own tasks may still be GIVEN merely because the worker has not read their results. A task of
+        # another client may run for a long time, so the runner is not dismissed while it holds one.
         held = list(self.custody.given) if runner is self.current else []
         is_lent_to_another = runner is self.current and self.custody.borrower not in (0, client)
         if is_lent_to_another and (running := self._record.running()) is not None:
@@ -299,7 +309,7 @@ class Runners:
                 self._outbox.add_output(client, p.Output(self._worker, p.RETIRED, b""))
 
     def next_deadline(self) -> Nanoseconds:
-        """Return when `expire` has something to do."""
+        """Return the time at which `expire` must be called next."""
         return min((NEVER, *self.leaving.values(), *self._unused.values()))
 
     def expire(self, now: Nanoseconds) -> list[RunnerProcess]:

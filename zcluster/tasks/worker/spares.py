@@ -2,7 +2,8 @@
 
     ordered --> preparing --> waiting --the server passes a request on--> an ordinary runner
 
-A request that comes during the preparation waits for it. If no spare is left, the server forks a runner as usual.
+A request that arrives during the preparation waits until the spare is ready. If no spare is left, the server forks a
+runner as usual.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from typing import Literal, NamedTuple
 from zcluster.tasks.running import worker_of
 
 Purpose = Literal["tasks", "actor", "own"]
-"""A runner serves a worker's tasks, is an actor on a worker, or is one of its program's own processes."""
+"""What a runner is for: a worker's tasks, an actor on a worker, or a process that the program runs without a worker."""
 
 
 class SpareRequest(NamedTuple):
-    """Asks for one spare for each entry of `purposes`. `preparation` is a pickled function; only spares load it."""
+    """A request for one spare per entry of `purposes`. `preparation` is a pickled function that only spares load."""
 
     preparation: bytes
     purposes: tuple[Purpose, ...]
@@ -35,7 +36,7 @@ class Spare(NamedTuple):
 
 def purpose_of(record: int) -> Purpose:
     """Return what a runner is requested for, given the descriptor of its `RunningTask`."""
-    if os.fstat(record).st_nlink:  # only the record of a worker's tasks is a file that the router reads
+    if os.fstat(record).st_nlink:  # only the record for a worker's tasks is a named file, because the router reads it
         return "tasks"
     return "actor" if ".w" in worker_of(record) else "own"
 

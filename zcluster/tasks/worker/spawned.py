@@ -3,8 +3,9 @@
     before_script --> the standard library imports the script --> load_initializer --> main: initialize, wait for the
                                                                                       worker's request, run tasks
 
-The runner writes one report to a pipe of the program: READY, or the error that has ended its start. When that pipe
-loses its reader, the runner's process group is killed. So no runner outlives its program, even during the import.
+The runner writes one report to a pipe that the program reads: either READY, or the error that made its start fail. When
+the pipe's reading end is closed, the runner's process group is killed. So no runner outlives its program, even while it
+imports the script.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from zcluster.transport import liveness
 
 READY: Final = b"\0"
 REPORT_BYTES_MAX: Final = 16_000
-"""Every pipe holds this much, and the program reads a report only after the runner's exit."""
+"""A report of this size fits into any pipe. It must fit, because the program reads it only after the runner's exit."""
 
 Initializer = tuple[Callable[..., object] | None, tuple[Any, ...]]
 
 
 class Post(NamedTuple):
-    """A runner's place in its cluster."""
+    """The worker, cluster and program that a runner belongs to, and its maximum number of tasks."""
 
     worker: str
     environment: dict[str, str]  # variables that name the cluster
@@ -42,10 +43,10 @@ class Post(NamedTuple):
 
 
 class _Report:
-    """The runner's end of the pipe. Until READY is sent, it is `sys.excepthook`.
+    """The runner's end of the report pipe. Until READY is sent, this object is installed as `sys.excepthook`.
 
     Attributes:
-        failure: the first words of the report, if the present step fails.
+        failure: the text with which the report begins if the current step of the start fails.
     """
 
     def __init__(self, pipe: int) -> None:
@@ -66,7 +67,7 @@ class _Report:
         os._exit(1)
 
     def succeed(self) -> None:
-        self._pid = 0  # a hook of the script may still call this one
+        self._pid = 0  # disable this hook, because a hook that the script has installed may still call it
         if sys.excepthook is self:
             sys.excepthook = self._previous_hook
         os.write(self._pipe, READY)
@@ -76,7 +77,10 @@ _report: _Report
 
 
 def before_script(pipe: int) -> None:
-    """Tie this process to the program's pipe. It leads its own process group already."""
+    """Arrange for this process's group to be killed when the program closes the pipe, and report errors to the pipe.
+
+    The process is already the leader of its own process group.
+    """
     global _report
     os.set_inheritable(pipe, False)
     platform.kill_group_at_hang_up(pipe)
@@ -93,7 +97,7 @@ def load_initializer(file: int) -> Initializer:
 
 
 def main(requests: int, initializer: Initializer, post: Post) -> None:
-    """Run this process as a runner: the target of its `Process`."""
+    """Run this process as a runner. This function is the `target` of the runner's `Process`."""
     os.environ.update(post.environment)
     startup.join_worker(post.worker, post.environment["ZCLUSTER_DIRECTORY"], keep=True)
     startup.program = post.program
@@ -115,12 +119,12 @@ def main(requests: int, initializer: Initializer, post: Post) -> None:
     loop = runner.open_loop(namespace, files.cache, files.progress, request.environment, request.socket_directory)
     try:
         is_orderly = runner.serve(loop, files.progress, keep=True)
-    except ConnectionError:  # the worker has died, which the program learns from its calls
+    except ConnectionError:  # the worker has died; the program learns of that when its calls fail
         is_orderly = False
     tracing.flush()
     if not is_orderly:
         runner.flush_output()
-        signal.raise_signal(signal.SIGTERM)  # as `terminate` does, so exit handlers do not run
+        signal.raise_signal(signal.SIGTERM)  # exit as after `Process.terminate`, so that exit handlers do not run
         os._exit(0)
 
 

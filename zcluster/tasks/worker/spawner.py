@@ -1,17 +1,20 @@
-"""Start a program's runners as `multiprocessing` processes, for `import_script=True`. Their side is `spawned`.
+"""Start a program's runners as `multiprocessing` processes, for `import_script=True`. The children run `spawned`.
 
     program: Spawner --Process.start--> a child for each worker, which imports the script and calls the initializer
     worker --request--> Spawner --the same request and descriptors--> that child, which becomes the worker's runner
 
-A child is *unused* until its worker has a task, and so asks for a runner.
+A child is *unused* until its worker gets a task and therefore asks for a runner.
 
-Workers ask the spawner as they would ask a fork server. Like the standard pool, it replaces each child at its exit,
-and not before: the child may hold a device or much memory. A request waits for that.
+Workers send their requests to the spawner as they would to a fork server. Like the standard pool, the spawner replaces
+a child only after the child has exited, because the child may hold a device or much memory. A request for a new runner
+waits until the old child has exited.
 
-A child that exits before it is ready would do so again, so the spawner then fails for good, and kills the others. A
-child that a signal has ended may only have been killed, so that is allowed a few times in a row.
+If a child exits before it is ready, a replacement would exit too. The spawner then fails permanently, and kills the
+other children. A child that dies from a signal may merely have been killed from outside, so the spawner tolerates a few
+such deaths in a row.
 
-Threads: one serves the requests and starts the replacements. `_children` changes only there, after `serve`.
+One thread serves the requests and starts the replacements. From `serve` until `close`, only that thread changes
+`_children`.
 """
 
 from __future__ import annotations
@@ -45,9 +48,10 @@ from zcluster.transport import liveness
 from zcluster.transport.marks import own_id
 
 KILLED_STARTS_MAX: Final = 3
-"""All children, and this many more in a row, may be killed before they are ready."""
+"""The spawner fails after N consecutive children were killed before they were ready, where N is the number of workers
+plus this constant."""
 _UNKNOWN_CODE: Final = 255
-"""The exit code of a fork server's child, if another thread has read the real one."""
+"""The exit code that `multiprocessing` reports for a fork server's child if another thread has read the real code."""
 _GUARD: Final = "If the script creates the pool at its top level, move that code under `if __name__ == '__main__':`"
 
 
@@ -62,7 +66,10 @@ class _Inherited:
 
 
 class _PickledToFile:
-    """Pickles the initializer into a file. `Process.start` would hang on a large one if the child's import failed."""
+    """Pickles the initializer into a file, instead of into the pipe that `Process.start` writes to.
+
+    With a large initializer, `Process.start` would hang on that pipe if the child's import failed.
+    """
 
     def __init__(self, initializer: spawned.Initializer, file: int) -> None:
         self._initializer = initializer
@@ -75,18 +82,19 @@ class _PickledToFile:
 
 
 class _StartingName(str):
-    """The name of a process during its start. It is the only value that a child unpickles before it imports the script.
+    """The name of a process during its start, which is used to run code in the child before the script is imported.
 
-    It unpickles as the plain name, after the child has left the program's session and called `spawned.before_script`.
+    The name is the only value from zcluster that a child unpickles before that import. Unpickling it makes the child
+    leave the program's session and call `spawned.before_script`, and then yields the plain name.
     """
 
     process: Any
     report: int
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self.process.name = name = str(self)  # the process is pickled next
+        self.process.name = name = str(self)  # restore the plain name, because the `Process` is pickled next
         steps = (
-            Evaluated(os.setsid),  # Ctrl-C is for the program, which then ends its tasks
+            Evaluated(os.setsid),  # Ctrl-C should reach only the program, which then ends its tasks
             Evaluated(setattr, Evaluated(import_module, "sys"), "path", runner_start.IMPORT_PATH),
             Evaluated(spawned.before_script, _Inherited(self.report)),
         )
@@ -97,8 +105,8 @@ class _Child:
     """A started process, with the program's ends of its socket and its pipe.
 
     Attributes:
-        exit: becomes readable when the process has exited.
-        files: closed when the process has been reaped.
+        exit: a descriptor that becomes readable when the process has exited.
+        files: the descriptors that are closed once the process has been reaped.
 
     Raises:
         Exception: The process cannot be started, or its arguments cannot be pickled.
@@ -129,7 +137,7 @@ class _Child:
             self.pid: int = process.pid
             try:
                 self.exit = platform.open_process(self.pid)
-            except ProcessLookupError:  # the fork server has reaped it already
+            except ProcessLookupError:  # the fork server has already reaped the child
                 self.exit = os.dup(process.sentinel)
             self.files = kept.pop_all()
 
@@ -151,7 +159,8 @@ class _Child:
 
 
 _reports: Final[set[int]] = set()
-"""A fork of the program must not hold these, or the children would outlive the program."""
+"""The reading ends of the children's report pipes. A fork of the program must close them, or the children would outlive
+the program."""
 
 
 def _disown_reports() -> None:
@@ -163,7 +172,7 @@ liveness.after_fork(_disown_reports)
 
 
 class Spawner(zygote.Forker):
-    """The processes of one pool. Only the process that has created it can end them.
+    """The child processes of one pool. Only the process that created the spawner can end them.
 
     Args:
         method: "spawn" or "forkserver".
@@ -194,12 +203,13 @@ class Spawner(zygote.Forker):
         self._opened.callback(self._end_all)
         self._closing = threading.RLock()
         self._is_open = True
-        self._replaces = True  # otherwise a child is started only for a request
+        # Whether exited children are replaced at once; if not, a child is started only for a request.
+        self._replaces = True
         self._kill_at = 0.0  # set by `terminate`
 
     # -- for the program's threads ------------------------------------------------------------------------------------
     def start(self, spec: ClusterSpec) -> None:
-        """Start a child for each of a cluster's workers that has none. The caller must `close` after an error.
+        """Start a child for each worker of the cluster that has no child yet. The caller must `close` after an error.
 
         Raises:
             InitializerFailed: The fork server cannot import the script.
@@ -212,7 +222,10 @@ class Spawner(zygote.Forker):
                     self._start_child(worker)
 
     def serve(self, on_failure: Callable[[errors.Error], None]) -> None:
-        """Start the spawner's thread. It calls `on_failure` at most once, with the InitializerFailed for all calls."""
+        """Start the spawner's thread.
+
+        The thread calls `on_failure` at most once, with the `InitializerFailed` error that all calls must fail with.
+        """
         self._on_failure = on_failure
         listener = self._opened.enter_context(peers.listen(self.address))
         stop = platform.Wakeup()
@@ -226,18 +239,18 @@ class Spawner(zygote.Forker):
 
     @contextmanager
     def finishing(self) -> Iterator[None]:
-        """While the block retires the workers' runners, let the unused children end in order too. Wait for them."""
+        """Let the unused children exit cleanly while the `with` block retires the runners, and then wait for them."""
         self._replaces = False
         unused = [child for child in self._own_children() if not child.is_used]
         for child in unused:
-            with suppress(OSError):  # it has been reaped
+            with suppress(OSError):  # the child has already been reaped
                 child.requests.shutdown(socket.SHUT_WR)
         yield
         for child in unused:
             child.reaped.wait()
 
     def terminate(self) -> None:
-        """Send SIGTERM to the children that their workers cannot end: the unused ones, and those that are not ready."""
+        """Send SIGTERM to the children that no worker can end, because they are unused or not ready yet."""
         self._replaces = False
         self._kill_at = monotonic() + interrupt.GRACE_NS / 1e9
         for child in self._own_children():
@@ -245,7 +258,7 @@ class Spawner(zygote.Forker):
                 child.process.terminate()
 
     def close(self) -> None:
-        """Kill and reap the children, but not before a second has passed since `terminate`. Idempotent."""
+        """Kill and reap the children. After `terminate`, they first get a grace period of one second. Idempotent."""
         if os.getpid() != self._pid:
             return
         with self._closing:
@@ -254,7 +267,8 @@ class Spawner(zygote.Forker):
             failure, self._failure = self._failure, None
         raised = sys.exception() or getattr(sys, "last_value", None)
         if failure is not None and not failure.__traceback__ and type(raised) is not type(failure):
-            notify(f"the pool has failed, because {str(failure).rstrip('.')}")  # many programs never read their results
+            # Warn here, because many programs never read their results, and so would not see the error.
+            notify(f"the pool has failed, because {str(failure).rstrip('.')}")
 
     def _own_children(self) -> list[_Child]:
         return list(self._children.values()) if os.getpid() == self._pid else []
@@ -303,7 +317,7 @@ class Spawner(zygote.Forker):
         """Start another child, unless the spawner has failed.
 
         Raises:
-            OSError: The system refuses a process for now.
+            OSError: The system refuses to create a process at the moment.
         """
         try:
             return self._start_child(worker) if self._failure is None and self._is_open else None
@@ -320,7 +334,8 @@ class Spawner(zygote.Forker):
 
     def _receive(self, worker: socket.socket) -> None:
         self._reactor.unwatch(worker.fileno())
-        with worker, suppress(OSError, TypeError):  # TypeError: this process had no room for the descriptors
+        # A TypeError means that this process was at its limit of open files and could not receive the descriptors.
+        with worker, suppress(OSError, TypeError):
             if (received := zygote.receive_request(worker)) is not None:
                 self._requests.append(received)
 
@@ -332,9 +347,10 @@ class Spawner(zygote.Forker):
         child = self._child_of(worker) or self._replace(worker)
         if child is None:
             raise OSError(errno.ECANCELED, "the pool has failed")
-        # A worker takes closed pipes for a failed start, and asks again. It must not do that before `_reap` has judged.
+        # A worker treats closed pipes as a failed start, and requests another runner. Keep one pipe open, so that the
+        # worker cannot do so before `_reap` has decided whether the spawner has failed.
         child.files.callback(os.close, os.dup(descriptors.stdout))
-        with suppress(ConnectionError):  # it has just died, which is reported as the runner's exit
+        with suppress(ConnectionError):  # the child has just died, which is reported as the runner's exit
             zygote.request_runner(child.requests, request, descriptors)
         child.is_used = True
         return child.pid, child.exit
