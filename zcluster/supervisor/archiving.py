@@ -1,9 +1,10 @@
-"""The two things that the archiver needs beyond other children: its credentials, and the last word in a shutdown.
+"""The archiver's two special needs: its credentials, and time to copy the last writes during a shutdown.
 
     job runners and gateway exit -> replicas refuse writes -> the archiver finishes and exits -> the others stop
 
-The archive is complete only if an archiver that was told to finish after the refusal has exited with 0. One that is
-dead, or ends in any other way, is replaced by one that only finishes.
+The archive is complete only if an archiver was told to finish after the replicas began to refuse writes, and then
+exited with 0. If the archiver is already dead, or exits in any other way, the supervisor starts a new archiver that
+only finishes the archive.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ class Finish:
         self.is_complete = False
 
     def record_exit(self, code: int | None) -> None:
-        """Judge an archiver's exit. Before the first attempt, it is one that was already stopping for a restart."""
+        """Record whether an archiver's exit means that the archive is complete.
+
+        An exit before the first attempt does not count, because that archiver was already stopping for a restart.
+        """
         self.is_complete = self.attempts > 0 and code == 0
 
     def wants_attempt(self, now: int) -> bool:
@@ -34,6 +38,6 @@ class Finish:
 
 
 def with_variables(environment: Mapping[str, str], variables: Mapping[str, str]) -> dict[str, str]:
-    """Replace all of S3's variables, so that an old session token is never combined with new keys."""
+    """Return the environment with all S3 variables replaced, so that no old session token is mixed with new keys."""
     replaced = s3_variables(environment)
     return {name: value for name, value in environment.items() if name not in replaced} | s3_variables(variables)

@@ -1,13 +1,13 @@
-"""Deploying modules: a new job runner replaces the old one only after it has shown that it can run the module.
+"""Deploying modules: a new job runner replaces the old one only after it has successfully loaded the module.
 
     deploy    start a candidate -> it reports its jobs   -> `deployments.json` is replaced -> the old runner retires
                                 -> it reports an error, exits or takes too long: it is killed, and nothing has changed
 
-The file is the commit point. A candidate takes no job before it finds itself there, and a job runner that is not there
-is told to retire: it finishes its running jobs and exits. The next supervisor applies the same rule to the processes
-that it adopts, so a deploy that a crash interrupts has either happened or not.
+Replacing `deployments.json` is the commit point. A candidate claims no job until it finds its own deployment in that
+file. A job runner that is not in the file is told to retire: it finishes its running jobs and exits. The next
+supervisor applies the same rule to the processes that it adopts, so a deploy is atomic even if a crash interrupts it.
 
-Restarting a job runner that has died is the job of `children`. One thread.
+The module `children` restarts a job runner that has died. Only one thread uses this module.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from zcluster.system import deployments, run_files
 from zcluster.system.deployments import Declared, Deployment, Report
 
 POLL_NS: Final = 20 * MS
-"""The interval at which a candidate's report is looked for."""
+"""The interval at which the supervisor polls for a candidate's report."""
 
 
 @dataclass(slots=True)
@@ -63,7 +63,8 @@ class Deployer:
             OSError: The system cannot create the process, or its Python or its log cannot be opened.
         """
         self._require_idle()
-        # Naming no Python lets the job runner follow the cluster to another installation.
+        # If the deployment names no Python, its job runner uses the cluster's, even after the cluster has moved to
+        # another installation.
         same_python = os.path.dirname(deployment.python) == os.path.dirname(sys.executable)
         numbers = [int(child.name.rpartition(".")[2]) for child in self._fleet.job_runners()]
         deployment = msgspec.structs.replace(
@@ -90,7 +91,7 @@ class Deployer:
         self._requests.reply(client, {"modules": removed, "retiring": retiring})
 
     def next_deadline(self) -> int:
-        """Return the monotonic time of the next `turn` that is due."""
+        """Return the monotonic time at which `turn` must be called next."""
         return NEVER if self._candidate is None else time.monotonic_ns() + POLL_NS
 
     def turn(self) -> None:
@@ -152,7 +153,7 @@ class Deployer:
         """Make the candidate the deployed job runner, and return the reply.
 
         Raises:
-            Conflict: Another deployed module has one of its services or consumers.
+            Conflict: Another deployed module has one of the candidate's services or consumers.
             OSError: `deployments.json` cannot be written.
         """
         declared = Declared(functions=report.functions, services=report.services, consumers=report.consumers)
@@ -164,7 +165,7 @@ class Deployer:
         return described | {"functions": report.functions, "warnings": report.warnings, "retiring": retiring}
 
     def _require_exclusive(self, new: Deployment) -> None:
-        """Raise `Conflict` if another deployed module has one of these services or consumers."""
+        """Raise `Conflict` if another deployed module has one of the services or consumers that `new` declares."""
         path = self._fleet.spec.path
         for other in self._fleet.deployments:
             shared = new.declared.exclusive() & deployments.declared_now(path, other).exclusive()

@@ -1,10 +1,10 @@
-"""What each request to the supervisor does. `requests` describes their form.
+"""What each request to the supervisor does. The module `requests` describes the format of the messages.
 
 ping · status · release · pause · resume  answered at once
-archive_variables                         likewise
+archive_variables · configure · undeploy  answered at once
 kill · stop · start · restart · down      answered when done; other requests are served meanwhile
-scale · wipe · configure                  likewise, by `reconcile`
-deploy · undeploy                         likewise, by `deploy`
+scale · wipe                              answered when done, by `reconcile`
+deploy                                    answered when done, by `deploy`
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class RequestHandlers:
     """The handlers of the control socket's requests, each named after its verb. `client` is the address for the reply.
 
     Args:
-        start_due: starts what should run and may start now.
+        start_due: starts every child that should be running, unless it is still waiting for its restart delay.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class RequestHandlers:
             "gateway": fleet.describe_gateway(),
             "archiver": fleet.describe(fleet.children[ARCHIVER]),
             "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
-            "records_declarations": True,  # `deploy` replaces a supervisor that does not
+            "records_declarations": True,  # the `deploy` command replaces an older supervisor that lacks this field
             "expands_env": True,
             "extra_grace_s": fleet.extra_grace_s,
             "deployments_ignored": fleet.deployments_ignored,
@@ -124,10 +124,10 @@ class RequestHandlers:
         pid: int | None = None,
         timeout_s: float = 10,
     ) -> None:
-        """Send a signal to the named processes; with `pid`, only to the one that has this process id.
+        """Send a signal to the named processes. With `pid`, send it only to the process that has this id.
 
-        After a signal in DEADLY, a killed node is kept down, and the reply waits until the processes have exited. Any
-        other signal is answered at once.
+        After a signal in DEADLY, a killed node is kept down, and the reply waits until the processes have exited. For
+        any other signal, the reply is sent at once.
         """
         if signal_name not in system.signal_names():
             raise InvalidInput(f"unknown signal {signal_name!r}; examples: SIGKILL, SIGTERM, SIGHUP")
@@ -135,7 +135,7 @@ class RequestHandlers:
         number = signal.Signals[signal_name]
         killed = [c.process for c in children if c.process is not None]
         deadly = signal_name in DEADLY
-        for child in children:  # first, so that the event comes before its consequences
+        for child in children:  # log first, so that the event precedes its consequences in the log
             self.note("killed" if deadly else "signalled", child, signal=signal_name)
         if deadly:
             self.kill_on_purpose(children, number)
@@ -152,10 +152,11 @@ class RequestHandlers:
             self.requests.reply(client)
 
     def kill_on_purpose(self, children: list[Child], number: int) -> None:
-        """Send a fatal signal on purpose, so that the tasks of killed workers are not blamed.
+        """Send a fatal signal, and record that it was deliberate, so that the tasks of killed workers are not blamed.
 
-        The note for the router is written before a worker dies, in case the supervisor is delayed afterwards. Replicas
-        are signalled at once.
+        The record, which the router reads, is written before the worker is signalled. Otherwise a delay of the
+        supervisor could let the router see the death first. Workers are signalled last, so that writing the records
+        does not delay the signals to replicas.
         """
         from zcluster.tasks.running import mark_killed_on_purpose
 
@@ -186,7 +187,8 @@ class RequestHandlers:
             if not paused and (stat := child.process.stat()) is not None and stat.paused:
                 since = child.paused_at
                 span_ms = None if since is None else round((time.monotonic_ns() - since) / MS, 1)
-                self.note("resumed", child, paused_ms=span_ms)  # first, so that the event comes before its consequences
+                # Log before signalling, so that the event precedes its consequences in the log.
+                self.note("resumed", child, paused_ms=span_ms)
             number = signal.SIGSTOP if paused else signal.SIGCONT
             child.process.signal(number)
             if child.kind == "worker":  # its tasks and actors run in process groups of their own
@@ -208,7 +210,7 @@ class RequestHandlers:
     def stop(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
         """Send SIGTERM to the named processes, and SIGKILL after `timeout_s`. Reply once they have exited.
 
-        A node then stays down until `start`. Any other process that is named by itself starts again at once.
+        A node then stays down until `start`. Any other process, such as a single worker, is restarted at once.
         """
         children = self.fleet.resolve(targets)
         kill_at = time.monotonic_ns() + int(timeout_s * SECOND)
@@ -225,8 +227,8 @@ class RequestHandlers:
     def start(self, client: bytes, targets: list[str], timeout_s: float = 10, *, unless_down: bool = False) -> None:
         """Start the named processes, even after a failure, and reply once they run.
 
-        One that is stopping starts after its exit. A paused node with a live replica stays paused. With `unless_down`,
-        a node that a user has taken down stays down.
+        A process that is stopping is started again after its exit. A paused node with a live replica stays paused. With
+        `unless_down`, a node that a user has taken down stays down.
         """
         children = self._that_stay(targets)
         if unless_down:
@@ -244,12 +246,12 @@ class RequestHandlers:
         self.requests.wait_until(client, timeout_s, "start", self._running(children), _why_missing(children))
 
     def _that_stay(self, targets: list[str]) -> list[Child]:
-        """Like `ChildProcesses.resolve`, but without nodes that are no longer members and are ending.
+        """Like `ChildProcesses.resolve`, but omit the nodes that are no longer members and are about to exit.
 
-        A node that is leaving but still a member stays, because its removal may need its vote.
+        A node that is leaving but is still a member is included, because its vote may be needed to commit its removal.
 
         Raises:
-            Conflict: If no node remains.
+            Conflict: All targets have been removed from the cluster.
         """
         down = self.fleet.desired.down
         found = self.fleet.resolve(targets)
@@ -288,7 +290,7 @@ class RequestHandlers:
         self.requests.reply(client)
 
     def archive_variables(self, client: bytes, variables: dict[str, str]) -> None:
-        """Keep these variables of S3 in memory for the archiver's next start, and reply whether they are new."""
+        """Keep these S3 environment variables in memory for the archiver's next start. Reply whether they changed."""
         changed = variables != self.fleet.archive_variables
         self.fleet.archive_variables = msgspec.convert(variables, dict[str, str])
         self.requests.reply(client, {"changed": changed})
@@ -324,7 +326,7 @@ class RequestHandlers:
         )
 
     def _running(self, children: list[Child]) -> Callable[[], bool]:
-        """Return a check that each child has a process that was not asked to end, or is not meant to run."""
+        """Return a predicate: each child either has a process that was not asked to exit, or is not meant to run."""
         return lambda: all((c.process is not None and not c.asked_to_die) or not self.fleet.wanted(c) for c in children)
 
     _BY_NAME: Final[dict[str, Callable[..., None]]] = {
@@ -359,7 +361,7 @@ def _bounded_timeout(seconds: float) -> float:
 
 
 def _why_missing(children: list[Child]) -> Callable[[], str]:
-    """Return a function that describes how those of the children that have no process last ended."""
+    """Return a function that describes the last exit of each of these children that has no process."""
 
     def why() -> str:
         reasons = dict.fromkeys(c.exit_text for c in children if c.process is None and c.exit_text)
@@ -369,6 +371,6 @@ def _why_missing(children: list[Child]) -> Callable[[], str]:
 
 
 def _gone(processes: Iterable[Process]) -> Callable[[], bool]:
-    """Return a check that all these processes have been reaped, which closes their pidfds."""
+    """Return a predicate that is true once all these processes have been reaped, which closes their pidfds."""
     waiting = list(processes)
     return lambda: all(p.pidfd < 0 for p in waiting)

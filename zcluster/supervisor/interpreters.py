@@ -1,4 +1,4 @@
-"""The Python that a job runner's processes use, and whether its next start will use another.
+"""The Python that a job runner's processes use, and whether the job runner's next start will use a different Python.
 
 A job runner keeps its Python for as long as it lives. Meanwhile the cluster may move to another virtual environment, or
 the executable may be upgraded in place.
@@ -20,13 +20,13 @@ def describe_python(
     """Return the fields `python`, `python_gone` and `restart_pending` of a job runner's status.
 
     Args:
-        deployment: None for a job runner that was adopted while it retires.
-        process: None if the job runner does not run.
-        report: that of the process, once it has imported its module.
+        deployment: None for a job runner that was already retiring when the supervisor adopted it.
+        process: None if the job runner is not running.
+        report: the report of the running process, which exists once the process has imported its module.
     """
     report = report or Report()
     running = report.python
-    if not running and process is not None:  # it is still importing, or is of an earlier release
+    if not running and process is not None:  # the job runner is still importing, or is of an earlier release
         running = next(iter(platform.command_line(process.pid)), "")
     fields: dict[str, str | bool | None] = {"python": running or None, "python_gone": False, "restart_pending": None}
     if deployment is None:
@@ -44,5 +44,5 @@ def describe_python(
 
 
 def _is_same_environment(first: str, second: str) -> bool:
-    """Compare two executables by their directories, because those of all virtual environments may link to one file."""
+    """Compare two executables by directory, because the executables of different environments may link to one file."""
     return os.path.realpath(os.path.dirname(first)) == os.path.realpath(os.path.dirname(second))

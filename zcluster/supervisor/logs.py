@@ -14,16 +14,16 @@ from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS
 
 LOOK_S: Final = 30
 GROWTH_BYTES: Final = 1 << 20
-"""A log that grew by more than this since the last look is looked at again after a second."""
+"""If a log has grown by more than this since the last check, the logs are checked again after one second."""
 
 
 class Logs:
-    """The log directory of one cluster. `next_look`: monotonic ns of the next time that `bound` is due."""
+    """The log directory of one cluster. `next_look` is the monotonic time, in ns, at which `bound` is due next."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.next_look = 0
-        # Kept open: when the directory is removed and another made in its place, nothing is written there.
+        # The file stays open, so that no event is written to a new directory that has replaced the cluster's directory.
         self._events = os.open(directory / "events.jsonl", log_streams.APPEND, 0o600)
         self._event_log = log_streams.OpenLog(directory / "events.jsonl", (self._events,))
         self._sizes: dict[str, int] = {}
@@ -38,7 +38,7 @@ class Logs:
             os.write(self._events, encode(new_event(event, node, about | facts)))
 
     def bound(self, now: int) -> None:
-        """Rotate the logs that have grown too large, and set `next_look`: sooner while a log grows quickly."""
+        """Rotate the logs that have grown too large, and schedule the next check, sooner if a log grows quickly."""
         busy = False
         for path in self.directory.glob("*.*"):
             if path.suffix not in (".log", ".jsonl"):

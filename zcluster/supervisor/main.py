@@ -1,12 +1,18 @@
 """`python -m zcluster.supervisor.main CLUSTER_DIRECTORY [--owner PID:STARTTICKS]`: keeps one cluster's processes.
 
-One thread, one poll over pidfds, the control socket, signals and the owner; a timer only where something is due. An
-idle cluster wakes it twice a minute, to bound the logs and to see that its directory is still there.
+The supervisor's single thread polls the children's pidfds, the control socket, a pipe for signals, and the pidfd of the
+cluster's owner. The loop has no fixed tick, and sleeps until the next deadline. In an idle cluster it samples the
+replicas' memory use every two seconds (`oom`), and checks the sizes of the logs twice a minute. Each iteration also
+checks that the cluster's directory still exists.
 
-`handlers` carries out the requests. SIGTERM: stop everything cleanly. SIGKILL: the children go on; the next
-supervisor adopts them. The owner's death: SIGKILL to everything, and every file of an ephemeral cluster is removed.
-The removal of the directory, or of its `lock`: SIGKILL to everything. Its renaming: the same, and then everything
-starts again under the new name. Other deleted files are written again (`mend_files`).
+`handlers` carries out the requests. Other events have these effects:
+
+    SIGTERM                              the supervisor stops all children cleanly
+    SIGKILL                              the children keep running, and the next supervisor adopts them
+    the owner dies                       all children get SIGKILL, and every file of an ephemeral cluster is removed
+    the directory or `lock` is removed   all children get SIGKILL
+    the directory is renamed             all children get SIGKILL; a cluster without an owner restarts at the new path
+    another file is deleted              the supervisor rewrites the file if it knows the content (`mend_files`)
 
 If this supervisor cannot continue (its directory was renamed, or its socket removed), it starts a successor, which
 adopts the live processes.
@@ -17,7 +23,7 @@ from __future__ import annotations
 import gc
 
 if __name__ == "__main__":
-    gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
+    gc.disable()  # until the imports are done: they create no garbage, and collections take a tenth of their time
 
 import os
 import signal
@@ -64,18 +70,20 @@ class Supervisor:
         self.done = False
         self.successor_in: Path | None = None  # the directory in which a successor is to take over
         self._lock = lock
-        self._creation: Any = None  # ask.Connections, until every replica has been seen up once
+        self._creation: Any = None  # an `ask.Connections` to a new cluster's replicas, until all have answered
         self._creation_check = 0
-        self._failures: dict[str, str] = {}  # event -> the reason that was noted last
-        self._mend_at: dict[str, int] = {}  # a missing file -> when it is written again
+        self._failures: dict[str, str] = {}  # maps an event to the reason that was last logged for it
+        self._mend_at: dict[str, int] = {}  # maps a missing file to the time at which it is rewritten
         self._signals, self._signal_write = os.pipe()
         self.logs = Logs(spec.path / "logs")
-        self.handlers: RequestHandlers | None = None  # once the control socket is open
-        self.reconciler: Reconciler | None = None  # likewise
+        self.handlers: RequestHandlers | None = None  # set once the control socket is open
+        self.reconciler: Reconciler | None = None  # set once the control socket is open
 
     # -- start and end ------------------------------------------------------------------------------------------------
     def begin(self, forker: Forker | None) -> None:
-        """Adopt the live processes and start the missing ones. The slow imports follow while the children start.
+        """Adopt the live processes, and start the missing ones.
+
+        The supervisor's slow imports are left to `open_control`, so that they overlap with the start of the children.
 
         Raises:
             Forked: This process is a child that `forker` has started.
@@ -99,7 +107,7 @@ class Supervisor:
         opens the connections that `check_creation` uses.
 
         Raises:
-            InvalidInput: If its directory is not writable.
+            InvalidInput: The socket directory belongs to another user.
         """
         from zcluster.supervisor.reconcile import Reconciler
         from zcluster.supervisor.requests import Requests
@@ -128,7 +136,10 @@ class Supervisor:
         self.logs.close()
 
     def give_up(self) -> None:
-        """End the processes that this supervisor started, because it cannot be reached. Adopted ones keep running."""
+        """Kill the processes that this supervisor started, because clients cannot reach the supervisor.
+
+        Adopted processes keep running.
+        """
         for child in self.fleet.living():
             if child.process is not None and child.process.own:
                 self.fleet.kill(child, signal.SIGKILL)
@@ -147,21 +158,23 @@ class Supervisor:
     def check_place(self) -> None:
         """React if the cluster's directory was renamed or removed.
 
-        After a rename, restart all processes, since they use the old name. After a removal, exit without touching the
-        path, which may hold another cluster.
+        After a rename, all processes are killed, because they still use the old path; if the cluster has no owner, a
+        successor restarts them. After a removal, the supervisor exits without touching the path, because another
+        cluster may have been created there.
         """
         if not self.fleet.displaced and not run_files.is_same(self.spec.path / "lock", self._lock):
             self.fleet.displaced = True
             if not self.owned and not self.fleet.closing:
-                with suppress(OSError):  # removed
+                with suppress(OSError):  # the directory has been removed
                     place = Path.cwd()
                     self.successor_in = place if run_files.is_same(place / "lock", self._lock) else None
             self.fleet.stop_all(0)
 
     def mend_files(self, now: int) -> None:
-        """Write the deleted files again whose content this supervisor knows. Call `check_place` first.
+        """Rewrite each deleted file if this supervisor knows its content. Call `check_place` first.
 
-        A file must have been missing for MEND_AFTER, because the whole directory may be being removed.
+        A file is rewritten only after it has been missing for MEND_AFTER, because someone may be in the middle of
+        removing the whole directory.
         """
         repairs = {} if self.fleet.displaced else self._repairs()
         self._mend_at = {
@@ -169,7 +182,7 @@ class Supervisor:
         }
         for name in [name for name, moment in self._mend_at.items() if moment <= now]:
             del self._mend_at[name]
-            with suppress(Error, OSError):  # a later turn tries again
+            with suppress(Error, OSError):  # a later iteration tries again
                 repairs[name]()
             self.logs.next_look = 0  # the other run files and the sockets may be gone too
 
@@ -191,7 +204,7 @@ class Supervisor:
         return repairs
 
     def mend_sockets(self) -> None:
-        """Restart the processes whose sockets a cleaner of /tmp has removed, the supervisor last."""
+        """Restart the processes whose socket files were removed, as by a /tmp cleaner. The supervisor restarts last."""
         if self.spec.settings.transport != "ipc" or self.fleet.closing:
             return
         pids = [os.getpid(), *(child.process.pid for child in self.fleet.living() if child.process is not None)]
@@ -209,7 +222,7 @@ class Supervisor:
             self.handlers.kill_on_purpose([child], signal.SIGKILL)
 
     def _renew_workers(self) -> None:
-        """Ask the adopted workers whose Python has been removed to exit, so that they restart on this one.
+        """Ask adopted workers to exit if their Python was removed, so that they restart on the supervisor's Python.
 
         A running task is finished first, so that deleting an old release interrupts no job.
         """
@@ -223,12 +236,15 @@ class Supervisor:
     def clean(self) -> None:
         """After the last child has exited, remove the run files and sockets, or every file of an ephemeral cluster."""
         if not self.fleet.displaced:
-            run_files.remove_run_file(self.spec.path, "supervisor")  # first, so that no client keeps waiting
+            # Remove this file first, so that no client keeps waiting for the supervisor.
+            run_files.remove_run_file(self.spec.path, "supervisor")
         if self.spec.ephemeral:
             system.kill_all(self.spec.directory)  # also the zygotes and runners, which no run file names
         with suppress(StorageError):  # no client is left to notify
             if self.fleet.displaced:
-                if self.spec.place:  # no other directory has had these sockets while we work in this one
+                # The sockets are tied to the directory's inode, which no other directory can reuse while it is this
+                # process's working directory.
+                if self.spec.place:
                     run_files.remove_sockets(self.spec.path, self.spec.socket_directory)
                 elif not self.spec.path.exists():
                     run_files.remove_traces(self.spec.path, self.spec.socket_directory, everything=False)
@@ -259,7 +275,7 @@ class Supervisor:
             self.turn(ready)
 
     def turn(self, ready: dict[Any, int]) -> None:
-        """Run one round of the loop: handle signals, exits, requests and deadlines, and start children that are due.
+        """Run one loop iteration: handle signals, exits, requests and deadlines, and start the children that are due.
 
         `ready` is the result of the poll. During a shutdown, `done` is set once the last child has exited and the
         waiting clients have their replies.
@@ -270,13 +286,14 @@ class Supervisor:
         if self._signals in ready:
             numbers = os.read(self._signals, 64)
             if signal.SIGTERM in numbers or signal.SIGINT in numbers or (signal.SIGHUP in numbers and self.owned):
-                self.mend_files(time.monotonic_ns() + MEND_AFTER)  # this is the last chance
+                self.mend_files(time.monotonic_ns() + MEND_AFTER)  # the last chance to rewrite deleted files
                 self.note("down", None, code="signal")
                 self.fleet.stop_all(0 if self.spec.ephemeral and not self.spec.settings.archive else 10)
         if self.owner_fd is not None and self.owner_fd in ready:
             self.abandon()
         self.collect_dead()
-        if self.handlers.requests.socket in ready and self.successor_in is None:  # else that one is asked again
+        # If a successor takes over, clients repeat their requests to the successor.
+        if self.handlers.requests.socket in ready and self.successor_in is None:
             self.serve()
             self.collect_dead()
         self.handlers.requests.answer_due()
@@ -328,18 +345,18 @@ class Supervisor:
                     self.reconciler.look_again(now)
 
     def start_due(self, forker: Forker | None = None) -> None:
-        """Start the children that are due. After an error, all that are still missing are tried again in a second."""
+        """Start the children that are due. After an error, retry all missing children in a second."""
         now = time.monotonic_ns()
         try:
             self.fleet.start_due(now, forker, self._on_start)
-        except (Error, OSError) as error:  # out of processes, memory or disk, say: try again soon, never give up
+        except (Error, OSError) as error:  # such as a lack of processes, memory or disk space: always retry
             self._note_failure("start_failed", error)
             for child in self.fleet.children.values():
                 if child.process is None and self.fleet.wanted(child):
                     child.restart_at = now + SECOND
 
     def _note_failure(self, event: str, error: Exception) -> None:
-        """Note a failure of something that is retried, unless it has failed in the same way since the last start."""
+        """Log the failure of a retried action, unless the same failure has been logged since a child last started."""
         if self._failures.get(event) != str(error):
             self._failures[event] = str(error)
             self.note(event, None, error=type(error).__name__, reason=str(error))
@@ -348,22 +365,24 @@ class Supervisor:
         self._failures.clear()
         self.note("started", child)
         if child.kind == "replica" and self.reconciler is not None:
-            self.reconciler.wake_if_unsettled()  # it may be the one that a change has given up
+            self.reconciler.wake_if_unsettled()  # a membership change may have stopped waiting for this replica
 
     def check_creation(self, now: int) -> None:
         """Mark a new cluster as `created` in cluster.json once every replica has answered.
 
-        All stores exist by then, so from then on a missing store is an error, not a reason to create one.
+        By then every replica has created its store. From then on, a replica treats a missing store as an error, instead
+        of creating a new store.
         """
         if self._creation is None or self.fleet.displaced:
             return
         self._creation.pump(0.0)
-        self._creation_check = now + SECOND  # one that was restarted meanwhile does not know us: greet it again
+        # A replica that has restarted meanwhile does not know this connection, and must be greeted again.
+        self._creation_check = now + SECOND
         if len(self._creation.announced) == len(self.spec.nodes):
             try:
                 created = msgspec.structs.replace(load_spec(self.spec.directory), created=True)
                 save_spec(created)
-            except (Error, OSError) as error:  # a full disk, a damaged description: try again
+            except (Error, OSError) as error:  # the disk is full or cluster.json is damaged; try again later
                 self._note_failure("write_failed", error)
                 return
             self.use(created)
@@ -371,7 +390,7 @@ class Supervisor:
             self._creation = None
 
     def use(self, spec: ClusterSpec) -> None:
-        """Switch to a changed description of the cluster."""
+        """Switch to a changed `ClusterSpec`."""
         self.spec = self.fleet.spec = spec
 
     def serve(self) -> None:
@@ -390,13 +409,16 @@ class Supervisor:
 
 # -- the process ------------------------------------------------------------------------------------------------------
 def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bool = False) -> int:
-    """Take the cluster's lock and supervise it until it stops or a successor takes over. Return the exit code.
+    """Take the cluster's lock, and supervise the cluster until it stops or a successor takes over.
 
-    The process that started this one learns through `--ready-fd` whether the start has succeeded. With `may_fork`, the
-    process is this function's own, and an ephemeral cluster's supervisor exits here.
+    Return the exit code.
+
+    The process that started the supervisor learns through `--ready-fd` whether the start has succeeded. `may_fork`
+    means that the process runs nothing but this function. The supervisor may then fork its first children, and the
+    supervisor of an ephemeral cluster may exit the process instead of returning.
 
     Raises:
-        Forked: With `may_fork`, in a child.
+        Forked: This process is a forked child. This happens only with `may_fork`.
     """
     if len(arguments) % 2 == 0:
         sys.stderr.write("this is an internal process of zcluster; use: zcluster up\n")
@@ -409,7 +431,9 @@ def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bo
     try:
         system.require_platform()
         forker = None
-        if may_fork and ready_fd >= 0:  # a supervisor started by hand may have other options and signals than a child
+        # A supervisor that was started by hand does not fork, because its interpreter options and signal settings may
+        # differ from those that a child needs.
+        if may_fork and ready_fd >= 0:
             forker = Forker([ready_fd])
         raise_open_files()
         share_with_children()
@@ -451,22 +475,23 @@ def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bo
     supervisor.clean()
     supervisor.close()
     run_files.unlock(held)
-    if may_fork and spec.ephemeral and not platform.PORTABLE:  # portable mode removes its sockets at exit
-        os._exit(0)  # the owner waits for this, and no file is left that the interpreter's slow exit could write
+    # Portable mode needs a normal exit, at which it removes its sockets.
+    if may_fork and spec.ephemeral and not platform.PORTABLE:
+        os._exit(0)  # skip the interpreter's slow exit: the owner is waiting, and no file is left to write to
     return 0
 
 
 def hand_over(directory: Path, owner: str | None, commands: Commands | None) -> int:
-    """Start a successor. This supervisor exits only when the successor answers, so waiting clients can ask it."""
+    """Start a successor, and return only once it answers, so that waiting clients can repeat their requests to it."""
     try:
         spawn_supervisor(directory, owner=owner, commands=commands, successor=True)
-    except (Error, OSError) as error:  # usually a command has started one first; otherwise the next command will
+    except (Error, OSError) as error:  # usually a command has started a supervisor first, or the next command will
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
     return 0
 
 
 def run_process(arguments: list[str]) -> None:
-    """Run the supervisor and exit. In a child that it has forked, run the child's entry point instead."""
+    """Run the supervisor and exit. In a child that the supervisor has forked, run the child's entry point instead."""
     try:
         sys.exit(main(arguments, may_fork=True))
     except Forked as forked:

@@ -1,9 +1,10 @@
-"""Evidence that a process which died without a word had run out of memory.
+"""Evidence that a process which died without an error message had run out of memory.
 
-SIGKILL   The kernel names the victim of its OOM killer only in its own log, which takes privileges to read. But it
-          counts the kills of each cgroup: a process that dies just after its count has risen is taken for the victim.
-SIGSEGV   Some libraries use the result of a failed allocation unchecked. Allocations fail under `ulimit -d` or `-v`, so
-          a crash of a process that was close to such a limit is taken for one.
+SIGKILL   The kernel names the victim of its OOM killer only in the kernel log, which takes privileges to read. But it
+          also counts the OOM kills of each cgroup. A process that dies just after the count of its cgroup has risen is
+          assumed to be the victim.
+SIGSEGV   Some libraries use the result of a failed allocation without checking it. Allocations fail under `ulimit -d`
+          or `-v`. So a process that crashes while it is close to such a limit is assumed to have run out of memory.
 """
 
 from __future__ import annotations
@@ -20,14 +21,15 @@ from zcluster.supervisor.restart import Evidence
 
 SAMPLE_EVERY: Final[Nanoseconds] = 2_000 * MS
 DYING: Final[Nanoseconds] = 3_000 * MS
-"""A large victim may take this long to exit after it was counted."""
+"""A large process may take this long to exit after the kernel has counted its OOM kill."""
 
 
 class _Sample:
     """The latest memory readings of one process.
 
-    `counter` is the file that counts the OOM kills of its cgroup, and `kills` the count last read. `used` maps each
-    resource limit to the bytes that count against it. A death before `suspect_until` is attributed to the OOM killer.
+    `counter` is the file that counts the OOM kills of the process's cgroup, and `kills` is the count that was last
+    read. `used` maps each resource limit to the bytes that count against it. A death before `suspect_until` is
+    attributed to the OOM killer.
     """
 
     def __init__(self, now: Nanoseconds) -> None:
@@ -43,7 +45,10 @@ class _Sample:
 
 
 class MemorySamples:
-    """Samples some processes. `due`: the time of the next sample. `root`: of /proc and /sys."""
+    """Periodically samples the memory use and the OOM kill counts of the processes that were added.
+
+    `due` is the time of the next sample. `root` is the directory that contains /proc and /sys.
+    """
 
     def __init__(self, root: Path = Path("/")) -> None:
         self.due: Nanoseconds = NEVER
@@ -80,7 +85,8 @@ class MemorySamples:
             last.used[kind] = used or last.used.get(kind, 0)
         if last.has_risen():
             last.suspect_until = now + DYING
-        for counter in cgroups.oom_counters(self._root, pid):  # each time: a process can change its cgroup
+        # Look up the counter each time, because a process can move to another cgroup.
+        for counter in cgroups.oom_counters(self._root, pid):
             if (kills := cgroups.read_kills(counter)) is not None:
                 last.counter, last.kills = counter, kills
                 return

@@ -1,23 +1,27 @@
-"""The next steps from the current nodes to the desired ones. Pure.
+"""Computes the next steps that lead from the current nodes to the desired nodes. Pure.
 
-    desired       `settings.nodes`, and the phase of each node: in cluster.json, written before anything is done
-    truth         the committed configuration, in the log
-    in between    processes and data directories, which follow the truth one step at a time
+    desired       `settings.nodes` and the phase of each node, which are written to cluster.json before any action
+    actual        the committed configuration in the replicated log
+    in between    the processes and data directories, which follow the actual membership one step at a time
 
-Every step can be repeated, and after each the plan is recomputed from the current state. So a kill at any moment is
-harmless: the next planner continues from there, forwards or, if the desired state has changed, back.
+Every step can safely be repeated, and after each step the plan is recomputed from the current state. So the supervisor
+can be killed at any moment: the next supervisor continues the change, or reverses it if the desired state has changed.
 
     a node to add           Create (FRESH) -> its process answers (JOINING) -> ADD_LEARNER -> PROMOTE (MEMBER)
-    a node to remove        LEAVING -> REMOVE -> Drop: workers drain, the replica ends, the data go, the name is free
-    a disk to be wiped      LEAVING, so all of the second line; then the name is missing, so all of the first
+    a node to remove        LEAVING -> REMOVE -> Drop: drain the workers, end the replica, erase the data, free the name
+    a disk to be wiped      the node is removed as above; its name is then missing, so a new node is added as above
 
-Order. Dead members go before any node joins: that never takes a majority away (of 3 voters with one dead, and of the 2
-that stay, both living ones are needed), while a fourth voter beside a dead one would ask for 3 of 4. And a disk is
-erased only when its replica is no longer a member: where no majority can agree to that, nothing is lost. Living members
-go when no node is ready to join. A refused node waits behind the others: a learner that hangs, or is cut off,
-must hold up neither those that have caught up nor those that go.
+The order of the changes:
+  * Dead members that are to be removed go before any node joins. Such a removal never costs the majority: 3 voters of
+    which one is dead need both living voters, and so do the 2 voters that remain. Adding a fourth voter first would
+    raise the majority to 3 of 4.
+  * A disk is erased only after its replica has ceased to be a member. So if no majority can commit the removal, no data
+    is lost.
+  * Living members are removed when no node is ready to join.
+  * A change that the leader has refused is retried after the other changes. So a learner that hangs or is partitioned
+    delays neither the promotion of learners that have caught up, nor the removal of other nodes.
 
-Does not live here: carrying out (`reconcile`), whether a learner has caught up (`consensus.leader`).
+`reconcile` carries out the steps, and `consensus.leader` decides whether a learner has caught up.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange
 
 
 class Create(NamedTuple):
-    """Add a node to the cluster's description, so that its processes start."""
+    """Add a node to the cluster's spec, so that its processes start."""
 
     name: str
     replica_id: ReplicaId
@@ -48,7 +52,7 @@ class Enter(NamedTuple):
 
 
 class Propose(NamedTuple):
-    """Ask the leader for a membership change. `name`: the node that it concerns, for messages."""
+    """Ask the leader for a membership change. `name` is the name of the affected node, for use in messages."""
 
     change: ConfigChange
     name: str
@@ -64,9 +68,9 @@ Step = Create | Enter | Propose | Drop
 
 
 class Plan(NamedTuple):
-    """The `steps` that can be taken now, with at most one `Propose`, and the conditions that the plan `waits` for.
+    """The result of `plan`: `steps` can be taken now, and `waits` are the conditions that the plan is waiting for.
 
-    Both are empty when the desired state is reached.
+    `steps` has at most one `Propose`. Both lists are empty when the desired state is reached.
     """
 
     steps: list[Step]
@@ -79,7 +83,7 @@ def number(node: NodeSpec) -> int:
 
 
 def is_settled(spec: ClusterSpec) -> bool:
-    """Return whether the recorded state leaves nothing to do."""
+    """Return whether the spec has the desired number of nodes, all of which are full members."""
     return len(spec.nodes) == spec.settings.nodes and all(n.phase == MEMBER for n in spec.nodes)
 
 
@@ -96,14 +100,15 @@ def plan(
         configuration: the committed configuration.
         answering: the names of the nodes whose replicas answer.
         leader: the leader, if known. It is removed last, so leadership moves once, and to a node that stays.
-        refused: the nodes whose changes the leader has postponed, the latest last.
+        refused: the nodes whose changes the leader has postponed, in the order of the refusals.
     """
     members = {*configuration.voters, *configuration.learners}
     staying = sorted((node for node in spec.nodes if node.phase != LEAVING), key=number)
     wanted = staying[: spec.settings.nodes]
     surplus = staying[spec.settings.nodes :]
     steps: list[Step] = []
-    if any(node.replica_id in configuration.voters for node in wanted):  # otherwise no member would be left
+    # Remove surplus nodes only if a voter will remain.
+    if any(node.replica_id in configuration.voters for node in wanted):
         steps += [Enter(node.name, LEAVING) for node in surplus]
     steps += _creations(spec)
 
@@ -122,7 +127,7 @@ def plan(
 
 
 def _creations(spec: ClusterSpec) -> list[Step]:
-    """Return the missing nodes among n1 .. nN. The name of a leaving node is reused only once it is free."""
+    """Return a `Create` for each missing node among n1 .. nN. A leaving node's name is reused only once it is free."""
     taken = {node.name for node in spec.nodes}
     names = [f"n{position}" for position in range(1, spec.settings.nodes + 1)]
     missing = [name for name in names if name not in taken]
@@ -183,7 +188,7 @@ def _removals(spec: ClusterSpec, members: Collection[ReplicaId], leader: Replica
 
 
 def _least_recently_refused(candidates: list[Propose], refused: Sequence[ReplicaId]) -> Propose:
-    """Return the first change that the leader has not refused, or else the one that it refused longest ago."""
+    """Return the first change that the leader has not refused, or else the least recently refused change."""
     for candidate in candidates:
         if candidate.change.replica not in refused:
             return candidate
@@ -191,7 +196,7 @@ def _least_recently_refused(candidates: list[Propose], refused: Sequence[Replica
 
 
 def after(spec: ClusterSpec, step: Create | Enter | Drop) -> ClusterSpec:
-    """Return the description after a step. The caller assigns the ports of a new node."""
+    """Return the cluster's spec as it is after a step. The caller assigns the ports of a new node."""
     nodes = list(spec.nodes)
     ports = dict(spec.ports)
     if isinstance(step, Create):

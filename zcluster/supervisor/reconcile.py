@@ -1,24 +1,26 @@
-"""Brings the cluster to its desired state: carries out the steps of `plan`, in the supervisor's loop.
+"""Brings the cluster to its desired state by carrying out the steps of `plan` in the supervisor's loop.
 
-    wake() --> links to all replicas --> SHOW --> plan --> steps: write down, start, erase ... and at most one change
-                                          ^                                                     |
-                                          +------------- RESULT, BUSY, NOT_LEADER, silence <----+     until there is
+    wake() --> connect to all replicas --> SHOW --> plan --> steps: save, start, erase ... and at most one change
+                                            ^                                                   |
+                                            +----------- RESULT, BUSY, NOT_LEADER, timeout <----+     until there is
                                                                                                       nothing to do
-This module keeps no essential state: the description and the log have all of it, so a new supervisor continues an
-unfinished change. One thread.
+
+This module keeps no essential state. All of that is in cluster.json and in the replicated log, so a new supervisor
+continues an unfinished change. Only one thread uses this module.
 
 Waiting clients (`PendingChange`) get progress reports, and an error after their time limit:
 
-    asked --begin, once a majority has answered--> written down --done--> answered
-      |                                                 |
-      +--too long, or no leader: nothing changed     +--too long: it goes on without them, and they are told so
+    requested --`begin`, once a majority has answered--> saved in cluster.json --done--> answered
+      |                                                    |
+      +--timeout or no leader: nothing has changed         +--timeout: the client is told that the change continues
 
-A change of the workers alone needs no majority, and is written down at once. Workers that go for good, with their node
-or because the settings have fewer, take nothing new and finish what they run (`drain`):
+A change that affects only the workers needs no majority, and is saved at once. A worker is removed permanently when its
+node is removed, or when the settings ask for fewer workers. Such a worker takes no new tasks, and finishes its running
+task (`drain`):
 
-    FINISH --> no task runs any more: it ends by itself, within the time that a `stop` gives
-          `--> DRAIN_NS later, a task still runs --may run again--> stopped as by `stop`; it is run elsewhere
-                                                 `--must not------> it has all the time that it needs
+    FINISH --> no task is running: the worker exits by itself, within the time limit of a `stop`
+          `--> a task still runs after DRAIN_NS --it may run again--> the worker is stopped, and the task runs elsewhere
+                                                `--it must not------> the worker waits for the task without a limit
 """
 
 from __future__ import annotations
@@ -54,20 +56,21 @@ from zcluster.text.formatting import plural
 from zcluster.transport.faults import STORED_ORDER
 
 ANSWER_NS: Final = 3 * SECOND
-"""A leader that has not answered by then is unreachable, so the request's outcome is looked up."""
+"""A leader that has not answered within this time counts as unreachable. The reconciler then continues from the
+committed configuration, without the answer."""
 AGAIN_NS: Final = 20 * MS
 AGAIN_SLOWLY_NS: Final = 250 * MS
 QUORUM_NS: Final = 5 * SECOND
-"""A request that has not started is refused after this long without a leader."""
+"""A client's change that has not begun is refused after this long without an answer from a leader."""
 DRAIN_NS: Final = 30_000 * MS
 STOP_NS: Final = 10_000 * MS
-"""From SIGTERM to SIGKILL, as for `stop`."""
+"""The time between SIGTERM and SIGKILL, which is the same as the default of `stop`."""
 STATUS_REQUEST: Final = 1 << 31
-"""The number of every request for a joining node's status. Those to the leader count up from 2."""
+"""The request id of every status request to a joining node. The ids of requests to the leader count up from 2."""
 
 
 class Asked(NamedTuple):
-    """A request in flight: its receiver, the `term` in which that replica leads, and its deadline (monotonic ns)."""
+    """A request in flight to the leader, with the `term` of that leader and the request's deadline (monotonic ns)."""
 
     request: int
     leader: str
@@ -80,7 +83,7 @@ class Reconciler:
     """Carries out membership changes, one step of `plan` at a time. The module's docstring has a diagram.
 
     Args:
-        use: takes over a description that has been written.
+        use: switches the supervisor to a new spec, after that spec has been saved.
     """
 
     def __init__(
@@ -93,24 +96,26 @@ class Reconciler:
         self._note = note
         self._use = use
         self._pending = PendingChanges(requests, note)
-        self._pending_workers = PendingChanges(requests, note)  # changes of the workers alone
+        self._pending_workers = PendingChanges(requests, note)  # changes that affect only the workers
         self._worker_waits: list[ChangeStep] = []
         self._workers_at = 0  # when the surplus workers are checked next
         self._links: Connections | None = None
         self._configuration: Configuration | None = None
         self._asked: Asked | None = None
-        self._refused: dict[ReplicaId, ChangeStep] = {}  # whose changes were put off, and why
-        self._fetching: dict[str, int] = {}  # joining node -> the bytes of stream segments that it still lacks
-        self._received: dict[str, int] = {}  # joining node -> the most bytes of a checkpoint that it has had
+        self._refused: dict[ReplicaId, ChangeStep] = {}  # the replicas whose changes were postponed, with the reasons
+        self._fetching: dict[str, int] = {}  # for each joining node, the bytes of stream segments that it still lacks
+        self._received: dict[str, int] = {}  # for each joining node, the most checkpoint bytes that it has reported
         self._fetching_asked_at = 0
         self._request = 1
         self._next_at = NEVER
-        self._answered_at = 0  # when a leader last answered; 0: not since `wake`
+        self._answered_at = 0  # when a leader last answered; 0 if none has answered since `wake`
         self._woken_at = 0
 
     # -- being asked --------------------------------------------------------------------------------------------------
     def scale(self, client: bytes, nodes: int | None, timeout_s: float | None, workers: int | None = None) -> None:
-        """Change the nodes, the workers per node, or both; None keeps a count. `timeout_s`: see `CHANGE_S`.
+        """Change the number of nodes, the number of workers per node, or both.
+
+        A count of None stays unchanged. If `timeout_s` is None, the default `CHANGE_S` applies.
 
         Raises:
             InvalidInput: A count is out of range, or does not fit the accept quorum.
@@ -122,7 +127,9 @@ class Reconciler:
         spec = self.fleet.spec
         config.check_accept_quorum(msgspec.structs.replace(spec.settings, **counts))
         what = _scale_text(nodes, workers)
-        self._refuse_another(what)  # first, so that a waiting change counts and one whose client has gone never begins
+        # Check for other changes first: this drops the changes of disconnected clients, so that they never begin, and
+        # rejects this request if a client still waits for a different change.
+        self._refuse_another(what)
 
         def begin() -> None:
             settings = msgspec.structs.replace(self.fleet.spec.settings, **counts)
@@ -142,7 +149,7 @@ class Reconciler:
             self.requests.reply(client, self._outcome(changed=False))
 
     def configure(self, setting: str, value: Any, balance_paths: list[str] | None) -> None:
-        """Save a new value of a setting in cluster.json, with the restarts that it needs. No process is restarted here.
+        """Save a setting's new value in cluster.json, with a list of the processes to restart. Restart nothing.
 
         Raises:
             InvalidInput: The value is out of range, or contradicts another setting.
@@ -158,7 +165,7 @@ class Reconciler:
             self._note("setting_changed", setting=setting, value=value, previous=getattr(previous.settings, setting))
 
     def wipe(self, client: bytes, node: str, timeout_s: float) -> None:
-        """Begin to replace a node that is down by an empty one with the same name and a new replica id. Reply later.
+        """Begin to replace a stopped node by an empty node with the same name and a new replica id. Reply later.
 
         Raises:
             InvalidInput: There is no such node.
@@ -168,7 +175,7 @@ class Reconciler:
         spec = self.fleet.spec
         what = f"wipe {node}"
         if node not in [n.name for n in spec.nodes] and node in [f"n{i + 1}" for i in range(spec.settings.nodes)]:
-            # It was asked for before, and is erased by now; the name is about to be another replica's.
+            # An earlier request has already erased the node, and a new replica is about to get its name.
             self._refuse_another(what)
             self._wait_for(
                 client, what, lambda: None, lambda: any(n.name == node for n in self.fleet.spec.nodes), timeout_s
@@ -185,7 +192,8 @@ class Reconciler:
             if old in self.fleet.spec.nodes:
                 self._check_down(node)  # the node may have been started while there was no leader
                 self._save(membership.after(self.fleet.spec, Enter(node, LEAVING)))
-                if node not in self.fleet.desired.down:  # its replica refuses to start: it is not to be tried again
+                # The replica is down because it has failed to start; prevent further attempts.
+                if node not in self.fleet.desired.down:
                     self.fleet.want_down([node], "wiped")
 
         def done() -> bool:
@@ -197,18 +205,22 @@ class Reconciler:
 
     def _check_down(self, node: str) -> None:
         """Raise `Conflict` if the node is running."""
-        if self.fleet.children[node].process is not None:  # workers of a replica that refuses to start may run
+        # Check only the replica: if it refuses to start, its workers may still be running.
+        if self.fleet.children[node].process is not None:
             raise Conflict(f"{node} is running; stop it first: {config.command(self.fleet.spec.path)} stop {node}")
 
     def _outcome(self, *, changed: bool) -> dict[str, Any]:
-        """Build the reply to a change. `absent` names the nodes that are kept down, and join when they are started."""
+        """Build the reply to a change. `absent` lists the nodes that are kept down, and will join once started."""
         nodes = self.fleet.spec.nodes
         absent = [n.name for n in nodes if n.phase != config.MEMBER]
         workers = self.fleet.spec.settings.workers
         return {"nodes": [n.name for n in nodes], "workers": workers, "changed": changed, "absent": absent}
 
     def _refuse_another(self, what: str) -> None:
-        """Raise Conflict if a client is waiting for another change. A change without a waiting client is superseded."""
+        """Raise `Conflict` if a client is waiting for a different change.
+
+        A change that no client is waiting for any longer can be superseded.
+        """
         self._tell()
         self._pending_workers.tell(self._worker_waits)
         for pending in (*self._pending, *self._pending_workers):
@@ -236,7 +248,7 @@ class Reconciler:
         self._configuration = None
 
     def look_again(self, now: int) -> None:
-        """Make the next step due now if a change is in progress. Called when a process has exited."""
+        """If a change is in progress, make its next step due now. This is called when a process has exited."""
         if self._links is not None:
             self._next_at = now
 
@@ -247,7 +259,7 @@ class Reconciler:
 
     # -- telling ------------------------------------------------------------------------------------------------------
     def describe(self) -> dict[str, Any] | None:
-        """The change in progress, for `status`; None without one."""
+        """Describe the change in progress for `status`, or return None if there is no change."""
         spec = self.fleet.spec
         if membership.is_settled(spec) and not self._pending:
             return None
@@ -275,12 +287,12 @@ class Reconciler:
         return steps_text(self.steps)
 
     def _tell(self) -> None:
-        """Send progress to the waiting clients. The change continues without those that have gone."""
+        """Send progress to the waiting clients. The change continues even if clients have disconnected."""
         self._pending.tell(self.steps)
 
     # -- the loop's part ----------------------------------------------------------------------------------------------
     def interest(self) -> list[tuple[zmq.Socket[bytes], int]]:
-        """Return the sockets to the replicas with their events, for the supervisor's poll; none while idle."""
+        """Return the sockets to the replicas, with the events to poll for. The list is empty while no change runs."""
         return self._links.interest() if self._links is not None else []
 
     def next_deadline(self) -> int:
@@ -297,7 +309,7 @@ class Reconciler:
         self._advance_workers(now)
 
     def _advance_workers(self, now: int) -> None:
-        """Drain the surplus workers, and answer the clients that wait for a change of the workers alone."""
+        """Drain the surplus workers, and answer the clients whose change affects only the workers."""
         fleet, pending = self.fleet, self._pending_workers
         if fleet.closing:
             pending.close()
@@ -316,7 +328,8 @@ class Reconciler:
     def _workers_are_settled(self) -> bool:
         """Whether no worker is surplus or about to exit.
 
-        A draining worker that is wanted again is restarted after its task. Until then it counts as a busy worker.
+        If the settings ask for a draining worker again, that worker is restarted after its task. Until then it counts
+        as an ordinary busy worker.
         """
         return not any(
             self.fleet.is_surplus(worker) or (worker.asked_to_die and _running_flags(self.fleet, worker) is None)
@@ -349,9 +362,9 @@ class Reconciler:
         self._pending.expire(now, heard_at, self.describe_waits(), self.fleet.spec)
 
     def _is_lost(self, asked: Asked) -> bool:
-        """Whether the queried replica has died, or a later term has a leader.
+        """Whether the replica that received the request has died, or a leader of a later term is known.
 
-        The response may then never come, so the request's outcome is looked up instead.
+        In either case the response may never come, so the reconciler stops waiting for it.
         """
         assert self._links is not None
         child = self.fleet.children.get(asked.leader)
@@ -359,12 +372,14 @@ class Reconciler:
         return child is None or child.process is None or later
 
     def _advance(self, now: int) -> None:
-        """Ask the leader for the configuration or, if it is known, begin the pending changes and follow the plan.
+        """Ask the leader for the configuration if it is unknown. Otherwise begin pending changes, and follow the plan.
 
         An error becomes the reported `problem`, and the step is tried again in a second.
         """
         self._next_at = now + AGAIN_NS
-        if not self.fleet.spec.created:  # that is written down first: a node that joins later is made in another way
+        # Wait until `created` is saved, because a node that joins later is initialized differently from the initial
+        # nodes.
+        if not self.fleet.spec.created:
             self.waits = [ChangeStep("creating")]
             return
         try:
@@ -386,27 +401,29 @@ class Reconciler:
         self.waits = plan.waits
         for step in plan.steps:
             if isinstance(step, Propose):
-                if step.change.replica in self._refused:  # as long as it is refused, that is what is waited for
+                # While the leader postpones this change, report the leader's reason as the condition to wait for.
+                if step.change.replica in self._refused:
                     self.waits = [self._refused[step.change.replica]]
                 self._ask(now, step.change, self._configuration.index)
             elif isinstance(step, Drop):
                 self._drop(step, now)
             else:
                 self._write(step)
-                self._next_at = now  # and plan again
+                self._next_at = now  # plan again at once
         self._pending.answer_done(now, lambda: self._outcome(changed=True))
         if not plan.steps and not self._pending and not any(self._may_come(node) for node in self.fleet.spec.nodes):
             self._rest()
         elif self._next_at > now and all(isinstance(step, Drop) for step in plan.steps):
-            self._next_at = now + AGAIN_SLOWLY_NS  # every exit of a process leads to `look_again`
+            # Polling can be slow, because every exit of a process calls `look_again`.
+            self._next_at = now + AGAIN_SLOWLY_NS
         if self._pending:
             self._tell()
 
     def _is_complete(self) -> bool:
-        """Return whether all desired nodes exist, and all vote except those that the user keeps down.
+        """Return whether all desired nodes exist and are voters, apart from nodes that the user keeps down.
 
         Raises:
-            Degraded: If one cannot start and the others are complete.
+            Degraded: A node cannot start, and the change is otherwise complete.
         """
         spec = self.fleet.spec
         if len(spec.nodes) != spec.settings.nodes or any(n.phase == LEAVING or self._may_come(n) for n in spec.nodes):
@@ -417,7 +434,10 @@ class Reconciler:
         return True
 
     def _may_come(self, node: NodeSpec) -> bool:
-        """Whether a node that is no voter yet runs, or is about to; one that the user keeps down is not waited for."""
+        """Whether a node is not a full member yet, and is running or about to start.
+
+        The change does not wait for a node that the user keeps down.
+        """
         return node.phase != config.MEMBER and self.fleet.wanted(self.fleet.children[node.name])
 
     def _rest(self) -> None:
@@ -431,7 +451,7 @@ class Reconciler:
 
     # -- joining nodes ------------------------------------------------------------------------------------------------
     def _ask_joining(self, now: int) -> None:
-        """Ask the joining nodes how far they are, once a second. Gigabytes of streams take minutes to copy."""
+        """Poll the joining nodes for their progress once a second, because large streams take minutes to copy."""
         assert self._links is not None
         if now - max(self._fetching_asked_at, self._woken_at) < SECOND:
             return
@@ -460,7 +480,10 @@ class Reconciler:
         return max(((term, leader) for leader, term in self._links.announced.values() if leader), default=(0, 0))
 
     def _ask(self, now: int, change: ConfigChange, at: Index | None = None) -> None:
-        """Send a membership request to the leader, if reachable. `at`: the index of the configuration to change."""
+        """Send a membership request to the leader, if it is reachable.
+
+        `at` is the log index of the configuration that the change applies to.
+        """
         assert self._links is not None
         term, leader = self._leader()
         name = self.fleet.spec.node_name(leader) if leader else None
@@ -474,8 +497,8 @@ class Reconciler:
     def _take_answers(self, now: int) -> None:
         """Handle the replies that have arrived: the status of joining nodes, and the answer to the request in flight.
 
-        That answer is the committed configuration, the name of another leader, a postponement or a refusal. After all
-        but the first, the configuration counts as unknown and is asked for again.
+        That answer is the committed configuration, the name of another leader, a postponement or a refusal. After any
+        answer other than the configuration, the configuration counts as unknown and is requested again.
         """
         assert self._links is not None
         answers, self._links.answers = self._links.answers, []
@@ -506,7 +529,7 @@ class Reconciler:
 
     # -- steps --------------------------------------------------------------------------------------------------------
     def _write(self, step: Create | Enter) -> None:
-        """Save a new node, or a node's next phase, in cluster.json. A new node also gets its process slots."""
+        """Save a new node, or a node's next phase, in cluster.json. For a new node, also add a `Child` per process."""
         spec = membership.after(self.fleet.spec, step)
         if isinstance(step, Create) and spec.settings.transport == "tcp":
             spec = msgspec.structs.replace(spec, ports=ports.add(spec, step.name))
@@ -521,7 +544,7 @@ class Reconciler:
     def _drop(self, step: Drop, now: int) -> None:
         """Remove a node: its workers finish their tasks, its replica ends last, and then its data are erased.
 
-        Each call takes the next step without waiting. The plan repeats it until the node is gone.
+        Each call takes the next step without waiting. The plan repeats the `Drop` step until the node is gone.
         """
         fleet, node = self.fleet, step.name
         if node not in fleet.desired.down:
@@ -532,12 +555,14 @@ class Reconciler:
             self.waits += tasks
             self._pending.grant_time(now)
         if living and not workers and not living[0].asked_to_die:
-            fleet.kill(living[0], signal.SIGKILL)  # it is no member: there is nothing to hand over, or to keep
+            # The replica is no longer a member, so it has no leadership to hand over and no data to preserve.
+            fleet.kill(living[0], signal.SIGKILL)
         if living:
             return
         kept = node_data.place_of_kept_files(fleet.spec, node)
         node_data.erase(fleet.spec, node)
-        if is_for_good := membership.number(NodeSpec(node, 0)) > fleet.spec.settings.nodes:  # else it is wiped
+        # A node whose number is within the desired count is only being wiped, and its name will be reused.
+        if is_for_good := membership.number(NodeSpec(node, 0)) > fleet.spec.settings.nodes:
             for persistent_fault in fleet.spec.path.glob(STORED_ORDER.format(node=node, kind="*")):
                 persistent_fault.unlink(missing_ok=True)
         self._save(membership.after(fleet.spec, step))
@@ -558,7 +583,7 @@ class Reconciler:
         )
 
     def _save(self, spec: ClusterSpec) -> None:
-        """Write the description to cluster.json, or raise `StorageError`, and switch the supervisor to it."""
+        """Write the spec to cluster.json, and switch the supervisor to it. Raise `StorageError` if the write fails."""
         numbers = {worker.name: self.fleet.spec.worker_number(worker.name) for worker in self.fleet.workers()}
         spec = with_worker_numbers(spec, numbers)
         try:
@@ -585,7 +610,7 @@ def with_worker_numbers(spec: ClusterSpec, taken: dict[str, int]) -> ClusterSpec
 
 
 def _told(whom: str, answer: list[Any]) -> ChangeStep:
-    """Parse a leader's refusal of a premature request: [text], or [text, code, nodes, facts]."""
+    """Parse the BUSY reply with which a leader postpones a request: [text], or [text, code, nodes, facts]."""
     if len(answer) < 4:
         return ChangeStep("reported", (whom,), {"reason": str(answer[0])})
     return ChangeStep(answer[1], tuple(answer[2]), answer[3])
@@ -606,14 +631,14 @@ def _too_few(spec: ClusterSpec, node: str, command: str) -> str:
     )
 
 
-# -- those who asked --------------------------------------------------------------------------------------------------
+# -- waiting clients --------------------------------------------------------------------------------------------------
 class PendingChange:
     """A change of the nodes or workers that a client has requested and is waiting for.
 
     Args:
-        begin: records the desired state; called once a majority has answered, then None.
-        done: whether the change is complete; an Error means that it cannot be.
-        timeout_s: from now; None: see CHANGE_S.
+        begin: saves the desired state. It is called once a majority has answered, and is then set to None.
+        done: returns whether the change is complete, or raises an `Error` if the change can never complete.
+        timeout_s: the time limit, counted from now. With None, the default CHANGE_S applies.
     """
 
     __slots__ = ("asked_at", "begin", "client", "deadline", "done", "patient", "told", "what")
@@ -654,7 +679,7 @@ class PendingChanges:
         self._changes.append(change)
 
     def tell(self, steps: list[ChangeStep]) -> None:
-        """Send progress to the waiting clients, and drop those that have gone."""
+        """Send progress to the waiting clients, and drop the clients that have disconnected."""
         there = []
         for change in self._changes:
             if self._requests.progress(change.client, steps if steps != change.told else []):
@@ -663,13 +688,13 @@ class PendingChanges:
         self._changes = there
 
     def grant_time(self, now: int) -> None:
-        """Restart the default time limits while tasks are being finished or data copied to a new node."""
+        """Restart the default time limits. This is called while tasks are finishing or data is copied to a new node."""
         for change in self._changes:
             if change.patient:
                 change.deadline = now + int(CHANGE_S * SECOND)
 
     def begin(self) -> None:
-        """Call the `begin` of each change that has not begun, which saves its desired state. Refuse one that raises."""
+        """Save the desired state of each change that has not begun. Refuse a change if its `begin` raises."""
         for change in list(self._changes):
             if change.begin is not None:
                 try:
@@ -680,7 +705,7 @@ class PendingChanges:
                 change.begin = None
 
     def answer_done(self, now: int, outcome: Callable[[], dict[str, Any]]) -> None:
-        """Send the `outcome` for completed changes, and the error for impossible ones."""
+        """Reply with `outcome()` for each completed change, and with the error for each change that cannot complete."""
         for change in list(self._changes):
             try:
                 if not change.done():
@@ -693,10 +718,10 @@ class PendingChanges:
             self._changes.remove(change)
 
     def expire(self, now: int, heard_at: int | None, text: str, spec: ClusterSpec) -> None:
-        """Refuse the clients whose time limit has passed.
+        """Send an error to the clients whose time limit has passed, or whose change cannot begin for lack of a leader.
 
         Args:
-            heard_at: when a leader last answered; None if its configuration is known.
+            heard_at: when a leader last answered; None if the committed configuration is currently known.
             text: the condition that the change waits for.
         """
         kept, leader, see = [], spec.leader_word, f"See: {config.command(spec.path)} status"
@@ -729,19 +754,20 @@ class PendingChanges:
         self._requests.refuse(change.client, error)
 
 
-# -- workers that go for good -----------------------------------------------------------------------------------------
+# -- workers that are removed permanently -----------------------------------------------------------------------------
 def drain(fleet: ChildProcesses, workers: Iterable[Child], now: int) -> list[ChangeStep]:
     """Take the next step in retiring each of these living workers; the module's docstring has a diagram.
 
     Returns:
-        Which tasks are waited for.
+        One `ChangeStep` for each worker that is still running a task.
     """
     waits = []
     for worker in workers:
         assert worker.process is not None
         if not worker.asked_to_die:
             fleet.ask_to_stop(worker, None, FINISH)
-            signal_runner(fleet.spec.path / "run", worker.name, worker.process.pid, signal.SIGCONT)  # if it is paused
+            # Send SIGCONT, in case the worker's runner is paused.
+            signal_runner(fleet.spec.path / "run", worker.name, worker.process.pid, signal.SIGCONT)
             worker.drained_at = now + DRAIN_NS
             continue
         flags = _running_flags(fleet, worker)

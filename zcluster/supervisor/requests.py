@@ -1,11 +1,11 @@
-"""The supervisor's end of the control socket: requests come in, replies go out, some of them later.
+"""The supervisor's end of the control socket: it receives requests, and sends immediate or deferred replies.
 
     request    [verb, {argument: value}]                          MessagePack, one frame from a DEALER
     progress   [None, text, [ChangeStep]]                         any number of them, before the reply
     reply      [True, {...}]  or  [False, [error class, text]]
 
-A reply may wait for something to become true: `wait_until` keeps it, `answer_due` looks whether it is time. Not here:
-what requests do (`main.RequestHandlers`). One thread.
+A reply can be deferred until a condition holds: `wait_until` stores the reply, and `answer_due` checks the condition.
+`handlers.RequestHandlers` carries out the requests. Only one thread uses this module.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ from zcluster.errors import Error, Timeout
 from zcluster.transport.sockets import Security, make_socket, serve_authentication
 
 BATCH: Final = 64
-"""Requests taken at a time, so that a flood of them does not keep the supervisor from its children."""
+"""The most requests that are read in one iteration, so that a flood of requests cannot delay the handling of
+children."""
 
 
 class PendingReply(NamedTuple):
-    """A reply that waits for something to become true."""
+    """A reply that is deferred until `holds()` is true."""
 
     client: bytes
     holds: Callable[[], bool]
@@ -43,10 +44,11 @@ class PendingReply(NamedTuple):
 class Requests:
     """The bound socket, and the clients that wait for a response.
 
-    `sockets_were_gone`: the directory of all sockets had to be recreated; a cleaner of /tmp may have taken it.
+    `sockets_were_gone` is true if the socket directory had to be recreated, for example because a /tmp cleaner had
+    removed it.
 
     Raises:
-        Error: It cannot be bound.
+        Error: The socket cannot be bound.
         InvalidInput: The directory of the sockets belongs to another user.
     """
 
@@ -73,7 +75,7 @@ class Requests:
         self.context.term()
 
     def take(self) -> Iterator[tuple[bytes, str, dict[str, Any]]]:
-        """Return (client, verb, arguments) of each waiting request. Malformed messages are dropped."""
+        """Yield (client, verb, arguments) for up to BATCH waiting requests. Malformed messages are dropped."""
         for _ in range(BATCH):
             try:
                 parts = self.socket.recv_multipart(zmq.NOBLOCK)
@@ -94,13 +96,16 @@ class Requests:
         self._send(client, [False, [type(error).__name__, str(error)]])
 
     def progress(self, client: bytes, steps: list[ChangeStep]) -> bool:
-        """Send the steps that a request waits for; no steps only mean that it continues. False: the client has gone."""
+        """Send a client the steps that its request is waiting for. Return False if the client has disconnected.
+
+        An empty list of steps only tells the client that the request is still in progress.
+        """
         return self._send(client, [None, "; ".join(map(text, steps)), details(steps)])
 
     def _send(self, client: bytes, body: list[Any]) -> bool:
         try:
             self.socket.send_multipart([client, wire.encode(body)], zmq.NOBLOCK)
-        except zmq.ZMQError:  # the asker has gone
+        except zmq.ZMQError:  # the client has disconnected
             return False
         return True
 

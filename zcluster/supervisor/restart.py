@@ -1,15 +1,17 @@
-"""When a dead child starts again. Pure: times are handed in.
+"""Decides when a dead child is restarted. Pure: the caller passes in the times.
 
-a death that was asked for     a node stays down until `start`; a worker or the router starts at once
-exit 0 of a worker             a command such as `config set` has told it to finish: it starts at once
-exit 75 of a worker            a user's module has changed: it asks for a fresh start, at once
-exit 73                        a full disk: it starts again when there is room (`has_room`). A worker says so of what
-                               keeps it from writing to the run directory; where there is room, that is any other death
-exit 74 / 78 of a replica      its disk failed / its data are refused: it stays down; `start` tries again
-a replica without memory       exit 71, or a crash of a library: it stays down; `start` tries again
-the OOM killer ends a replica  a task may be to blame: it starts again a few times, with pauses, and then stays down
-a job runner's failed import   it tries again every few seconds: a database that it needs may still be starting
-anything else                  the first one at once; deaths soon after a start wait longer and longer, up to a cap
+a requested death              a node stays down until `start`; a worker or the router is restarted at once
+exit 0 of a worker             a command such as `config set` has told the worker to finish; it is restarted at once
+exit 75 of a worker            a user's module has changed, and the worker asks for a restart; it is restarted at once
+exit 73                        the disk is full; the child is restarted when there is free space (`has_room`). A worker
+                               uses this code whenever it cannot write to the run directory. If there is free space,
+                               that worker's exit is treated like any other crash
+exit 74 / 78 of a replica      its disk has failed / its data is refused; it stays down until `start`
+a replica runs out of memory   it exits with 71, or a library crashes; it stays down until `start`
+the OOM killer ends a replica  a task may be to blame, so it is restarted a few times, with pauses, and then stays down
+a job runner's import fails    it is restarted every few seconds, because a database that it needs may still be starting
+any other death                the first restart is immediate; repeated deaths soon after a start cause a growing
+                               back-off, up to a cap
 """
 
 from __future__ import annotations
@@ -29,17 +31,18 @@ from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Failure
 from zcluster.system.deployments import JOBS, RETIRE
 
 NO_ROOM: Final = ("No space left on device", "Disk quota exceeded")
-"""How the system says that a disk is full."""
+"""The system's error messages for a full disk."""
 
 NO_MEMORY: Final = ("out of memory", "cannot allocate memory", "bad_alloc", "memoryerror")
-"""The last words, in lower case, of ZeroMQ, the C and C++ libraries and Python when an allocation fails."""
+"""Parts of the messages, in lower case, that ZeroMQ, the C and C++ libraries and Python print if an allocation
+fails."""
 
 ROOM_MS: Final = 1_000
-"""Between two looks whether it has room again."""
+"""The interval between checks whether a full disk has free space again."""
 FULL_AGAIN_MS: Final = 5_000
-"""Before a replica is tried again that found no room where there seemed to be some."""
+"""The delay before restarting a replica that found the disk full although the disk seems to have free space."""
 QUICK_DEATH_MS: Final = 5_000
-"""Dying sooner than this after the start counts towards the back-off; living longer clears it."""
+"""A death within this time after the start increases the back-off. A process that lives longer resets the back-off."""
 DELAY_MS_FIRST: Final = 50
 DELAY_MS_MAX: Final = {
     "replica": 3_000,
@@ -52,16 +55,17 @@ DELAY_MS_MAX: Final = {
 OOM_PAUSES_MS: Final = (1_000, 3_000, 10_000)
 """The pauses before the restarts of a replica that the OOM killer keeps ending."""
 OOM_FORGOTTEN_MS: Final = 300_000
-"""A replica that has lived this long gets all of those restarts again."""
+"""Once a replica has lived this long, its count of OOM kills is reset, and OOM_PAUSES_MS applies from the start."""
 IMPORT_AGAIN_MS: Final = 5_000
-"""The pause before a job runner that could not import its modules, or could not be started, is tried again."""
+"""The delay before restarting a job runner that could not import its modules, or could not be started."""
 
 
 class Evidence(NamedTuple):
     """The signs that a process has died from a lack of memory; see `oom`.
 
-    `oom_kill`: the OOM killer has just struck in its cgroup. `near_limit`: it had a limit, and was using half of it
-    when last sampled, or was too young to say.
+    `oom_kill` means that the OOM killer has just killed a process in the same cgroup. `near_limit` means that the
+    process had a memory limit, and either used at least half of it at the last sample or was too young for a reliable
+    sample.
     """
 
     oom_kill: bool = False
@@ -83,7 +87,7 @@ def delay_ms(kind: str, quick_deaths: int) -> int:
 
 
 def asks_again(kind: str, code: int | None) -> bool:
-    """Did the process end in order to be started afresh? No crash, so no back-off.
+    """Return whether the process exited in order to be restarted. Such an exit is no crash, and causes no back-off.
 
     >>> asks_again("worker", EXIT_MODULE_CHANGED), asks_again("replica", EXIT_MODULE_CHANGED)
     (True, False)
@@ -92,11 +96,11 @@ def asks_again(kind: str, code: int | None) -> bool:
 
 
 def is_disk_full(kind: str, code: int | None, error_text: str | None) -> bool:
-    """Return whether a full disk ended the process. It is then restarted only when there is room.
+    """Return whether a full disk ended the process. Such a process is restarted only when there is free space.
 
     Args:
-        code: see `gives_up`; a replica of an older zcluster says 74 of every failure of its disk.
-        error_text: what the replica has left in its error file. Empty: there was no room for a word.
+        code: see `gives_up`. A replica of an older zcluster exits with 74 for every disk failure, also a full disk.
+        error_text: the content of the replica's error file. It is empty if the disk had no space for the text.
 
     >>> is_disk_full("replica", 73, None), is_disk_full("replica", 74, ""), is_disk_full("worker", 73, None)
     (True, True, True)
@@ -109,15 +113,15 @@ def is_disk_full(kind: str, code: int | None, error_text: str | None) -> bool:
         return False
     if not error_text or Failure.parse(error_text).code == DISK_FULL:
         return True
-    return any(text in error_text for text in NO_ROOM)  # of an older zcluster
+    return any(text in error_text for text in NO_ROOM)  # an older zcluster writes only the system's message
 
 
 def memory_failure(code: int | None, last_words: str, evidence: Evidence) -> str | None:
-    """Return the failure of a replica that has died for lack of memory, in the form of an error file; else None.
+    """If a replica died for lack of memory, return its failure text in the format of an error file; else None.
 
     Args:
         code: see `gives_up`.
-        last_words: the end of what this run has written to its log.
+        last_words: the last lines that the dead process wrote to its log.
 
     >>> memory_failure(-signal.SIGABRT, "FATAL ERROR: OUT OF MEMORY (src/yqueue.hpp:108)", Evidence())
     'OutOfMemory: it ran out of memory: an allocation failed'
@@ -135,10 +139,11 @@ def memory_failure(code: int | None, last_words: str, evidence: Evidence) -> str
 
 
 def gives_up(kind: str, code: int | None, error_text: str | None) -> bool:
-    """Is this the death of a replica that must not be started again by itself?
+    """Return whether this is the death of a replica that must not be restarted automatically.
 
     Args:
-        code: exit code, None when unknown (an adopted process): then a reason it left in its error file decides.
+        code: the exit code, or None if it is unknown, as for an adopted process. With None, the replica stays down if
+            it has left an error file.
     """
     if kind != "replica":
         return False
@@ -146,7 +151,7 @@ def gives_up(kind: str, code: int | None, error_text: str | None) -> bool:
 
 
 def known_exit(kind: str, code: int | None) -> str | None:
-    """Return the agreed meaning of an exit code, which helps when a full disk has no room for a log.
+    """Describe an exit code that has a defined meaning. This helps when a full disk has no space for a log.
 
     >>> known_exit("worker", EXIT_CANNOT_WRITE), known_exit("worker", 1)
     ('it cannot write to the run directory (exit 73); is the disk full?', None)
@@ -161,10 +166,10 @@ def known_exit(kind: str, code: int | None) -> str | None:
 
 
 def is_requested_exit(kind: str, code: int | None) -> bool:
-    """Return whether a process that was asked to stop or retire has obeyed, although a signal has ended it.
+    """Return whether a death by signal counts as a normal exit, for a process that was asked to stop or retire.
 
-    A process has no signal handlers yet during its imports, and none any more while Python shuts down. A job runner
-    also limits its shutdown with an alarm.
+    The signal that asks a process to stop kills it if no handler is installed, which is the case during its imports and
+    while Python shuts down. A job runner also limits the duration of its shutdown with an alarm.
 
     >>> is_requested_exit("jobs", -signal.SIGALRM), is_requested_exit("worker", -signal.SIGSEGV)
     (True, False)
@@ -175,7 +180,7 @@ def is_requested_exit(kind: str, code: int | None) -> bool:
 
 
 def unwritten_reason(code: int | None) -> str:
-    """Derive a replica's failure text from its exit code, for when it left none, as on a full disk.
+    """Derive a failure text from the exit code of a replica that has written no such text, as on a full disk.
 
     >>> unwritten_reason(EXIT_DATA_REFUSED)
     'Refused: exit 78; the log may say more'

@@ -1,7 +1,8 @@
-"""A change of a setting in a running cluster's description. Pure.
+"""Applies a changed setting to the `ClusterSpec` of a running cluster. Pure.
 
-The supervisor alone writes `cluster.json` while the cluster runs, and it alone starts processes. So one atomic write
-records both the new value and the processes that still have the old one. `admin.settings` restarts those.
+While the cluster runs, only the supervisor writes `cluster.json`, and only the supervisor starts processes. So one
+atomic write can record both the new value and the processes that still use the old value. `admin.settings` restarts
+those processes.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from zcluster.system.setting_changes import AT_ONCE, BY_RESTART, with_changes
 
 
 def with_setting(spec: ClusterSpec, setting: str, value: Any, children: Iterable[Child]) -> ClusterSpec:
-    """Return the description with the new value, and with the restarts that are due.
+    """Return the spec with the new value, and with the list of processes that must be restarted.
 
     Raises:
         InvalidInput: The value is out of range, or contradicts another setting.
