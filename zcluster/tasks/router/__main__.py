@@ -3,7 +3,7 @@
 import gc
 
 if __name__ == "__main__":
-    gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
+    gc.disable()  # until the imports are done: they make no garbage, and collecting would cost a tenth of their time
 
 import sys
 

@@ -1,8 +1,9 @@
 """When to end the runs of tasks whose client has gone. Pure.
 
-A run can only be ended with its runner, which all clients of a program share. A runner that has served another client
-may hold state of that client, so the program is told of the loss. With the setting `abandoned_tasks = "spare"`, such a
-runner ends only when a task needs its worker. That is not the default, because the run keeps its locks and children.
+The only way to end a run is to end its runner, which all clients of a program share. A runner that has also served
+another client may hold state of that client, so the program is notified of the loss. With the setting
+`abandoned_tasks = "spare"`, such a runner is ended only when another task needs its worker. That setting is not the
+default, because the abandoned run keeps its locks and its child processes.
 """
 
 from __future__ import annotations
@@ -21,19 +22,18 @@ LOST_STATE: Final = (
 
 
 class AbandonedRuns:
-    """The tasks that workers held when their clients went. `check` is due at `check_at`."""
+    """The tasks that workers held when the tasks' clients went away. Call `check` at the time `check_at`."""
 
     GRACE_NS: Final = 2_000 * MS
-    """Any task may run on for this long."""
+    """Every abandoned task may continue for this long."""
     CHECK_NS: Final = 100 * MS
 
     def __init__(self, clients: Mapping[int, Client], out: ActionBuffer, spares_runners: bool) -> None:
         self.check_at: Nanoseconds = NEVER
         self._clients, self._out = clients, out
         self._spares_runners = spares_runners
-        self._runs: dict[
-            TaskRecord, tuple[Hashable, Nanoseconds]
-        ] = {}  # the client's process, and the end of the grace
+        # For each task: its client's process, and the end of its grace period.
+        self._runs: dict[TaskRecord, tuple[Hashable, Nanoseconds]] = {}
         self._ending: list[TaskRecord] = []
 
     def __len__(self) -> int:
@@ -44,7 +44,10 @@ class AbandonedRuns:
         self.check_at = min(self.check_at, now + self.GRACE_NS)
 
     def check(self, waiting: int, now: Nanoseconds) -> None:
-        """End the overdue runs that need not be spared, and then as many others as the `waiting` tasks need."""
+        """End the runs whose grace period is over. End a spared run only if its worker is needed or is leaving.
+
+        `waiting` is the number of queued tasks that need a worker.
+        """
         self._runs = {task: entry for task, entry in self._runs.items() if task.worker is not None}
         self._ending = [task for task in self._ending if task.worker is not None and not task.worker.silent]
         overdue = {task: task.worker for task, (_, due) in self._runs.items() if task.worker and now >= due}
@@ -62,7 +65,7 @@ class AbandonedRuns:
         self.check_at = first_due if first_due > now else now + self.CHECK_NS
 
     def runner_ends(self, task: TaskRecord, worker: WorkerRecord) -> None:
-        """Note that a task's runner ends with it, for any reason. Tell the program, once, if that may lose state."""
+        """Note that an abandoned task's runner ends, for any reason. Notify the program once, if it may lose state."""
         if task in self._runs:
             if owner := self._owner(task, worker):
                 self._out.notify(owner, LOST_STATE.format(worker.name))

@@ -1,7 +1,7 @@
 """Run counts and durations by function, for `zcluster top` and the metrics. Pure.
 
-Functions are keyed by their display name, `module:name`, so their numbers outlive their programs. Runs that were lost
-with their worker are not counted.
+Functions are keyed by their display name, `module:name`, so their statistics outlive their programs. Runs that were
+lost with their worker are not counted.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ LISTED_MAX: Final = 50
 
 
 class FunctionStats:
-    """The totals by function. Names outlast their definitions, because a task may outlive its program."""
+    """The totals by function. A name is kept after its definition is gone, because a task may outlive its program."""
 
     NAMES_MAX: Final = 4_096
 
     def __init__(self) -> None:
         self._names: dict[bytes, str] = {}
         self._functions: dict[str, list[int]] = {}  # name -> [runs, nanoseconds]
-        self._listed: dict[str, tuple[int, int]] = {}  # the highest of each that `functions` has returned
+        self._listed: dict[str, tuple[int, int]] = {}  # the highest totals that `functions` has returned, by name
         self._times = Histogram(TASKS_MS)
         self._returned = self._failed = 0
 
@@ -48,7 +48,7 @@ class FunctionStats:
         self.add_all(self.name_of(function), len(durations), sum(durations))
 
     def add_all(self, function: str, runs: int, duration: Nanoseconds) -> None:
-        """Count several runs of which only the total duration is known. Negative numbers take runs back."""
+        """Count several runs of which only the total duration is known. Negative numbers subtract runs."""
         totals = self._functions.get(function)
         if totals is None:
             name = function if len(self._functions) < FUNCTIONS_MAX else OTHERS
@@ -59,7 +59,8 @@ class FunctionStats:
     def functions(self, running: Mapping[str, Nanoseconds]) -> list[dict[str, Any]]:
         """List the functions by total time, descending. `running` holds the elapsed time of their current runs.
 
-        The listed totals never fall, although a run that was taken back may not have been counted again yet.
+        The listed totals never decrease. The internal ones can, because a loaned task that is registered late is first
+        subtracted and then counted again.
         """
         for name, (runs, ns) in self._functions.items():
             listed_runs, listed_ns = self._listed.get(name, (0, 0))
@@ -77,7 +78,7 @@ class FunctionStats:
         ]
 
     def describe(self, done: int, failed: int) -> dict[str, Any]:
-        """Return the metrics. They never fall, although `done` and `failed` may when a loaned task is registered."""
+        """Return the metrics. They never decrease, but `done` and `failed` can when a loaned task is registered."""
         self._returned, self._failed = max(self._returned, done - failed), max(self._failed, failed)
         return {"returned": self._returned, "failed": self._failed, "runs": self._times.describe()}
 

@@ -1,4 +1,4 @@
-"""The dispatcher's output: everything to be sent at the end of a turn, grouped by receiver."""
+"""The dispatcher's output: everything to be sent at the end of a loop iteration, grouped by receiver."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from zcluster.tasks.protocol import Assignment, CancelReply, Context, Cut, Defin
 
 
 class ToWorker(msgspec.Struct):
-    """One worker's share of a turn. `buffers` holds the extra frames of `tasks`, in order."""
+    """What one loop iteration sends to one worker. `buffers` holds the extra frames of `tasks`, in order."""
 
     worker: int
     definitions: list[Definition] = []
@@ -23,7 +23,10 @@ class ToWorker(msgspec.Struct):
 
 
 class ToClient(msgspec.Struct):
-    """One client's share of a turn. `granted` is the total number of tasks that it may submit since it joined."""
+    """What one loop iteration sends to one client.
+
+    `granted` is the total number of tasks that the client may submit, counted from when it joined.
+    """
 
     client: int
     granted: int
@@ -37,7 +40,7 @@ class ToClient(msgspec.Struct):
 
 
 class Actions(msgspec.Struct):
-    """All shares of one turn."""
+    """Everything that one loop iteration sends to workers and clients."""
 
     workers: list[ToWorker] = []
     clients: list[ToClient] = []

@@ -1,9 +1,9 @@
 """The router's side of cancelling a task. Pure.
 
-A queued task is cancelled at once. For any other, the request stays in `TaskRecord.cancel` until the task has left its
-worker (`complete`), has turned out to be running (`decline`), or has a result (`ActionBuffer.finish`).
+A queued task is cancelled at once. For any other task, the request stays in `TaskRecord.cancel` until the task has left
+its worker (`complete`), has turned out to be running (`decline`), or has a result (`ActionBuffer.finish`).
 
-A client that cancels many tasks one by one asks for a pause; see `client.cancellation`.
+A client that cancels many tasks one by one asks the router to pause its other tasks; see `client.cancellation`.
 """
 
 from __future__ import annotations
@@ -22,14 +22,17 @@ CANCELLED_BY_OPERATOR: Final = b"the task was cancelled from outside its program
 
 
 class Canceller:
-    """Takes the requests of clients and operators, and answers them."""
+    """Handles the cancel requests of clients and operators, and answers them."""
 
     def __init__(self, clients: Mapping[int, Client], queue: Queue, out: ActionBuffer) -> None:
         self._clients, self._queue, self._out = clients, queue, out
         self.wanted_pauses: dict[Client, int] = {}
 
     def cancel(self, client_id: int, numbers: Iterable[int], running: bool = False, cuts: bool = False) -> None:
-        """Cancel unstarted tasks, or any if `running`. Each gets a reply, at the latest with its result."""
+        """Cancel tasks that have not started, or even started ones if `running` is set.
+
+        The client gets a reply for each task, at the latest together with the task's result.
+        """
         client = self._clients[client_id]
         request = PendingCancel.UNSTARTED_CALLS if cuts else PendingCancel.IF_NOT_STARTED
         if running:
@@ -39,7 +42,7 @@ class Canceller:
             if task is None:
                 self._out.answer_cancel(client, number, False)
             elif task.state is AWAITING_REPORTS:
-                task.cancel = max(task.cancel, request)  # it may be running; the request waits for the reports
+                task.cancel = max(task.cancel, request)  # the task may be running; wait for the workers' reports
             elif task.worker is None:
                 self._queue.remove(task)
                 task.move(DROPPED)
@@ -47,13 +50,14 @@ class Canceller:
             elif (
                 request is PendingCancel.IF_NOT_STARTED and task.flags & p.DIVISIBLE and len(task.worker.assigned) == 1
             ):
-                self._out.answer_cancel(client, number, False)  # it runs or is about to, and a recall would cut it
+                # The chunk is starting or running; a recall would split it.
+                self._out.answer_cancel(client, number, False)
             elif request > task.cancel:
                 task.cancel = request
                 self.forward(task, task.worker)
 
     def pause_or_resume(self, client_id: int, pause: int, resume: bool) -> None:
-        """Take these fields of a CANCEL."""
+        """Apply the fields `pause` and `resume` of a CANCEL message."""
         if resume:
             self.resume(self._clients[client_id])
         elif pause:
@@ -66,7 +70,10 @@ class Canceller:
     def begin_pauses(
         self, workers: Collection[WorkerRecord], unreported: Collection[p.TaskId], now: Nanoseconds
     ) -> None:
-        """Begin and confirm the wanted pauses. This follows `hand_out`, so that workers are served between two."""
+        """Begin the requested pauses, and confirm them to their clients.
+
+        Call this after `hand_out`, so that workers get tasks between two consecutive pauses.
+        """
         while self.wanted_pauses:
             client, pause = self.wanted_pauses.popitem()
             self._queue.paused[client] = now
@@ -100,7 +107,7 @@ class Canceller:
             task.move(DROPPED)
 
     def decline(self, task: TaskRecord) -> None:
-        """Note that a task has started. A request that was only for an unstarted task has come too late."""
+        """Note that a task has started, and decline any cancel request that applied only to an unstarted task."""
         if PendingCancel.NONE < task.cancel < PendingCancel.EVEN_IF_RUNNING and task.client is not None:
             task.is_rest_cancelled |= task.cancel is PendingCancel.UNSTARTED_CALLS
             task.cancel = PendingCancel.NONE

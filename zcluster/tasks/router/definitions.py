@@ -71,7 +71,7 @@ class DefinitionCache:
                 self._drop(name, evicted)
 
     def send_missing(self, worker: WorkerRecord, context: Context, function: bytes) -> None:
-        """Add to a worker's share whatever it lacks to run `function` in `context`."""
+        """Add to a worker's outgoing messages the definitions and the context that it lacks to run `function`."""
         known, out = worker.known, worker.out
         if context.key not in known:
             for name in (context.program, *context.needs):

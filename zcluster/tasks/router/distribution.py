@@ -19,10 +19,10 @@ from zcluster.tasks.router.task import Client, WorkerRecord
 
 
 class Distributor:
-    """Keeps the workers' definitions in step with the router's cache. `clean` is due at `clean_at`."""
+    """Keeps the workers' definitions consistent with the router's cache. Call `clean` at the time `clean_at`."""
 
     CLEAN_NS: Final = 10_000 * MS
-    """Definitions from before a router restart are kept this long for clients to come back."""
+    """Definitions from before a router restart are kept this long, so that their clients can reconnect."""
 
     def __init__(
         self,
@@ -39,7 +39,10 @@ class Distributor:
         self._placement, self._durations, self._accounts, self._out = placement, durations, accounts, out
 
     def add_definitions(self, client_id: int, definitions: Iterable[Definition], contexts: Iterable[Context]) -> None:
-        """Cache what a client's tasks will refer to. A nameless definition without a context announces a program."""
+        """Cache the definitions and contexts that a client's tasks will refer to.
+
+        A nameless definition that arrives without any context is a program, for which workers start runners early.
+        """
         self._cache.add(self._clients[client_id], definitions, contexts)
         self._accounts.learn(definitions)
         if not contexts:
@@ -48,7 +51,7 @@ class Distributor:
                     self._announce(definition)
 
     def _announce(self, program: Definition) -> None:
-        """Have one worker of each node start a runner. Later runners of the node fork with its imports loaded."""
+        """Have one worker of each node start a runner, so that later runners are forked with the program's imports."""
         nodes = {worker.name.partition(".")[0] for worker in self._workers.values() if program.key in worker.known}
         for worker in self._workers.values():
             node = worker.name.partition(".")[0]
@@ -75,14 +78,14 @@ class Distributor:
             self.clean_at = min(self.clean_at, now + self.CLEAN_NS)
 
     def workers_to_retire(self, client_id: int, program: bytes) -> list[WorkerRecord]:
-        """Return the responsive workers that may have a runner of a program; none while another client uses it."""
+        """Return the responsive workers that may have a program's runner; none if another client uses the program."""
         if any(program in client.known for client in self._clients.values() if client.id != client_id):
             return []
         responsive = [worker for worker in self._workers.values() if not worker.silent]
         return [worker for worker in responsive if program in worker.known or program in worker.inherited]
 
     def clean(self) -> None:
-        """Discard the definitions from before the restart that no client has come back for."""
+        """Discard the definitions from before the router's restart that no reconnected client has claimed."""
         self.clean_at = NEVER
         inherited: set[bytes] = set()
         for worker in self._workers.values():
@@ -103,8 +106,9 @@ class Distributor:
         for worker in self._workers.values():
             for program in evicted.intersection(worker.refused_at):
                 del worker.refused_at[program]
-            own = (evicted & worker.known) | (evicted & worker.inherited)  # each visits only the smaller set
-            if self.clean_at < NEVER:  # a client that has not come back yet may rely on them
+            # An intersection iterates only the smaller set.
+            own = (evicted & worker.known) | (evicted & worker.inherited)
+            if self.clean_at < NEVER:  # a client that has not reconnected yet may rely on the inherited keys
                 worker.known -= own & worker.inherited
                 self._placement.remove_runners(worker, own)
                 own -= worker.inherited

@@ -1,4 +1,4 @@
-"""When the router cuts a running chunk, and into which parts. Pure. `tasks.cuts` describes the whole exchange."""
+"""When the router splits a running chunk, and into which parts. Pure. `tasks.cuts` describes the whole exchange."""
 
 from __future__ import annotations
 
@@ -14,20 +14,36 @@ from zcluster.tasks.router.task import Client, PendingCancel, TaskRecord, Worker
 
 
 class Divider:
-    """Cuts the chunks that take too long: soon if a worker is idle, and otherwise once the cost no longer matters."""
+    """Splits the chunks that run too long.
+
+    If a worker is idle, a chunk is split early. Otherwise it is split only when it has run so long that the cost of a
+    split no longer matters.
+    """
 
     OVERDUE_NS: Final = 16 * MS
-    """Twice the time that clients aim at. A part gets no such patience, since that guess has proved wrong."""
+    """A chunk is overdue after this time, which is twice the duration that clients aim at.
+
+    A part of a split chunk does not get this time, because the client's estimate has already proved wrong.
+    """
     CALL_NS: Final = 2_000
-    """Further patience for each call. Parts of a huge chunk are costly, and the system may only have delayed it."""
+    """The extra time that a chunk gets for each of its calls before it is overdue.
+
+    The parts of a huge chunk are costly, and the chunk may be late only because the operating system delayed it.
+    """
     BUSY_NS: Final = 100 * MS
-    """The patience with any chunk or part while no worker is idle."""
+    """While no worker is idle, a chunk or a part may run at least this long before it is split."""
     STARTS: Final = 10
-    """That patience is at least this many times what the chunk took to start, since each part takes as long."""
+    """While no worker is idle, a chunk may also run this many times as long as it took to start, up to BUSY_NS_MAX.
+
+    The reason is that each part takes as long to start as the whole chunk did.
+    """
     BUSY_NS_MAX: Final = 1_000 * MS
     PARTS: Final = 8
-    """So many parts follow the measured pace, and a last one has all other calls: those may be quick again. Each time
-    that the last one overruns too, the number doubles."""
+    """The number of parts that are sized by the measured speed of the calls, when no worker is idle.
+
+    One last part gets all the remaining calls, because those may be quick again. Each time that this last part overruns
+    too, the number of parts doubles.
+    """
     PARTS_MAX: Final = 256
 
     def __init__(self, placement: WorkerIndex, queue: Queue, out: ActionBuffer) -> None:
@@ -35,10 +51,11 @@ class Divider:
         self._placement, self._queue, self._out = placement, queue, out
 
     def admit(self, chunk: TaskRecord, client: Client) -> None:
-        """Let a new chunk end at an error, unless its map has had one.
+        """Give a new chunk the flag ENDS_AT_ERROR, unless a call of its map has already failed.
 
-        A chunk does not name its map. But a map that guesses its sizes begins with single calls, so `map_began` is the
-        number of the latest such call, and `failed_map` is the function of a chunk that has failed since then.
+        A chunk does not say which map it belongs to. But a map that guesses its chunk sizes begins with single calls,
+        so a single call is taken as the start of a map. `Client.map_began` is the task number of the latest such call.
+        `Client.failed_map` is the function of a chunk that has failed since then.
         """
         if not calls_of(chunk.flags):
             client.map_began, client.failed_map = chunk.id.number, b""
@@ -46,13 +63,13 @@ class Divider:
             chunk.flags |= p.ENDS_AT_ERROR
 
     def note_failure(self, chunk: TaskRecord) -> None:
-        """Note that a call of a chunk has failed. Its worker reports that no later than the result."""
+        """Note that a call of a chunk has failed. The worker reports the failure before or with the chunk's result."""
         chunk.has_failed_call = True
         if chunk.client is not None and chunk.id.number >= chunk.client.map_began:
             chunk.client.failed_map = chunk.function
 
     def check(self, worker: WorkerRecord, chunk: TaskRecord, began: Nanoseconds, now: Nanoseconds) -> None:
-        """Note that a DIVISIBLE chunk is overdue, or cut it if it has run too long to wait for an idle worker."""
+        """Note that a DIVISIBLE chunk is overdue, or split it if it has run too long to wait for an idle worker."""
         patience_ns = 0 if chunk.flags & p.PART else self.OVERDUE_NS
         busy_ns = min(max(self.BUSY_NS, self.STARTS * (began - worker.progressed_at)), self.BUSY_NS_MAX)
         if now - began >= busy_ns:
@@ -62,7 +79,7 @@ class Divider:
             self.overdue[worker] = chunk
 
     def recall_overdue(self) -> None:
-        """Ask for the calls that the overdue chunks have not begun, once for each run."""
+        """Recall the calls that the overdue chunks have not begun. Each run of a chunk is recalled at most once."""
         for worker, chunk in self.overdue.items():
             if chunk.worker is worker and chunk.flags & p.DIVISIBLE:
                 self._recall(worker, chunk)
@@ -80,7 +97,7 @@ class Divider:
         if client is None or made <= 0 or rest <= 0:
             return []
         start = start_of(chunk.flags)
-        # A direct result could overtake the news of the cut.
+        # Clear DIRECT, because a direct result could reach the client before the notice of the split.
         chunk.flags = with_calls(chunk.flags & ~(p.DIRECT | p.DIVISIBLE) | p.PART, start, made)
         lengths = self._lengths(chunk, rest, made, has_ended)
         client.out.cuts.append(p.Cut(chunk.id.number, made, lengths))
@@ -99,7 +116,7 @@ class Divider:
                 part.cancel = chunk.cancel
             elif chunk.is_rest_cancelled:
                 part.cancel = PendingCancel.UNSTARTED_CALLS
-            if client.tasks.setdefault(part_id.number, part) is part:  # a resubmitted chunk may meet its own parts
+            if client.tasks.setdefault(part_id.number, part) is part:  # a resubmitted chunk's parts may exist already
                 parts.append(part)
             offset += length
         return parts
@@ -107,11 +124,14 @@ class Divider:
     def _lengths(self, chunk: TaskRecord, rest: int, made: int, has_ended: bool) -> list[int]:
         """Return the lengths of the parts.
 
-        The neighbours of a slow call are often slow too, so each idle worker gets one of them, and then a share of the
-        others. If no worker is idle, a part gets half as many calls as fitted into the patience, so that it is not cut
-        again. But there are at least PARTS parts, because the calls that were made may have begun with quick ones.
-        The calls after an error stay together. Any other chunk that has ended early had large results, so each worker
-        gets as many calls as that one made.
+        * If a worker is idle: the calls that follow a slow call are often slow too. So each idle worker gets one of
+          them as a part of its own, and the other calls are divided evenly.
+        * If no worker is idle and the chunk has overrun: a part gets half as many calls as the chunk made within its
+          time limit, so that the part is not split again. But there are at least PARTS parts, if there are enough
+          calls, because the chunk's first calls may have been unusually quick.
+        * If the chunk has ended at an error: the remaining calls stay together in one part.
+        * If the chunk has ended early for another reason, its results were large. Each worker then gets a part with as
+          many calls as the chunk made.
         """
         if has_ended and chunk.has_failed_call and chunk.flags & p.ENDS_AT_ERROR:
             return [rest]

@@ -28,12 +28,13 @@ _CLIENT_KINDS: Final = frozenset({p.SUBMIT, p.CANCEL, p.OUTPUT_READ, p.RETIRE, p
 class ClientPeer:
     """The process and connection of one client. A client is one pool, so a process may have several.
 
-    Messages that the client cannot take now are kept until it reads or has gone. Task output is kept separately: the
-    oldest is dropped when there is too much, and the rest is sent ahead of the results that came after it.
+    Messages that the client cannot take now are buffered until it reads again or has gone. Task output has a separate
+    buffer, which drops its oldest output when it is full. Buffered output is sent before the results that came after
+    it.
     """
 
     OUTPUT_BYTES_MAX: Final = 1 << 20
-    """Bound on the output kept here. More is sent only while at most half as much is unacknowledged."""
+    """The size of the output buffer. Output is sent only while at most half this amount is unacknowledged."""
 
     __slots__ = (
         "id",
@@ -54,12 +55,12 @@ class ClientPeer:
         self.unsent: deque[Message] = deque()
         self.output: deque[p.Output] = deque()
         self.output_bytes = 0
-        self.lost_bytes = 0  # dropped from the front of `output`
+        self.lost_bytes = 0  # the amount that was dropped from the front of `output`
         self.unread_bytes = 0  # output sent since the client's last OUTPUT_READ
-        self.stalled_since: Nanoseconds = NEVER  # `unsent` has not been empty since then
+        self.stalled_since: Nanoseconds = NEVER  # the time since which `unsent` has not been empty
 
     def keep(self, output: Iterable[p.Output]) -> None:
-        """Queue output for sending, and drop the oldest beyond the bound."""
+        """Queue output for sending, and drop the oldest output while the buffer exceeds OUTPUT_BYTES_MAX."""
         for piece in output:
             self.output.append(piece)
             self.output_bytes += len(piece.lines)
@@ -81,7 +82,7 @@ class ClientPeer:
         self.output_bytes = self.lost_bytes = 0
 
     def is_reading(self) -> bool:
-        """Return whether the client has acknowledged most of the output that it was sent."""
+        """Return whether so little of the client's output is unacknowledged that more may be sent."""
         return self.unread_bytes <= self.OUTPUT_BYTES_MAX // 2
 
 
@@ -192,7 +193,7 @@ class Frontend(PeerSocket):
 
     # -- sending ------------------------------------------------------------------------------------------------------
     def deliver(self, share: ToClient) -> None:
-        """Send a client its share of a turn, after any output and messages that are still waiting."""
+        """Send a client its update of this loop iteration, after any output and messages that are still buffered."""
         peer = self._peers[share.client]
         if share.output:
             peer.keep(share.output)
@@ -203,7 +204,7 @@ class Frontend(PeerSocket):
             self._send_waiting(peer)
 
     def report_workers(self) -> None:
-        """Tell all clients if the number of workers has changed. An idle client plans its next map with it."""
+        """Tell all clients if the number of workers has changed. Even an idle client needs it, to plan its next map."""
         if len(self._backend.peers) != self._workers_reported:
             self._workers_reported = len(self._backend.peers)
             for peer in self._peers.values():
@@ -216,7 +217,7 @@ class Frontend(PeerSocket):
         return [p.pack(p.UPDATE, update), *share.buffers]
 
     def _send_waiting(self, peer: ClientPeer) -> None:
-        """Send a client's kept output, and then its unsent updates. These wait for as long as the output does."""
+        """Send a client's buffered output, and then its unsent updates. No update is sent while output is waiting."""
         if peer.output:
             if not peer.is_reading() or not self.send(peer.identity, self._update(ToClient(peer.id, 0), peer.kept())):
                 return
@@ -238,7 +239,8 @@ class Frontend(PeerSocket):
                 peer.stalled_since = NEVER
             elif peer.stalled_since == NEVER:
                 peer.stalled_since = now
-            elif now - peer.stalled_since > self.GONE_NS and not self._is_connected(peer):  # otherwise it is only slow
+            # A client that is still connected is only slow, and is kept.
+            elif now - peer.stalled_since > self.GONE_NS and not self._is_connected(peer):
                 self._gone(peer)
 
     def _is_connected(self, peer: ClientPeer) -> bool:

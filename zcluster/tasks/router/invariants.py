@@ -1,4 +1,7 @@
-"""The dispatcher's invariants, for tests and the simulation. A check visits every task, so the router never runs it."""
+"""The dispatcher's invariants, for tests and the simulation.
+
+A check visits every task, so the router itself never runs one.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,12 @@
 """Keeps urgent jobs from starving the jobs of other queues. Pure.
 
-A round has one turn of a job for each worker. A job that waits through a whole round, and through the first turn of the
-next, rises to the median priority of those turns. Other tasks neither rise nor make a job rise.
+This is priority aging. The module counts the *turns* of jobs, that is, each assignment of a job or a batch of jobs to a
+worker. A *round* consists of as many assignments as there are workers. If a job waits through a whole round and the
+first assignment of the next, its priority is raised to the median priority of those assignments. Tasks that are not
+jobs are never raised, and their assignments are not counted.
 
-The router need not know the queues: within one, the job runner takes back the jobs that stand before a more urgent one.
+The router need not know which queue a job belongs to. Within one queue, the job runner itself takes back the jobs that
+are ahead of a more urgent one.
 """
 
 from __future__ import annotations
@@ -12,15 +15,15 @@ from zcluster.tasks.router.task import QUEUED, TaskRecord
 
 
 class JobRounds:
-    """Counts the turns of jobs. The caller adds each job that it queues to `waiting`."""
+    """Counts the assignments of jobs, in rounds. The caller adds each job that it queues to `waiting`."""
 
     def __init__(self) -> None:
         self.waiting: dict[TaskRecord, None] = {}
         self._passed_over: list[TaskRecord] = []  # the jobs that waited when this round began
-        self._priorities: list[int] = []  # of this round's turns
+        self._priorities: list[int] = []  # the priority of each assignment in this round
 
     def end_turn(self, priority: int, workers: int) -> dict[TaskRecord, int]:
-        """Note that jobs of this priority have had a turn. Return the jobs that rise, with their new priorities."""
+        """Note an assignment of jobs of this priority. Return the starved jobs to raise, with their new priorities."""
         self._priorities.append(priority)
         if self._passed_over and len(self._priorities) <= workers:
             return {}

@@ -1,13 +1,15 @@
-"""The order of the QUEUED tasks: higher priorities first, and within a priority the programs in turns. Pure.
+"""The order of the QUEUED tasks: higher priorities first, and within a priority a fair share for each program. Pure.
 
-Each program has a line for each priority, in order of arrival. The turn goes to the line that has the fewest workers.
-Among those, the line with the oldest task comes first, and then the one that has waited longest for a turn.
+Each program has one FIFO queue (a `Line`) for each priority. The queue that is served next (that "has the turn") is the
+one that occupies the fewest workers. A tie goes to the queue with the oldest waiting task, if that queue is among the
+tied ones, and otherwise to the queue that was served least recently.
 
-The oldest waiting task is overtaken only while its line has a worker with earlier tasks. So tasks that wait for earlier
-ones never occupy all workers, provided that each worker holds its tasks in order; `Queue` ensures that.
+The oldest waiting task is overtaken only while some worker holds earlier tasks of the same queue. So tasks that wait
+for earlier tasks never occupy all workers, which would deadlock. This relies on each worker holding its tasks in order
+of arrival, which `Queue` ensures.
 
-A line with no more tasks than there are workers is never overtaken, since they may have to run together, as at a
-barrier. Two such groups would otherwise hold some of the workers each, for ever.
+A queue with no more tasks than there are workers is never overtaken, because its tasks may have to run at the same
+time, as at a barrier. Otherwise two such groups of tasks could each hold some of the workers, and deadlock.
 """
 
 from __future__ import annotations
@@ -29,27 +31,30 @@ LineKey = tuple[int, Hashable]
 
 
 class FairQueue:
-    """The lines of all programs. A task that ends while it is here stays in its line, and is skipped by its state.
+    """The FIFO queues of all programs. A task that ends while it is queued stays as a stale entry, which is skipped.
 
     Args:
-        takes_turns: False puts all programs of a priority into one line, and ignores the priorities of jobs.
+        takes_turns: whether programs get fair shares. If False, all programs share one queue for each priority, and the
+            priorities of jobs are ignored.
 
     Attributes:
-        passed_over: the programs whose lines get no turn. Such a program has lines of its own even without turns.
+        passed_over: the programs whose queues are not served for now. Such a program has queues of its own even if
+            `takes_turns` is False.
     """
 
     def __init__(self, takes_turns: bool) -> None:
         self._takes_turns = takes_turns
         self.passed_over: set[Hashable] = set()
-        self._lines: dict[int, dict[Hashable, Line]] = {}  # by priority and program; the latest turn last
+        self._lines: dict[int, dict[Hashable, Line]] = {}  # by priority and program; least recently served first
         self._priorities: list[int] = []  # the keys of `_lines`, the highest last
         self._rounds = JobRounds()
-        # A responsive worker serves the line of its last task. A line's workers are ordered by that task's arrival.
+        # A responsive worker counts for the queue that its last task came from. The workers of a queue are ordered by
+        # the arrival of their last tasks.
         self._served: dict[int, LineKey] = {}
         self._workers_of: defaultdict[LineKey, LeastLoaded] = defaultdict(LeastLoaded)
 
     def key_of(self, task: TaskRecord) -> LineKey:
-        """Return the priority and the program of a task's line. A task without a client belongs to no program."""
+        """Return the key of a task's queue: its priority and program. A task without a client belongs to no program."""
         if task.client is None:
             return 0, None
         if self._takes_turns:
@@ -58,7 +63,11 @@ class FairQueue:
         return _priority_without_turns(task), program if program in self.passed_over else None
 
     def pass_over(self, programs: set[Hashable]) -> None:
-        """Set `passed_over`. Without turns, their tasks leave the shared lines, and later return to their places."""
+        """Set `passed_over` to these programs.
+
+        If `takes_turns` is False, their tasks move from the shared queues to queues of their own. The tasks return to
+        their old positions when their program is no longer passed over.
+        """
         has_changed = programs != self.passed_over
         self.passed_over = programs
         if has_changed and not self._takes_turns:
@@ -76,25 +85,25 @@ class FairQueue:
         return self._lines[priority].setdefault(program, deque())
 
     def insert(self, task: TaskRecord) -> None:
-        """Put a task into its line, after those that arrived before it."""
+        """Put a task into its queue, after the tasks that arrived before it."""
         insort(self.line_of(task), task, key=attrgetter("arrival"))
         if task.flags & REPORT_DEATH:
             self.note_job(task)
 
     def note_job(self, job: TaskRecord) -> None:
-        """Note that a job has been put into its line."""
+        """Note that a job has been put into its queue."""
         if self._takes_turns:
             self._rounds.waiting[job] = None
 
     def raise_starved_jobs(self, served: TaskRecord, workers: int) -> None:
-        """Note that a job has had its turn, and move those that `job_rounds` raises to their new lines."""
+        """Note that the job `served` was assigned, and move the jobs that `job_rounds` raises to their new queues."""
         for job, priority in self._rounds.end_turn(served.priority, workers).items():
             self.line_of(job).remove(job)
             job.raised_by += priority - job.priority
             self.insert(job)
 
     def overtaken(self, running: list[TaskRecord]) -> Iterator[TaskRecord]:
-        """Yield the first task of each line, if the order of arrival would have put it before a running one."""
+        """Yield the first task of each queue, if a running task of another queue has overtaken it."""
         for lines in self._lines.values() if self._takes_turns else ():
             for line in lines.values():
                 first = next((task for task in line if task.state is QUEUED), None)
@@ -106,7 +115,7 @@ class FairQueue:
         return are_equals and task.arrival > other.arrival and self.key_of(task) != self.key_of(other)
 
     def __iter__(self) -> Iterator[TaskRecord]:
-        """Yield the tasks by priority, one of each program at a time."""
+        """Yield the tasks by descending priority, and within a priority round-robin among the programs."""
         for priority in reversed(self._priorities):
             entries = chain.from_iterable(zip_longest(*self._lines[priority].values()))
             yield from (task for task in entries if task is not None and task.state is QUEUED)
@@ -119,13 +128,13 @@ class FairQueue:
                 lines[program] = deque(task for task in line if task.state is QUEUED)
 
     def next_turn(self, workers: Mapping[int, WorkerRecord], changed: set[int]) -> tuple[Line | None, int]:
-        """Return the line that has the turn, and the arrival of the oldest task in the other lines of its priority.
+        """Return the queue to serve next, and the arrival of the oldest task in the other queues of the same priority.
 
         Args:
-            changed: ids of the workers that have changed or gone. Those that have been looked at are removed.
+            changed: the ids of the workers that have changed or gone. This method empties the set if it reindexes them.
         """
         lines = self._most_urgent()
-        if len(lines) > 1 or len(changed) > len(workers):  # one line needs no index, but `changed` needs a bound
+        if len(lines) > 1 or len(changed) > len(workers):  # one queue needs no index, but `changed` must stay bounded
             for worker_id in changed:
                 self._index(worker_id, workers.get(worker_id))
             changed.clear()
@@ -143,7 +152,7 @@ class FairQueue:
         return chosen, rival[0].arrival
 
     def _index(self, worker_id: int, worker: WorkerRecord | None) -> None:
-        """Count a worker for the line that it serves now, if there is one."""
+        """Reindex a worker under the queue that its last task came from, if it is responsive and has a task."""
         line_key = self._served.pop(worker_id, None)
         if line_key is not None:
             self._workers_of[line_key].remove(worker_id)
@@ -155,13 +164,13 @@ class FairQueue:
             self._workers_of[line_key].add(worker_id, last.arrival)
 
     def end_turn(self, task: TaskRecord) -> None:
-        """Note that the line of this task has had its turn."""
+        """Note that this task's queue has been served, by moving it to the end of the round-robin order."""
         priority, program = self.key_of(task)
         lines = self._lines[priority]
         lines[program] = lines.pop(program)
 
     def _most_urgent(self) -> list[Line]:
-        """Return the lines of the highest priority that has a task. Each begins with a QUEUED task."""
+        """Return the queues of the highest priority that has a task to serve. Each queue begins with a QUEUED task."""
         for index in reversed(range(len(self._priorities))):
             lines = self._lines[self._priorities[index]]
             for program, line in list(lines.items()):

@@ -1,11 +1,12 @@
 """The router's event loop. One thread.
 
     clients <--> Frontend --+
-                            +--> Dispatcher --> at most one share for each worker and client
+                            +--> Dispatcher --> at most one batch of actions for each worker and client
     workers <--> Backend ---+
 
-Each turn polls once, receives everything that is waiting, lets the dispatcher decide, and sends. The router stores
-no task: its successor asks every peer to introduce itself (WHO), and rebuilds the state from the answers.
+Each loop iteration (`Router.turn`) polls once, receives the waiting messages, lets the dispatcher decide, and sends.
+The router writes no task to disk. After a restart, it asks every peer to introduce itself (WHO), and rebuilds its state
+from the answers.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ SWITCH_INTERVAL_S: Final = 0.0005
 
 
 class SpareMemory:
-    """Returns to the system the memory that the C library keeps after a burst of tasks with large arguments."""
+    """Returns to the system the freed memory that the C library keeps after a burst of tasks with large arguments."""
 
     WORTH_BYTES: Final = 32 << 20
 
@@ -85,7 +86,7 @@ class Router:
         self._spec = spec
         self._stopping = False
         self._next_tick = time.monotonic_ns() + TICK_NS
-        self._due: Nanoseconds = 0  # the dispatcher's next deadline, as of the last turn
+        self._due: Nanoseconds = 0  # the dispatcher's next deadline, as of the last iteration
         self._spare_memory = SpareMemory()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         security = Security.load(spec)
@@ -123,14 +124,14 @@ class Router:
         self.close()
 
     def _wait(self) -> None:
-        """Wait for an event or the next deadline. With at most one busy worker, spin briefly to cut latency."""
+        """Wait for an event or the next deadline. With at most one busy worker, spin briefly to reduce latency."""
         now, dispatcher = time.monotonic_ns(), self.dispatcher
         until = min(self._next_tick, self._due, dispatcher.next_poll(), self._workers.next_verdict(), self._actors.due)
         if until > now:
             self._reactor.wait_until(until, spin=len(dispatcher.placement.occupied) <= 1)
 
     def turn(self) -> None:
-        """Receive, decide, send."""
+        """Run one loop iteration: receive, decide, send."""
         clients, workers, dispatcher = self._clients, self._workers, self.dispatcher
         if workers.unread:
             workers.receive()
@@ -162,7 +163,7 @@ class Router:
         for to_client in actions.clients:
             clients.deliver(to_client)
         clients.report_workers()
-        if now >= self._actors.due:  # last, so that an actor's output is on its way when its record says it has exited
+        if now >= self._actors.due:  # last, so that an actor's output is sent before its record shows its exit
             self._actors.turn(now)
         self._due = dispatcher.next_deadline()
         workers.check_unread()

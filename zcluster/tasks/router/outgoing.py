@@ -1,10 +1,10 @@
-"""Collects the messages of a turn, so that each worker and each client gets at most one share. Pure.
+"""Collects the messages of one loop iteration into at most one batch for each worker and each client. Pure.
 
-    finish, answer_cancel, report_started --> Client.out --+
-    recall, end, `Queue.hand_out`         --> Worker.out --+--take--> Actions
+    finish, answer_cancel, report_started --> Client.out --------+
+    recall, end, `Queue.hand_out`         --> WorkerRecord.out --+--take--> Actions
 
-Two things are deferred until the client gets another message, for DEFER_NS at most: results that it has probably
-received directly (see `direct`), and notices that a task has started.
+Two things are deferred until the client gets another message, for DEFER_NS at most: results that the client has
+probably received directly (see `direct`), and notices that a task has started.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from zcluster.tasks.router.task import FINISHED, Client, TaskRecord, WorkerRecor
 
 
 class ActionBuffer:
-    """The shares of the current turn.
+    """The messages for each client and worker, collected in one loop iteration.
 
     Attributes:
-        done_total: tasks that have finished.
-        failed_total: finished tasks that did not return a value.
+        done_total: the number of tasks that have finished.
+        failed_total: the number of finished tasks that did not return a value.
         deferred_until: when `flush_deferred` is due.
     """
 
@@ -84,12 +84,12 @@ class ActionBuffer:
                 self._deferred[task.client.id] = task.client
 
     def notify(self, client: Client, text: str) -> None:
-        """Have a client write a notice to its standard error. It travels as output, which any release shows."""
+        """Have a client write a notice to its standard error. It is sent as task output, which every release shows."""
         client.out.output.append(Output("zcluster", 2, f"zcluster: {text}.\n".encode()))
         self.mark_client(client)
 
     def mark_client(self, client: Client) -> None:
-        """Send this client's share at the end of the turn."""
+        """Have this client's messages sent at the end of the loop iteration."""
         if not client.dirty:
             client.dirty = True
             self._clients.append(client)
@@ -105,19 +105,19 @@ class ActionBuffer:
         self.mark_worker(worker)
 
     def mark_worker(self, worker: WorkerRecord) -> None:
-        """Send this worker's share at the end of the turn."""
+        """Have this worker's messages sent at the end of the loop iteration."""
         if not worker.dirty:
             worker.dirty = True
             self._workers.append(worker)
 
     def flush_deferred(self) -> None:
-        """Send the shares of the clients with deferred results or notices at the end of this turn."""
+        """Have the deferred results and notices sent at the end of this loop iteration."""
         self.deferred_until = NEVER
         for client in self._deferred.values():
             self.mark_client(client)
 
     def take(self, workers: Container[int], clients: Container[int], now: Nanoseconds) -> Actions:
-        """End the turn. Return the shares of the workers and clients that still exist."""
+        """End the loop iteration. Return the collected messages for the workers and clients that still exist."""
         actions = Actions()
         for worker in self._workers:
             worker.dirty = False

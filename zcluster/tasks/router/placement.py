@@ -1,14 +1,15 @@
 """Which workers can take a task now, and how many. Pure.
 
 A worker normally holds one task. Tasks that have been measured to be short (`Durations`) are prefetched: a worker may
-hold several of them, up to PREFETCH_NS of expected work. A `policy` chooses among the idle workers, or, if there
-is none, among those that may prefetch more. A named policy makes this choice for every task, or program's turn.
+hold several of them, up to PREFETCH_NS of expected work. A `policy` chooses among the idle workers or, if none is idle,
+among the workers that may prefetch more. Any built-in policy other than `auto` makes this choice for every task, or for
+every batch while several programs compete.
 
-`auto` takes four shortcuts. It prefers an idle worker that already has a runner for the program. It assigns short
-tasks in batches. It lets runners answer clients directly (`tasks.direct`). And it lends workers to clients (`loans`); a
-lent worker comes last among the idle ones.
+The policy `auto` takes four shortcuts. It prefers an idle worker that already has a runner for the program. It assigns
+short tasks in batches. It lets runners answer clients directly (`tasks.direct`). And it lends workers to clients as a
+fast path (`loans`); a lent worker is chosen last among the idle ones.
 
-A `Chooser` replaces all of this. Its choice is final: no task is prefetched, recalled, cut, or sent under a loan.
+A `Chooser` replaces all of this. Its choice is final: no task is prefetched, recalled, split, or sent under a loan.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Durations:
     """A moving average of the run time of each function, kept separately for single calls and for chunks."""
 
     SHORT_NS: Final = 1 * MS
-    """Tasks below this are prefetched. An unmeasured function counts as exactly this long, so it is not."""
+    """Only shorter tasks are prefetched. An unmeasured function counts as exactly this long, and is not prefetched."""
     FUNCTIONS_MAX: Final = 4096
 
     def __init__(self) -> None:
@@ -36,11 +37,11 @@ class Durations:
 
     def expected(self, task: TaskRecord) -> Nanoseconds:
         if task.flags & PART:
-            return self.SHORT_NS  # the measurements have misled
+            return self.SHORT_NS  # the chunk was split, so the measurements were misleading
         return (self._chunks if task.flags & CHUNK else self._calls).get(task.function, self.SHORT_NS)
 
     def measure(self, function: bytes, are_chunks: bool, durations: list[Nanoseconds]) -> None:
-        """Take in one or more runs of a function, the oldest first."""
+        """Update a function's average with the durations of one or more runs, the oldest first."""
         averages = self._chunks if are_chunks else self._calls
         if function not in averages and len(averages) >= self.FUNCTIONS_MAX:
             averages.clear()
@@ -58,33 +59,36 @@ class Chooser(Protocol):
     """Chooses the worker for each task. `user_policy` implements it."""
 
     def choose(self, task: TaskRecord, expected_ns: Nanoseconds) -> WorkerRecord | None:
-        """Return the worker for the first queued task, or None if the task has to wait. The next turn asks again."""
+        """Return the worker for the first queued task, or None to be asked again in the next loop iteration."""
 
 
 class WorkerIndex:
     """Indexes the workers by load.
 
     Args:
-        idle: chooses among the workers that hold nothing.
-        busy: chooses among the workers that may prefetch more.
+        idle: the policy that chooses among the workers that hold no task.
+        busy: the policy that chooses among the workers that may prefetch more tasks.
         is_auto: whether to take the shortcuts of `auto`.
 
     Attributes:
-        chooser: a user's policy, while it works.
+        chooser: the user's own policy, if there is one and it has not been given up.
         occupied: ids of the workers that hold a task.
-        unannounced: ids of the occupied workers that may run a task without its client knowing.
-        prefetching: the workers that hold more than one task and owe no reply to a recall, by `progressed_at`.
-        with_room: ids of the workers in `busy`.
-        older_workers: ids of those that cannot run a part of a chunk.
-        changed: ids of the workers that `FairQueue` must look at again.
+        unannounced: ids of the occupied workers that may have started a task whose client has not been told yet.
+        prefetching: the workers that hold more than one task and have no unanswered recall, ordered by `progressed_at`.
+        with_room: ids of the workers that have capacity to prefetch more, that is, the workers in `busy`.
+        older_workers: ids of the workers whose release is too old to run a part of a chunk.
+        changed: ids of the workers that `FairQueue` must reindex.
     """
 
     PREFETCH_NS: Final = 2 * MS
     PREFETCH_MAX: Final = 512
     STUCK_NS: Final = 5 * MS
-    """A prefetching worker that has not made room for this long runs tasks that are longer than expected."""
+    """A prefetching worker that has made no progress for this long counts as stuck in an unexpectedly long task."""
     YIELD_NS: Final = 20 * MS
-    """The same while all workers are busy. A flood should not be recalled whenever the system delays a worker."""
+    """Replaces STUCK_NS while all workers are busy.
+
+    It is longer, so that a flood of short tasks is not recalled whenever the operating system delays a worker.
+    """
     RUNNERS_SEARCHED_MAX: Final = 16
 
     def __init__(self, idle: Policy, busy: Policy, is_auto: bool) -> None:
@@ -164,7 +168,7 @@ class WorkerIndex:
         self._runners.setdefault(program, {})[worker_id] = None
 
     def remove_runners(self, worker: WorkerRecord, keys: Iterable[bytes]) -> None:
-        """Note that a worker has forgotten these keys. Keys of anything but a program are ignored."""
+        """Note that a worker has forgotten these keys. Keys that do not belong to a program are ignored."""
         for program in keys:
             runners = self._runners.get(program)
             if runners is not None:
@@ -187,7 +191,7 @@ class WorkerIndex:
         return self.chooser is None and not self.older_workers
 
     def fill(self, worker: WorkerRecord, task: TaskRecord) -> None:
-        """Count an assigned task as so long that no further one is put behind it."""
+        """Raise an assigned task's expected duration so far that no further task is prefetched behind it."""
         task.expected_ns += self.PREFETCH_NS
         worker.work_ns += self.PREFETCH_NS
         self.update(worker)

@@ -1,7 +1,7 @@
 """Load-balancing policies, which choose the worker for the next task. Pure: randomness is handed in.
 
-A policy knows the workers that may take a task now, each with its load (tasks it holds); `WorkerIndex` adds, removes
-and updates them. `pick` costs O(1) or O(log n).
+A policy knows the workers that may take a task now, each with its load, which is the number of tasks that it holds.
+`WorkerIndex` adds, removes and updates the workers. `pick` costs O(1) or O(log n).
 
 `placement` says when `auto` overrules the policy. A user's own policy takes another path: see `user_policy`.
 """
@@ -34,11 +34,11 @@ class Policy(Protocol):
         """Set the load of a known worker."""
 
     def pick(self) -> int | None:
-        """Return the worker for the next task, or None if there is none. Its load does not change."""
+        """Return the worker for the next task, or None if there is none. Picking does not change the worker's load."""
 
 
 class RoundRobin:
-    """Picks each worker in turn. A worker that is added goes to the end of the line."""
+    """Picks the workers round-robin. A worker that is added goes to the end of the order."""
 
     def __init__(self, rng: random.Random) -> None:
         self._line: dict[int, None] = {}
@@ -121,7 +121,7 @@ class PowerOfTwo(Random):
 class LeastLoaded:
     """Picks the worker with the fewest tasks; among equals, the one whose load changed longest ago.
 
-    The heap holds (load, turn, worker). Superseded entries are discarded when they reach the top.
+    The heap holds (load, update counter, worker). Stale entries are discarded when they reach the top.
     """
 
     def __init__(self, rng: random.Random | None = None) -> None:
@@ -176,5 +176,5 @@ POLICIES: Final[dict[str, Callable[[random.Random], Policy]]] = {
 
 
 def make_policy(name: str, rng: random.Random) -> Policy:
-    """Create the policy with this name from `config.BALANCERS`. Where `auto` has no preference, workers take turns."""
+    """Create the policy with this name from `config.BALANCERS`. Where `auto` has no preference, it uses round-robin."""
     return RoundRobin(rng) if name == AUTO_BALANCE else POLICIES[name](rng)

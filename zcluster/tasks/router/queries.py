@@ -68,7 +68,7 @@ class Reporter:
                 "done": worker.done,
             }
             for worker in sorted(self._dispatcher.workers.values(), key=lambda worker: worker.name)
-            if worker.id in peers  # otherwise it is dead, and only the verdict on its tasks is pending
+            if worker.id in peers  # any other worker is dead, and the router has yet to decide on its tasks
         ]
         return {
             "name": "router",

@@ -25,29 +25,30 @@ class _Backoff(NamedTuple):
 
 
 class Queue:
-    """Holds the QUEUED and BACKOFF tasks, and assigns them in the order of `lines`.
+    """Holds the QUEUED and BACKOFF tasks, and assigns them in the order that `FairQueue` gives.
 
-    A worker gets several short tasks at once only while the queue is long, so that no worker ends up with all of the
-    last ones. Tasks that are stuck behind an unexpectedly long one are recalled, so that they can go to another
+    A worker gets several short tasks at once only while the queue is long, so that the last tasks do not all end up on
+    one worker. Tasks that are stuck behind an unexpectedly long task are recalled, so that they can go to another
     worker, or yield to other programs.
 
-    Removal is lazy: a task that ends while it is here stays in its line or in the heap, and is skipped by its state.
+    Removal is lazy: a task that ends while it is here stays in its queue or in the heap as a stale entry, and is
+    skipped later.
 
     Attributes:
         queued: number of QUEUED tasks.
         in_backoff: number of BACKOFF tasks.
-        recall_at: when `hand_out` must look for stuck tasks again.
-        check_worker: called with each chosen worker before it gets tasks. It may report the worker as silent.
-        paused: since when each client has paused the tasks of its program. While such a task has the turn, the others
-            wait too, so that no order changes.
+        recall_at: when `hand_out` must check for stuck tasks again.
+        check_worker: called with each chosen worker before it gets tasks. The callback may mark the worker as `silent`.
+        paused: for each client that has paused its program's tasks, the time when the pause began. While a paused task
+            is the next to be assigned, all other tasks wait too, so that the order does not change.
     """
 
     PAUSE_NS_MAX: Final = 500 * MS
-    """Other programs pass tasks that have been paused for this long, because their client may have been stopped."""
+    """After a pause of this length, other programs overtake the paused tasks, because their client may be stopped."""
     DROPPED_MAX: Final = 1000
     BURST: Final = 16
     FLOOD: Final = 1024
-    """A client floods once it has submitted this many tasks in messages of at least BURST."""
+    """A client counts as flooding once it has submitted this many tasks in messages of at least BURST tasks each."""
 
     def __init__(
         self,
@@ -66,16 +67,17 @@ class Queue:
         self._lines = FairQueue(takes_turns)
         self._backoffs: list[_Backoff] = []  # a heap
         self._serial = 0
-        self._ring: deque[WorkerRecord] = deque()  # see `_deal`; the next one first
+        self._ring: deque[WorkerRecord] = deque()  # the workers that `_deal` serves round-robin, the next one first
         self._is_ring_closed = False
-        self._dropped = 0  # since the last sweep; an upper bound on the stale entries
+        self._dropped = 0  # the tasks removed since the last sweep; an upper bound on the stale entries
         self._workers, self._placement, self._durations = workers, placement, durations
         self._out, self._cache = out, cache
-        # After a direct answer, the client's next task would arrive while the worker still counts as busy.
+        # Only `auto` allows direct results. After a direct result, the client's next task arrives while the worker
+        # still counts as busy, which would mislead the other policies.
         self._kept_flags = ~0 if placement.is_auto else ~DIRECT
 
     def extend(self, tasks: list[TaskRecord]) -> None:
-        """Queue one client's tasks at the ends of their lines."""
+        """Append one client's tasks to their queues."""
         if tasks and (client := tasks[0].client) is not None:
             is_burst = len(tasks) >= self.BURST
             client.flood = min(client.flood + len(tasks), 4 * self.FLOOD) if is_burst else client.flood // 2
@@ -98,7 +100,7 @@ class Queue:
         self.queued += len(tasks)
 
     def put_ahead(self, task: TaskRecord) -> None:
-        """Queue a new task at the front of its line. It counts as having arrived with the task that was there."""
+        """Put a new task at the front of its queue. It takes the arrival number of the task that was first before."""
         line = self._lines.line_of(task)
         if line:
             task.arrival = line[0].arrival
@@ -130,14 +132,14 @@ class Queue:
         yield from (entry.task for entry in self._backoffs if entry.task.state is BACKOFF)
 
     def overtaken(self, since: Nanoseconds) -> list[TaskRecord]:
-        """Return `FairQueue.overtaken`, if each responsive worker has been in one task since that time."""
+        """Return `FairQueue.overtaken` if all responsive workers are busy and have made no progress since `since`."""
         workers = [worker for worker in self._workers.values() if not worker.silent]
         if not all(worker.assigned and worker.progressed_at <= since for worker in workers):
             return []
         return list(self._lines.overtaken([worker.last_task() for worker in workers]))
 
     def remove(self, task: TaskRecord) -> None:
-        """Stop counting a task. The caller must move it to a final state next."""
+        """Stop counting a task as waiting. The caller must then move it to a final state."""
         self._dropped += 1
         if task.state is BACKOFF:
             self.in_backoff -= 1
@@ -145,7 +147,7 @@ class Queue:
             self.queued -= 1
 
     def _sweep(self) -> None:
-        """Discard stale entries. While all workers are busy, nothing else gets to those behind a live task."""
+        """Discard stale entries. While all workers are busy, nothing else removes the entries behind a waiting task."""
         self._dropped = 0
         self._lines.sweep()
         self._backoffs = [entry for entry in self._backoffs if entry.task.state is BACKOFF]
@@ -168,7 +170,7 @@ class Queue:
             self._recall_stuck(now)
 
     def _dispatch(self, now: Nanoseconds) -> None:
-        """Assign tasks until the one that has the turn must wait. Short tasks go in batches."""
+        """Assign tasks until the task that is next in the queue has to wait. Short tasks are assigned in batches."""
         placement = self._placement
         cache = self._cache
         while True:
@@ -196,16 +198,17 @@ class Queue:
             self.check_worker(worker, now)
             if worker.silent:
                 continue
-            if task.flags & PART and worker.id in placement.older_workers:  # the client then submits each call
+            if task.flags & PART and worker.id in placement.older_workers:  # the client then submits the calls singly
                 self.queued -= 1
                 self._out.finish(task, LOST, b"its worker is too old to run a part of a chunk")
                 continue
             count = 1
             is_divisible = calls_of(task.flags) > 1 and placement.may_divide()
             task.flags = task.flags | DIVISIBLE if is_divisible else task.flags & ~DIVISIBLE
-            in_batches = placement.is_auto or rival_arrival < NEVER  # a turn of one task would cost a round trip
+            # Competing programs get batches too, because alternating single tasks would cost a round trip for each.
+            in_batches = placement.is_auto or rival_arrival < NEVER
             if is_divisible:
-                expected_ns += placement.PREFETCH_NS  # so that no task is put behind it
+                expected_ns += placement.PREFETCH_NS  # so that no task is prefetched behind the chunk
             elif expected_ns < Durations.SHORT_NS and in_batches and not in_order and placement.chooser is None:
                 count = max(1, min(placement.room(worker, expected_ns), self._share(task)))
             self._begin_turn(worker, task, now)
@@ -216,11 +219,11 @@ class Queue:
     def _share(self, task: TaskRecord) -> int:
         """Return how many of the queued tasks one worker may get at once."""
         if task.client is not None and task.client.flood >= self.FLOOD:
-            return self.queued  # messages to further workers would cost more than a worker's room of tasks
+            return self.queued  # for a flood, filling one worker's capacity is cheaper than messages to more workers
         return self.queued // (2 * len(self._workers))
 
     def _choose_worker(self, task: TaskRecord, expected_ns: Nanoseconds, overtakes: bool) -> WorkerRecord | None:
-        """Return the worker for a task, if there is one. A busy worker takes only short tasks, and in order."""
+        """Return the worker for a task, or None. A busy worker takes only short tasks, and only in order of arrival."""
         placement = self._placement
         if placement.chooser is not None:
             return placement.chooser.choose(task, expected_ns)
@@ -237,7 +240,10 @@ class Queue:
         return worker if _keeps_order(worker, task) else None
 
     def _needs_ring(self, task: TaskRecord) -> bool:
-        """Return whether a call must be dealt, or can go to an idle worker. Replace a ring that is drained."""
+        """Return whether an IN_ORDER call must be assigned round-robin by `_deal`, and not in the ordinary way.
+
+        The ring of workers that `_deal` uses is rebuilt once none of its workers has such a call waiting.
+        """
         placement = self._placement
         if any(map(_holds_dealt_calls, reversed(self._ring))):
             assert task.context is not None
@@ -254,10 +260,11 @@ class Queue:
         return True
 
     def _deal(self, line: Line, expected_ns: Nanoseconds, now: Nanoseconds) -> bool:
-        """Deal short IN_ORDER calls like cards, to a ring of workers. Return whether any was dealt.
+        """Assign short IN_ORDER calls one by one, round-robin, to a ring of workers. Return whether any was assigned.
 
-        Neighbours then have different workers, so they may wait for each other. No worker is skipped, and none joins
-        before the prefetched calls have begun or come back, since it would begin a later call before them.
+        Adjacent calls thus get different workers, so they can wait for each other without a deadlock. No worker of the
+        ring is skipped. No other worker joins the ring until the prefetched calls have begun or have been handed back,
+        because that worker would begin a later call before them.
         """
         ring, first = self._ring, line[0]
         if not ring or self._is_ring_closed or expected_ns >= Durations.SHORT_NS:
@@ -283,7 +290,7 @@ class Queue:
         return bool(room)
 
     def _begin_turn(self, worker: WorkerRecord, task: TaskRecord, now: Nanoseconds) -> None:
-        """Prepare a worker for tasks like this one."""
+        """Prepare a worker for tasks with this task's function and context, and note that their queue was served."""
         assert task.context is not None
         worker.progressed_at = max(worker.progressed_at, worker.heard) if worker.assigned else now
         self._lines.end_turn(task)
@@ -294,7 +301,7 @@ class Queue:
     def _assign_batch(
         self, worker: WorkerRecord, count: int, line: Line, arrival_max: int, expected_ns: Nanoseconds
     ) -> None:
-        """Assign up to `count` tasks from the front of a line, all like the first."""
+        """Assign up to `count` tasks from the front of a queue, all with the same function, context and flags."""
         first = line[0]
         context = first.context
         assert context is not None
@@ -310,10 +317,10 @@ class Queue:
         self._placement.update(worker)
 
     def assign_loaned(self, worker: WorkerRecord, task: TaskRecord) -> None:
-        """Assign a task, past the queue, to the worker that may already have it under a loan."""
+        """Assign a task directly, bypassing the queue, to the worker that may already have it under a loan."""
         assert task.context is not None
-        task.flags &= ~IN_ORDER  # it cannot be recalled, so no ring may wait for it
-        if worker.assigned:  # they may wait behind it, although they came first
+        task.flags &= ~IN_ORDER  # a loaned task cannot be recalled, so the ring of `_deal` must not wait for it
+        if worker.assigned:  # the assigned tasks may be waiting behind the loaned one, although they came first
             self.recall(worker, list(worker.assigned))
         self._cache.send_missing(worker, task.context, task.function)
         _assign(worker, task, task.context.key, task.flags | LOANED, self._durations.expected(task))
@@ -321,13 +328,13 @@ class Queue:
         self._placement.update(worker)
 
     def recall(self, worker: WorkerRecord, task_ids: list[TaskId]) -> None:
-        """Ask a worker for tasks back. It prefetches no others until it has replied."""
+        """Ask a worker to hand tasks back. The worker gets no further tasks to prefetch until it has replied."""
         self._out.recall(worker, task_ids)
         worker.recalling = True
         self._placement.update(worker)
 
     def _recall_stuck(self, now: Nanoseconds) -> None:
-        """Recall all tasks that wait behind one that is longer than expected."""
+        """Recall all prefetched tasks that wait behind a task that runs longer than expected."""
         placement = self._placement
         patience_ns = placement.STUCK_NS if placement.has_idle() else placement.YIELD_NS
         while (worker_id := placement.prefetching.pick()) is not None:
@@ -352,7 +359,7 @@ def _are_alike(task: TaskRecord, other: TaskRecord) -> bool:
 
 
 def _keeps_order(worker: WorkerRecord, task: TaskRecord) -> bool:
-    """Return whether a task belongs behind those of a busy worker."""
+    """Return whether a task can follow a busy worker's tasks without breaking the order of arrival or priority."""
     last = worker.last_task()
     return last.arrival <= task.arrival and last.priority >= task.priority
 
@@ -373,19 +380,19 @@ def _assign(worker: WorkerRecord, task: TaskRecord, context: bytes, flags: int, 
 
 
 class Grants:
-    """Flow control: grants each client credit for a number of tasks.
+    """Backpressure for clients: grants each client credit for a number of tasks.
 
     `Client.granted` and `Client.submitted` count from the client's HELLO and only grow.
 
     Args:
-        queue_max: upper bound on the tasks in the router plus the unused credit of all clients.
+        queue_max: the upper bound on the sum of the waiting tasks and the unused credit of all clients.
     """
 
     GRANT_MAX: Final = 4096
 
     def __init__(self, queue_max: int) -> None:
         self._queue_max = queue_max
-        self._unused = 0  # credit of all clients together
+        self._unused = 0  # the unused credit of all clients together
         self._needs_credit: OrderedDict[int, Client] = OrderedDict()
 
     def joined(self, client: Client) -> None:
@@ -395,7 +402,7 @@ class Grants:
         self._needs_credit[client.id] = client
 
     def submitted(self, client: Client, count: int, client_count: int) -> None:
-        """Charge a client for `count` new tasks."""
+        """Deduct `count` new tasks from a client's credit."""
         client.submitted += count
         self._unused -= count
         if client.granted - client.submitted < self._share(client_count) // 2 + 1:
@@ -406,7 +413,7 @@ class Grants:
         self._unused -= client.granted - client.submitted
 
     def grant(self, backlog: int, client_count: int) -> list[Client]:
-        """Grant credit while there is room, to the clients in turns. Return the clients that got some."""
+        """Grant credit round-robin while the queue has capacity. Return the clients that got credit."""
         if not self._needs_credit:
             return []
         served = []
@@ -418,7 +425,7 @@ class Grants:
             if more <= 0:
                 if left > 0 or (client.tasks and backlog):
                     continue
-                more = 1  # a client is never shut out if it has no task, or if none waits
+                more = 1  # a client always gets some credit if it has no unfinished task, or if the queue is empty
             client.granted += more
             self._unused += more
             free -= more
@@ -430,5 +437,8 @@ class Grants:
         return served
 
     def _share(self, client_count: int) -> int:
-        """Return the unused credit that one client may have: its part of half the queue, from 1 to GRANT_MAX."""
+        """Return the most unused credit that one client may have.
+
+        That is an equal share of half the queue's capacity, but at least 1 and at most GRANT_MAX.
+        """
         return max(1, min(self.GRANT_MAX, self._queue_max // (2 * max(1, client_count))))

@@ -7,7 +7,7 @@
     a worker reports a task      the client came first       the task leaves `awaiting_reports`
                                  the client has not come     `reported`; its result and output are kept, within bounds
 
-The dispatcher decides what happens to a task that no worker knows.
+The dispatcher decides what happens to a task that no worker reports.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Orphan(msgspec.Struct, frozen=True):
 
 
 class RouterRecovery:
-    """The tasks, results and output that are waiting for their counterpart.
+    """The tasks, results and output that wait for a client to reconnect, or for a worker to report.
 
     Attributes:
         reported: tasks that a worker holds and no client has resubmitted yet.
@@ -57,7 +57,7 @@ class RouterRecovery:
         self.awaiting_reports: dict[TaskId, TaskRecord] = {}
         self._reports_until: Nanoseconds = NEVER
         self._orphans_until: Nanoseconds = NEVER
-        self._expected: dict[str, TaskId | None] = {}  # workers that have not reported yet -> the task they run
+        self._expected: dict[str, TaskId | None] = {}  # workers that have not reported yet -> the task that each runs
         self._orphans: OrderedDict[TaskId, Orphan] = OrderedDict()
         self._orphan_bytes = 0
         self._output: dict[int, list[Output]] = {}  # by client
@@ -73,19 +73,22 @@ class RouterRecovery:
         return self._reports_until < NEVER or task_id in self._expected.values()
 
     def expect(self, name: str, running: TaskId | None, now: Nanoseconds) -> None:
-        """Wait up to REPORT_WAIT_NS for a worker's report. The task that it runs waits until it reports or dies."""
+        """Wait up to REPORT_WAIT_NS for a worker's report.
+
+        The task `running` waits beyond that time, until the worker reports or dies.
+        """
         self._expected[name] = running
         self._reports_until = now + REPORT_WAIT_NS
 
     def stop_expecting(self, name: str) -> list[TaskRecord]:
-        """Note that a worker has reported or died. Return the tasks that no worker can know any more."""
+        """Note that a worker has reported or died. Return the tasks that need not wait for a report any longer."""
         self._expected.pop(name, None)
         if self._expected and self._reports_until < NEVER:
             return []
         return self._release(self._expected.values())
 
     def overdue(self, now: Nanoseconds) -> list[TaskRecord]:
-        """Expire what is past its deadline. Return the tasks that stop waiting for reports."""
+        """Discard expired orphans, and end an expired wait for reports. Return the tasks that stop waiting."""
         if now >= self._orphans_until:
             self._orphans_until = NEVER
             self._orphans.clear()
@@ -103,11 +106,11 @@ class RouterRecovery:
         return [task for task_id, task in waiting.items() if task_id not in self.awaiting_reports]
 
     def keep_orphan(self, task_id: TaskId, orphan: Orphan, now: Nanoseconds) -> None:
-        """Keep a result for a client that may come back. The oldest results are dropped beyond the bounds."""
+        """Keep a result for a client that may reconnect. If too many or too large results are kept, drop the oldest."""
         if orphan.status == DIED:
-            return  # equivalent to never started; a NO_RERUN task is lost either way
+            return  # this is treated like a task that never started; a NO_RERUN task is lost either way
         if task_id in self._orphans and self._orphans[task_id].status == RETURNED:
-            return  # another worker repeats the failure of an earlier attempt
+            return  # keep the success: another worker has only resent the failure of an earlier attempt
         self.pop_orphan(task_id)
         self._orphans[task_id] = msgspec.structs.replace(orphan, kept_at=now)
         self._orphans_until = now + ORPHAN_NS
@@ -122,7 +125,7 @@ class RouterRecovery:
         return orphan
 
     def keep_output(self, client: int, output: Output) -> None:
-        """Keep task output for a client that may come back."""
+        """Keep task output for a client that may reconnect."""
         self._output_bytes += len(output.lines)
         if self._output_bytes <= OUTPUT_BYTES_MAX:
             self._output.setdefault(client, []).append(output)

@@ -1,9 +1,12 @@
-"""The rules for a task that a worker returns because the system refuses it a process. Pure.
+"""The rules for a task that a worker hands back because the system refuses to start a process for it. Pure.
 
-The task has not started, so it uses no attempt. Only a task that would otherwise fail uses its `retries`.
+The task has not started, so the refusal does not count as an attempt. A task uses one of its `retries` only if it would
+otherwise fail.
 
-    another worker may be able to run it     it is queued again, and this worker rests, or it would get the task back
-    all workers have refused its program     it pauses, while the workers serve other programs; in the end it fails
+    another worker may be able to run it     the task is queued again. The refusing worker *rests*: it gets no tasks
+                                             for REST_NS, since it would otherwise get the same task back
+    all workers have refused its program     the task pauses, while the workers serve other programs. If the refusals
+                                             continue after the last pause, the task fails
 """
 
 from __future__ import annotations
@@ -21,11 +24,11 @@ REST_NS: Final = 250 * MS
 RECENT_NS: Final = 2 * REST_NS
 """For this long, a worker's refusal also counts for the program's other tasks."""
 PATIENCE_NS: Final = sum(SHORTAGE_PAUSES_NS)
-"""A task does not fail while a worker that may be able to run it has been stopped for less than this."""
+"""A refused task waits up to this long for a stopped worker that may be able to run it, before the task fails."""
 
 
 class Shortages:
-    """Judges refused tasks, and keeps the workers that rest."""
+    """Decides what happens to refused tasks, and tracks the workers that get no tasks for a while after a refusal."""
 
     def __init__(self, workers: Mapping[int, WorkerRecord], placement: WorkerIndex) -> None:
         self._workers = workers
@@ -33,7 +36,10 @@ class Shortages:
         self._resting: deque[tuple[Nanoseconds, WorkerRecord]] = deque()
 
     def maybe_retry(self, task: TaskRecord, worker: WorkerRecord, now: Nanoseconds) -> bool:
-        """Note a refusal. Let the worker rest or set the task's pause, or else return False: the task must fail."""
+        """Note that a worker has refused a task. Return whether the task is tried again; if not, it must fail.
+
+        Before the next try, either the worker rests or the task pauses.
+        """
         assert task.context is not None
         program = task.context.program
         worker.refused_at[program] = now

@@ -1,9 +1,10 @@
 """Notes what becomes of each task during a recording (`system.message_notes`).
 
-    the two sockets --each message--> Tap <--the actions of each turn-- the loop
+    the two sockets --each message--> Tap <--the actions of each iteration-- the loop
 
-The tap only observes. It infers that a task has returned to the queue from seeing it leave its worker unfinished, so
-the dispatcher knows nothing of recordings. While there is none, neither the sockets nor the loop call the tap.
+The tap only observes, and the dispatcher knows nothing of recordings. So when a task leaves its worker unfinished, the
+tap infers that it has returned to the queue. While there is no recording, neither the sockets nor the loop call the
+tap.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from zcluster.tasks.running import LoanTotals
 from zcluster.text.formatting import shorten
 
 NAME_MAX: Final = 60
-"""A longer name of a function is shortened, so that a note fits into one write."""
+"""A longer function name is shortened, so that a note fits into one write to the pipe."""
 TAKE: Final = "hand back what has not started"
 STOP: Final = "stop, even if started"
 FAILURES: Final = {
@@ -40,7 +41,7 @@ FAILURES: Final = {
 
 
 class Tap:
-    """The router's end of all recordings of tasks."""
+    """Writes the router's notes on tasks to all active recordings."""
 
     def __init__(self, directory: Path, workers: Backend, clients: Frontend) -> None:
         self.is_on = False
@@ -48,13 +49,13 @@ class Tap:
         self._clients = clients
         self._dispatcher = workers.dispatcher
         self._pipes = Pipes(directory, TASK_PIPES, self._switch)
-        self._held: dict[WorkerRecord, dict[p.TaskId, TaskRecord]] = {}  # as the notes so far have it
-        self._returned: list[tuple[TaskRecord, str]] = []  # by workers in this turn, with the reason
-        self._present: set[int] = set()  # the clients
-        self._loaned: dict[int, LoanTotals] = {}  # as last noted, by the worker's pid
+        self._held: dict[WorkerRecord, dict[p.TaskId, TaskRecord]] = {}  # each worker's tasks, according to the notes
+        self._returned: list[tuple[TaskRecord, str]] = []  # the tasks that left a worker in this iteration, and why
+        self._present: set[int] = set()  # the ids of the clients that were connected in the last iteration
+        self._loaned: dict[int, LoanTotals] = {}  # the totals that were last noted, by the worker's pid
 
     def look(self) -> None:
-        """Join the recordings that have begun, and leave those that have ended."""
+        """Check for recordings: join those that have begun, and leave those that have ended."""
         self._pipes.look()
         if self._pipes and not self.is_on:
             self._held = {worker: dict(worker.assigned) for worker in self._dispatcher.workers.values()}
@@ -126,11 +127,11 @@ class Tap:
 
     # -- what the router decides and sends ----------------------------------------------------------------------------
     def actions(self, actions: Actions) -> None:
-        """Note the tasks that have returned to the queue in this turn, and then what the router is about to send."""
+        """Note the tasks that have returned to the queue in this loop iteration, and then what is about to be sent."""
         now = time.monotonic_ns()
         returned, self._returned = self._returned, []
         for task, reason in [*returned, *self._taken_away()]:
-            if task.client is not None:  # it is unfinished
+            if task.client is not None:  # the task is unfinished
                 pause = "; the retry waits for its backoff" if task.state is BACKOFF else ""
                 self._note(now, "requeue", task.id, detail=reason + pause)
         for client in self._present - self._dispatcher.clients.keys():

@@ -3,9 +3,11 @@
     DONE, worker deaths --> Timeline --> bars, the oldest first, and sums by function
 
 A bar is one run of a task. Consecutive short runs of one kind share a bar, so there are never many more bars than a
-page can show. The router creates the `Timeline` at the first query and discards it after ASKED_NS without one.
+page can show. The router creates the `Timeline` at the first query, and discards it when no query has come for
+ASKED_NS.
 
-Not here: loaned tasks, of which only totals are known (`loans`), and the tasks that are running now (`queries`).
+The timeline does not show the tasks that are running now (see `queries`). Of loaned tasks it shows only the failures;
+otherwise only their totals are known (see `loans`).
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _kind = attrgetter("function", "context.options.name")
 
 
 class Bar(msgspec.Struct, array_like=True, gc=False):
-    """`count` runs, from `began` to `ended` (monotonic ns), with the same outcome.
+    """One bar of the timeline: `count` runs with the same outcome, from `began` to `ended` (monotonic ns).
 
     `function` is None if the name is unknown. `program` is the pid of the client, or 0 if that is unknown. `status` is
     a status of `protocol`, and `attempt` counts from 1.
@@ -52,7 +54,7 @@ class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Timeline:
-    """The runs since `since`.
+    """The runs that have ended after the time `since`.
 
     Attributes:
         programs: pids by client id, including clients that have gone.
@@ -64,18 +66,21 @@ class Timeline:
     FUNCTIONS_MAX: Final = 1_000
     PENDING_CAUSES_MAX: Final = 4_096
     SHARED_NS: Final = 10 * MS
-    """Maximum length of a shared bar. The gaps within it are at most half as long."""
+    """The maximum duration of a bar that several runs share. A gap between those runs is at most half this long."""
     COUNT_NS: Final = 5_000
-    """Pause per task between two counts of the unfinished tasks: twenty times the cost of counting one."""
+    """The pause between two counts of the unfinished tasks is this long for each task that was counted.
+
+    That is twenty times the cost of counting a task.
+    """
 
     def __init__(self, since: Nanoseconds) -> None:
         self.programs: dict[int, int] = {}
         self._since = self._asked = since
         self._bars: deque[Bar] = deque(maxlen=self.BARS_MAX)
-        self._number = since  # of the next bar; those of an earlier recording are lower
-        self._open: dict[str, Bar] = {}  # worker -> its last bar, while it may grow
-        self._began: dict[TaskId, Nanoseconds] = {}  # of tasks that were running at the last query
-        self._names: dict[bytes, str] = {}  # of functions whose client may have gone before their last runs ended
+        self._number = since  # the number of the next bar; all bars of an earlier `Timeline` have lower numbers
+        self._open: dict[str, Bar] = {}  # worker -> its last bar, while further runs may still be added to that bar
+        self._began: dict[TaskId, Nanoseconds] = {}  # start times of the tasks that were running at the last query
+        self._names: dict[bytes, str] = {}  # function names, kept because a client may go before its last runs end
         self._ended: dict[str, list[int]] = {}  # function -> [returned, failed, nanoseconds]
         self._unfinished: dict[str, int] = {}
         self._count_at: Nanoseconds = 0
@@ -90,7 +95,10 @@ class Timeline:
         failures: Iterable[tuple[FailedRun, FailureGroup]],
         now: Nanoseconds,
     ) -> None:
-        """Note a worker's failures; call it before `done`. A loaned task has no result here, so it gets its bar now."""
+        """Note a worker's failures. Call this before `done`.
+
+        The router gets no result for a loaned task, so the bar of a failed one is added here.
+        """
         worker = dispatcher.workers[worker_id]
         for run, group in failures:
             cause = Cause(group.id, run.exception)
@@ -109,7 +117,7 @@ class Timeline:
         results: Sequence[RunResult],
         now: Nanoseconds,
     ) -> None:
-        """Record a worker's results, which it ran back to back. Call this before `Dispatcher.on_results`."""
+        """Record the results of tasks that a worker ran back to back. Call this before `Dispatcher.on_results`."""
         worker = dispatcher.workers[worker_id]
         ended, bars = now, []
         for result in reversed(results):
@@ -119,7 +127,7 @@ class Timeline:
                 began = ended - nanoseconds if nanoseconds else self._began.get(result.id, ended)
                 bar = self._bar(dispatcher, worker.name, client, task, status & ~ANSWERED, began, ended)
                 cause = self._pending_causes.pop(result.id, None)
-                if cause is not None and bar.status == RETURNED:  # a chunk, of which a call has failed
+                if cause is not None and bar.status == RETURNED:  # a chunk in which a call has failed
                     bar.status = RAISED
                 bars.append((bar, cause))
                 ended = min(ended, began)
@@ -145,13 +153,13 @@ class Timeline:
         began: Nanoseconds,
         ended: Nanoseconds,
     ) -> Bar:
-        if status == DIED and task.client is None and task.cancel:  # it was ended with its program
+        if status == DIED and task.client is None and task.cancel:  # the task was ended because its client had gone
             status = ENDED
         name = dispatcher.cache.name(task) or self._names.get(task.function)
         return Bar(worker, name, self.programs.get(client, 0), status, task.attempt, began, ended)
 
     def _add(self, bar: Bar, cause: Cause | None = None) -> None:
-        """Count a run in its function's sums, and draw its bar. A cancelled run has neither returned nor failed."""
+        """Count a run in its function's sums, and add its bar. A cancelled run has neither returned nor failed."""
         self._draw(bar, cause)
         if bar.status == ENDED:
             return
@@ -164,7 +172,7 @@ class Timeline:
         sums[2] += bar.ended - bar.began
 
     def _draw(self, bar: Bar, cause: Cause | None) -> None:
-        """Append the bar, or extend the worker's last one, which then keeps the cause of its first run."""
+        """Append the bar, or merge it into the worker's last bar. A merged bar keeps the cause of its first run."""
         last = self._open.get(bar.worker)
         if (
             last is not None
@@ -190,7 +198,7 @@ class Timeline:
         running: Iterable[tuple[TaskId, Nanoseconds]],
         now: Nanoseconds,
     ) -> dict[str, Any]:
-        """Return the bars from number `after` on, at most the newest ANSWER_MAX; see `tasks.queries.GetTimeline`.
+        """Return the bars numbered `after` or higher, at most the newest ANSWER_MAX; see `tasks.queries.GetTimeline`.
 
         Args:
             programs: pids of the connected clients, by client id.

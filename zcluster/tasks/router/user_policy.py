@@ -6,7 +6,8 @@ that goes to a busy worker waits there. So while all workers are busy, tasks sta
     the policy raises, or returns nonsense       that task goes to the least loaded worker
     it hangs, dies, or cannot be imported        FALLBACK_BALANCE places all tasks until the router is restarted
 
-Both are shown in the status. Events and the log get the first failure, and then at most one for each REPORT_NS.
+The router's status shows both kinds of failure. The events and the log get the first failure, and then at most one per
+REPORT_NS.
 """
 
 from __future__ import annotations
@@ -33,16 +34,16 @@ WAITING_MAX: Final = 128
 
 
 class UserPolicy:
-    """The `WorkerIndex.chooser` of a cluster with `balance="module:function"`. Its replies wake `reactor`."""
+    """The `WorkerIndex.chooser` of a cluster with `balance="module:function"`. The policy's replies wake `reactor`."""
 
     def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, reactor: Reactor) -> None:
         self._spec, self._dispatcher, self._reactor = spec, dispatcher, reactor
         self._process: PolicyProcess | None = None
         self._imported = False
-        self._seconds_left: int | None = IMPORT_S  # for the reply that is due; None if there is none
-        self._task: TaskRecord | None = None  # of the last question
+        self._seconds_left: int | None = IMPORT_S  # until the pending reply times out; None if none is pending
+        self._task: TaskRecord | None = None  # the task of the last question
         self._offered: dict[str, WorkerRecord] = {}
-        self._chosen: WorkerRecord | None = None  # for `_task`
+        self._chosen: WorkerRecord | None = None  # the worker that the policy has chosen for `_task`
         self._last_functions: dict[str, str] = {}  # by worker name
         self._failures = 0
         self._error = ""
@@ -53,7 +54,7 @@ class UserPolicy:
             self._give_up(Reply(error=f"its process cannot be started: {error}"))
             return
         self._process.socket.setblocking(False)
-        reactor.watch(self._process.socket.fileno(), lambda: None)  # every `turn` reads the socket
+        reactor.watch(self._process.socket.fileno(), lambda: None)  # only wakes the loop; `turn` reads the socket
         dispatcher.placement.chooser = self
 
     def choose(self, task: TaskRecord, expected_ns: Nanoseconds) -> WorkerRecord | None:
@@ -82,7 +83,7 @@ class UserPolicy:
         self._task, self._seconds_left = task, ANSWER_S
         priority, queued = task.context.options.priority, self._dispatcher.queued
         about = TaskInfo(self._name(task), expected_ns / SECOND, priority, task.attempt, queued)
-        with suppress(OSError):  # if the process has died, `_receive` notices; otherwise `_tick` does
+        with suppress(OSError):  # `_receive` notices a dead process, and `_tick` one that does not answer
             self._process.ask(Question(about, [self._describe(worker) for worker in self._offered.values()]))
 
     def _describe(self, worker: WorkerRecord) -> WorkerInfo:
@@ -90,7 +91,7 @@ class UserPolicy:
         return WorkerInfo(worker.name, node, len(worker.assigned), worker.work_ns / SECOND, worker.done, last_function)
 
     def turn(self, *, is_tick: bool) -> None:
-        """Take the policy's reply, if there is one. `is_tick` is true once a second."""
+        """Read the policy's reply, if there is one. Called in each loop iteration; `is_tick` is true once a second."""
         self._receive()
         if is_tick:
             self._tick()
@@ -117,7 +118,10 @@ class UserPolicy:
             self._chosen = self._offered.get(reply.worker)
 
     def _tick(self) -> None:
-        """Count one second. Counting ticks, unlike a deadline, does not blame the policy for a paused router."""
+        """Count down the reply's timeout by one second.
+
+        Counting ticks, unlike a deadline, ensures that a pause of the router is not blamed on the policy.
+        """
         if self._process is None or self._seconds_left is None:
             return
         self._seconds_left -= 1
@@ -128,7 +132,7 @@ class UserPolicy:
             self._give_up(Reply(error=slow))
 
     def _give_up(self, reply: Reply) -> None:
-        """End the policy's process for good, leave placement to the built-in policy, and report the failure."""
+        """End the policy's process permanently, leave placement to the built-in policy, and report the failure."""
         self.close()
         self._dispatcher.placement.chooser = None
         self._report_at = 0

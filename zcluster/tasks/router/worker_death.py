@@ -1,6 +1,7 @@
 """Decides which tasks run again after the death of a worker or of its runner. Pure.
 
-A worker starts its tasks in the order in which it received them, so its running-task record divides them:
+To *charge* a task is to blame it for a death. A worker starts its tasks in the order in which it received them, so its
+running-task record divides them into three groups:
 
     before the running task    started; their results may be lost     run again, unless NO_RERUN
     the running task           charged, unless the kill was           run again, unless NO_RERUN or charged too often
@@ -8,11 +9,11 @@ A worker starts its tasks in the order in which it received them, so its running
     after the running task     not started, unless the runner had     run again, unless POOLED
                                them and outlived its worker
 
-If the running task is unknown, any of them may have started. If only a runner dies, its worker names the one task that
-died with it; that task is charged, and no other is affected.
+If the running task is unknown, any of the worker's tasks may have started. If only a runner dies, its worker names the
+one task that died with it. That task is charged, and no other task is affected.
 
 A charged task first uses up its retries, if it has any. Without retries it runs again at once, until `attempts_max`
-processes have died under it. So the more generous of the two limits applies.
+processes have died while running it. So the more generous of the two limits applies.
 
 A running task with REPORT_DEATH is neither charged nor run again. Its client counts the attempts, as a job runner does.
 """
@@ -31,13 +32,13 @@ LossReason = str | None
 def judge_worker_death(
     held: Mapping[TaskId, TaskRecord], running: TaskId | None, *, charged: bool, attempts_max: int, worker: str
 ) -> list[tuple[TaskRecord, LossReason]]:
-    """Charge the running task, and return a verdict for each ASSIGNED task, in the order of `held`.
+    """Blame the running task for a worker's death, and return a verdict for each ASSIGNED task, in `held`'s order.
 
     Args:
         held: the worker's tasks, in the order in which it received them.
         running: the task in its running-task record, if any.
         charged: False if the worker was killed on purpose.
-        attempts_max: a task is given up when this many processes have died under it.
+        attempts_max: a task is given up when this many processes have died while running it.
         worker: the worker's name.
     """
     started = True
@@ -53,7 +54,7 @@ def judge_worker_death(
             elif is_running and charged:
                 reason = _charge(task, attempts_max, worker)
             elif is_running:
-                task.attempt += 1  # not a charge, but users see that it runs again
+                task.attempt += 1  # the task is not blamed, but users see that it runs again
             elif task.flags & POOLED or (started and task.flags & NO_RERUN):
                 reason = f"worker {worker} died; the task may have run"
             verdicts.append((task, reason))
@@ -63,7 +64,7 @@ def judge_worker_death(
 
 
 def judge_process_death(task: TaskRecord, attempts_max: int, worker: str, how: str) -> LossReason:
-    """Charge a task whose runner has died, and return the verdict. `how` is the worker's description."""
+    """Blame a task for its runner's death, and return the verdict. `how` describes the way in which the runner died."""
     if task.flags & (NO_RERUN | REPORT_DEATH):
         return f"worker {worker} died while it ran the task: {how}"
     reason = _charge(task, attempts_max, worker)
