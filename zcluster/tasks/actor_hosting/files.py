@@ -1,13 +1,14 @@
-"""The files of a cluster's actors, which keep them through the death of the router, of workers and of creators.
+"""The files that describe a cluster's actors. They survive the death of the router, of workers and of the creators.
 
     run/actors/ID.recipe   how to construct the actor. Its creator writes it, and the worker that hosts it reads it
                ID.json     its `ActorRecord`. Only the router writes it, and any process may read it
                ID.sources  the code that a named actor runs; see `actors.sources`
 
-A record is replaced atomically, so readers need no lock and no router. The router removes a recipe when no further
-construction can follow, because it holds the creator's environment variables, and keeps the latest records of dead
-actors. All files go when the cluster stops, but see `kept`. Like all run files, they are not synced, except for
-the end of a kept actor: its earlier record would bring it back after a power cut.
+A record is replaced atomically, so readers need no lock and no router. A recipe holds the creator's environment
+variables, so the router removes it as soon as the actor cannot be constructed again. The router keeps the records of
+the actors that died most recently. All these files are removed when the cluster stops; `kept` stores the actors that
+must come back. Like all files in run/, these are not synced. The exception is the record that ends a kept actor,
+because the earlier record would bring the actor back after a power cut.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
 
 UNCLAIMED_S: Final = 600.0
-"""A recipe without a record is removed at this age: its creator died before it had reached the router."""
+"""A recipe without a record is removed at this age, since its creator must have died before reaching the router."""
 
 
 class Recipe(msgspec.Struct, array_like=True, frozen=True):
-    """The task that makes a runner an actor, with everything that it refers to."""
+    """The task that turns a runner into an actor, together with the definitions, context and buffers that it needs."""
 
     definitions: list[Definition]
     context: Context
-    task: Assignment  # its client receives the output
+    task: Assignment  # the client in the task's id receives the actor's output
     buffers: Buffers
 
 
@@ -51,7 +52,7 @@ def remove_sockets(socket_directory: str, actor_id: str) -> None:
 
 
 def make_directory(path: Path) -> None:
-    """Create a directory for the cluster's users alone, unless it exists.
+    """Create a directory that only the cluster's users can access, unless it exists.
 
     Raises:
         OSError: The directory cannot be created.
@@ -62,7 +63,7 @@ def make_directory(path: Path) -> None:
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Give a file that never changes a second name, unless it has that one.
+    """Hard-link or copy an immutable file to `target`, unless `target` exists.
 
     Raises:
         OSError: The file can be neither linked nor copied.
@@ -72,7 +73,7 @@ def link_or_copy(source: Path, target: Path) -> None:
     if not target.exists():
         try:
             os.link(source, target)
-        except OSError:  # it is another user's, or the file system has no links
+        except OSError:  # the file belongs to another user, or the file system has no hard links
             write_file(target, source.read_bytes())
 
 
@@ -95,7 +96,7 @@ class ActorFiles:
             return None
 
     def read_all(self) -> list[ActorRecord]:
-        """Return all records, the oldest actor's first.
+        """Return all records, ordered from the oldest actor to the newest.
 
         Raises:
             OSError: The directory or a record exists, but cannot be read.
@@ -109,7 +110,7 @@ class ActorFiles:
         Raises:
             OSError: The file cannot be written.
         """
-        from zcluster.system.run_files import write_file  # routers and workers start faster without it
+        from zcluster.system.run_files import write_file  # imported late, so that routers and workers start faster
 
         write = write_durably if record.is_kept and not record.alive else write_file
         write(self.directory / f"{record.id}.json", msgspec.json.encode(record))

@@ -3,9 +3,9 @@
     actors/ID.recipe   a link to the recipe in run/, or a copy of it
            ID.json     `Kept`, the latest record
 
-Stopping the cluster empties run/, but not this directory. The router changes and syncs a file here before it writes
-the one in run/, for which callers wait. So an actor that has ended never comes back, and no incarnation's number is
-used twice.
+Stopping the cluster empties run/, but not this directory. The router changes and syncs the record here before it writes
+the record in run/, which is the one that callers wait for. So an actor that has ended never comes back, and no
+incarnation number is used twice.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from zcluster.tasks.actor_hosting.records import DEAD, RESTARTING, STARTING, Act
 from zcluster.tasks.protocol import PROTOCOL, PYTHON
 
 RECIPE_PROTOCOL_MIN: Final = 5
-"""The oldest task protocol whose recipes runners can read. Recipes are users' data: avoid raising this."""
+"""The oldest task protocol whose recipes the runners can read. Avoid raising it, because recipes are users' data."""
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """`python` and `protocol` say which runners can read the recipe."""
+    """The stored record of a kept actor. `python` and `protocol` determine which runners can read its recipe."""
 
     python: str
     protocol: int
@@ -52,7 +52,7 @@ class KeptActors:
             return None
 
     def update(self, record: ActorRecord) -> None:
-        """Store a record if its actor is to be kept, and remove one that has ended.
+        """Store the record of an actor that is to be kept, or remove the actor's files if it has ended.
 
         Raises:
             OSError: The record or the recipe cannot be written.
@@ -65,7 +65,7 @@ class KeptActors:
         make_directory(self._directory)
         earlier = self.read(record.id)
         recipe = self._directory / f"{record.id}.recipe"
-        with suppress(FileNotFoundError):  # the construction then fails, and says why
+        with suppress(FileNotFoundError):  # without its recipe, the actor's construction fails and reports why
             link_or_copy(self._files.recipe_path(record.id), recipe)
             if earlier is None:
                 config.sync_directory(self._directory.parent)
@@ -75,7 +75,10 @@ class KeptActors:
         config.write_durably(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(python, protocol, record)))
 
     def restore(self, present: list[ActorRecord]) -> list[ActorRecord]:
-        """Put back the recipes of kept actors that are dormant or not `present` in run/. Return their next records."""
+        """Copy back to run/ the recipes of the kept actors that are dormant, or missing from the records `present`.
+
+        Return the records for the next incarnations of these actors.
+        """
         ids = {record.id for record in present if not record.dormant}
         names = {record.name for record in present if record.alive}
         restored = []

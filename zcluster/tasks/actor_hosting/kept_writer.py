@@ -1,4 +1,4 @@
-"""Stores kept actors on a thread, so that a stalled disk does not hold up the router's tasks."""
+"""Stores kept actors on a separate thread, so that a stalled disk does not delay the router's tasks."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ class KeptWriter:
         self._error: Exception | None = None
 
     def update(self, record: ActorRecord, wait_s: float | None) -> bool:
-        """Return whether the record is durable. Otherwise call this again later.
+        """Start or continue writing a record, and return whether it is durable. If it is not, call this again later.
 
         Args:
-            wait_s: how long to wait for a write that this call begins. With None, it waits for any write.
+            wait_s: how long to wait for a write that this call begins. With None, this call waits without limit, also
+                for an earlier write.
 
         Raises:
             OSError: The record or its recipe cannot be written.
@@ -52,7 +53,7 @@ class KeptWriter:
         self._error = error
 
     def _finish(self, wait_s: float | None) -> bool:
-        """Return whether the current write has ended within this time."""
+        """Wait up to `wait_s` for the current write, and return whether it has ended."""
         if self._finished.acquire(timeout=wait_s):
             self._writing = None
             self._thread.deliver()

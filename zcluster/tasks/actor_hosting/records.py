@@ -7,8 +7,9 @@
 
 Each construction has a process of its own, an *incarnation*, numbered from 1.
 
-An actor with a name and `restarts` that is DEAD because it could not be constructed again is *dormant*: its recipe
-stays on disk, and the next router tries again. Ending it, or giving its name to another actor, removes the recipe.
+An actor with a name and `restarts` is *dormant* if it is DEAD because it could not be constructed again. Its recipe
+then stays on disk, and the next router tries again. Ending a dormant actor, or giving its name to another actor,
+removes the recipe.
 """
 
 from __future__ import annotations
@@ -37,24 +38,24 @@ class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     name: str = ""  # empty for an actor that ends with its creator
     class_name: str  # module:name
-    methods: tuple[str, ...] = ()  # for handles in programs that do not have the class
+    methods: tuple[str, ...] = ()  # the names of the methods, for handles in programs that do not have the class
     creator: ProcessId
     created_at: float = 0.0  # as from time.time()
-    restarts: int = 0  # the option: after how many deaths it is constructed again
-    deaths: int = 0  # those that count against `restarts`
+    restarts: int = 0  # the option `restarts`: how many times the actor is constructed again after a death
+    deaths: int = 0  # the number of deaths that count against `restarts`
     state: State = STARTING
     incarnation: int = 1
     worker: str = ""  # empty while no worker has the actor
     worker_process: ProcessId | None = None
-    pid: int = 0  # of the incarnation, which leads a process group; 0 if there is none yet
+    pid: int = 0  # the incarnation's process, which leads a process group; 0 if there is none yet
     cause: str = ""  # why the actor was ended, or else why its last process died
-    exception: bytes = b""  # the constructor's, pickled, if that is the cause of DEAD
+    exception: bytes = b""  # the constructor's pickled exception, if that is why the actor is DEAD
     service: str = ""  # the name of the service, if the actor is a replica
     dormant: bool = False
 
     @property
     def is_kept(self) -> bool:
-        """Whether the actor is to come back after the cluster was stopped."""
+        """Whether the actor should come back when the cluster is started again after a stop."""
         return bool(self.name and self.restarts)
 
     @property
@@ -73,7 +74,7 @@ class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def label(self) -> str:
-        """The actor as the subject of a message."""
+        """The phrase that names the actor in a message, such as "the actor 'counter'"."""
         if self.service:
             return replica_label(self.service)
         return f"the actor {self.name!r}" if self.name else f"the actor {self.class_name.partition(':')[2]} {self.id}"

@@ -3,9 +3,10 @@
 Rules:
   * A name belongs to at most one living actor. An actor without a name ends with its creator.
   * A new incarnation is placed only after the worker has reported the exit of the previous one, or has died.
-  * A death uses up one of the actor's `restarts`. A worker that stops in order uses up none, but an actor without the
-    option ends with it all the same, because its state is lost.
-  * An exception of the first construction is final. That of a later one counts as a death, since its cause may pass.
+  * A death uses up one of the actor's `restarts`. A clean shutdown of its worker uses up none. But an actor without the
+    option `restarts` still ends with its worker, because its state is lost.
+  * An exception in the first construction ends the actor permanently. An exception in a later construction counts as a
+    death, since its cause may be temporary.
   * A kept actor whose last restart fails in its imports or its constructor becomes dormant.
   * An actor that keeps dying waits longer before each restart.
   * If the system refuses a process, other workers are tried. Only REFUSALS_MAX refusals in a row count as a death.
@@ -33,16 +34,16 @@ BACKOFF_NS_MAX: Final = 5 * SECOND
 REFUSALS_MAX: Final = 20
 REFUSED_PAUSE_NS: Final = 250 * MS
 STEADY_NS: Final = 10 * SECOND
-"""The backoff starts from the beginning when an incarnation has lasted this long."""
+"""The restart backoff is reset when an incarnation has lasted this long."""
 
 
 class Registry:
     """All actors that are not DEAD, starting with the `records` that an earlier router has left.
 
     Attributes:
-        records: by id.
-        changed: the new records, including DEAD ones, by id. The caller stores them and empties this.
-        outdated: the workers whose `placements` have changed. The caller sends them and empties this.
+        records: the actors' records, by id.
+        changed: the updated records, including DEAD ones, by id. The caller stores them and removes them from here.
+        outdated: the workers whose `placements` have changed. The caller sends HOST to them and removes them from here.
     """
 
     def __init__(self, records: Iterable[ActorRecord] = ()) -> None:
@@ -51,14 +52,15 @@ class Registry:
         self.records = {record.id: record for record in records if record.state != a.DEAD}
         self.changed: dict[str, ActorRecord] = {}
         self.outdated: set[ProcessId] = set()
-        self._due = {record.id: 0 for record in self.records.values() if record.worker_process is None}  # unplaced
+        # For each actor without a worker, the time from which it may be placed.
+        self._due = {record.id: 0 for record in self.records.values() if record.worker_process is None}
         self._placed_at: dict[str, Nanoseconds] = {}
-        self._backoff_ns: dict[str, Nanoseconds] = {}  # before the latest restart
+        self._backoff_ns: dict[str, Nanoseconds] = {}  # the pause before each actor's latest restart
         self._refused_by: dict[str, list[ProcessId]] = {}
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def create(self, record: ActorRecord) -> ActorRecord:
-        """Register an actor and return it, or return the living actor that has its name."""
+        """Register an actor and return its record. If a living actor already has the name, return that one's record."""
         if record.id in self.records:  # the request was repeated
             return self.records[record.id]
         for other in self.records.values() if record.name else ():
@@ -71,7 +73,7 @@ class Registry:
         return self._update(record)
 
     def end(self, actor_id: str, cause: str) -> None:
-        """End an actor for good, unless it has ended."""
+        """End an actor permanently, unless it has already ended."""
         if actor_id in self._dormant:
             self._bury(self._dormant.pop(actor_id), cause)
         record = self.records.get(actor_id)
@@ -91,7 +93,7 @@ class Registry:
         return workers | {record.creator for record in records if not record.name and record.alive}
 
     def process_died(self, process: ProcessId, now: Nanoseconds) -> None:
-        """Count the death of a worker as that of its actors, and end the unnamed actors of a dead creator."""
+        """Handle a process's death. A worker's actors die with it, and a creator's unnamed actors are ended."""
         for record in list(self.records.values()):
             if record.worker_process == process:
                 cause = f"its worker {record.worker} was killed or has crashed"
@@ -104,7 +106,7 @@ class Registry:
         for report in reports:
             record = self.records.get(report.id)
             if record is None or record.worker_process != worker or record.incarnation != report.incarnation:
-                self.outdated.add(worker)  # so that it drops this incarnation
+                self.outdated.add(worker)  # the next HOST makes the worker drop this stale incarnation
             elif report.exited:
                 self._exited(record, report, now)
             else:
@@ -122,7 +124,7 @@ class Registry:
         elif report.cause.startswith(NO_PROCESS) and len(refused_by) < REFUSALS_MAX:
             self._refused_by[record.id] = refused_by
             self._place_again(record, now + REFUSED_PAUSE_NS)
-        elif report.phase == hosting.EVICTED and not report.pid:  # nothing has run
+        elif report.phase == hosting.EVICTED and not report.pid:  # the actor's process had not started
             self._place_again(record, 0)
         elif report.phase == hosting.EVICTED and record.restarts:
             self._place_again(record, 0, state=a.RESTARTING, cause=report.cause)
@@ -146,7 +148,10 @@ class Registry:
         return min(self._due.values()) if self._due else NEVER
 
     def place(self, workers: Mapping[ProcessId, str], now: Nanoseconds) -> None:
-        """Give each waiting actor to the worker that has the fewest. `workers`: the usable ones, with their names."""
+        """Assign a worker to each actor that is due. `workers` maps the usable workers' processes to their names.
+
+        The worker that has refused the actor least often is chosen. Among equals, it is the one with the fewest actors.
+        """
         counts = Counter(record.worker_process for record in self.records.values())
         for actor_id, due in list(self._due.items()) if workers else ():
             if due <= now:

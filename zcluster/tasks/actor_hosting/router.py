@@ -2,8 +2,8 @@
 
     queries, HOSTED, pidfds --> Registry --> the changed records are stored --> HOST to the workers concerned
 
-A worker hears of a placement only after it is stored. So the next router continues from the files alone, without
-waiting for any worker, and never starts an incarnation a second time.
+A worker is told of a placement only after the placement is stored. So a restarted router continues from the files
+alone, without waiting for any worker, and never starts an incarnation a second time.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from zcluster.transport.liveness import ProcessWatch
 DEAD_KEPT: Final = 200
 """The records of this many dead actors are kept, to tell their callers the cause."""
 RETRY_NS: Final = 100 * MS
-"""Interval between attempts while there is no usable worker, a replica is ending, or a record cannot be stored."""
+"""The retry interval while no worker is usable, a service's replica is ending, or a record cannot be stored."""
 SWEEP_NS: Final = 60 * SECOND
 SYNC_WAIT_S: Final = 0.05
-"""After this wait for the sync of a kept actor, the router goes on with its tasks."""
+"""The router waits this long for a kept actor's record to be synced, and then continues with its tasks."""
 
 
 class Actors:
@@ -69,7 +69,7 @@ class Actors:
 
     # -- events -------------------------------------------------------------------------------------------------------
     def create(self, fields: object) -> str:
-        """Register an actor. Return its id, or that of the actor that has its name.
+        """Register an actor, and return its id. If a living actor already has the name, return that actor's id.
 
         Raises:
             ValueError: `fields` does not describe an actor.
@@ -95,13 +95,13 @@ class Actors:
         self._registry.reported(peer.process, reports, now)
 
     def _on_death(self, process: ProcessId) -> None:
-        """Leave the death to `turn`, which comes after the last messages of a worker have been read."""
+        """Note a process's death. `turn` handles it later, after the last messages of a worker have been read."""
         self.due = 0
         self._died.add(process)
 
-    # -- the end of a turn --------------------------------------------------------------------------------------------
+    # -- the end of a loop iteration ----------------------------------------------------------------------------------
     def turn(self, now: Nanoseconds) -> None:
-        """Apply deaths, place the waiting actors, store the changes and send them."""
+        """Do the work of one loop iteration: apply deaths, place the waiting actors, and store and send the changes."""
         registry = self._registry
         while self._died:
             registry.process_died(self._died.pop(), now)
@@ -118,7 +118,7 @@ class Actors:
         is_stuck = ending or registry.changed or registry.next_due() <= now
         self.due = now + RETRY_NS if is_stuck else min(self._sweep_at, registry.next_due())
         self._update_watches()
-        if sweeps:  # only now: a watch must have seen the mark of its process
+        if sweeps:  # after `_update_watches`, since a new watch must see its process's liveness lock file
             marks.remove_dead(self._backend.spec.path)
 
     def _usable_workers(self) -> dict[ProcessId, str]:
@@ -132,7 +132,7 @@ class Actors:
     def _store(self, wait_s: float | None = None) -> bool:
         """Write the changed records in order. Return False if the rest must wait for a slow sync.
 
-        A record that cannot be written, on a full disk, stays in `changed`.
+        A record that cannot be written, for example on a full disk, stays in `changed` if its actor is alive.
         """
         changed = self._registry.changed
         for record in list(changed.values()):
@@ -145,7 +145,7 @@ class Actors:
             except OSError:
                 if record.alive:
                     continue
-                self._files.remove(record.id)  # this also tells its callers that it is dead
+                self._files.remove(record.id)  # a missing record also tells callers that the actor is dead
             if record.state in (a.RESTARTING, a.DEAD):
                 remove_sockets(self._backend.spec.socket_directory, record.id)
                 with suppress(OSError):
@@ -158,7 +158,7 @@ class Actors:
         return True
 
     def _send(self) -> None:
-        """Send HOST where it has changed. A worker that is not connected gets it when it joins."""
+        """Send HOST to each worker whose placements have changed. A disconnected worker gets HOST when it joins."""
         registry = self._registry
         unstored = {record.worker_process for record in registry.changed.values()}
         for peer in self._backend.peers.values():
@@ -167,7 +167,7 @@ class Actors:
         registry.outdated &= unstored
 
     def _update_watches(self) -> None:
-        """Watch exactly the processes of `Registry.watched`. One that is dead already is noted for the next turn."""
+        """Watch exactly the processes of `Registry.watched`. One that is already dead is handled by the next `turn`."""
         reactor, wanted = self._backend.reactor, self._registry.watched()
         for process in self._watches.keys() - wanted:
             watch = self._watches.pop(process)
@@ -183,7 +183,7 @@ class Actors:
                 reactor.watch_process(watch, partial(self._on_death, process))
 
     def close(self) -> None:
-        """Store the last changes, and stop watching processes. The actors go on running."""
+        """Store the last changes, and stop watching processes. The actors continue to run."""
         self._store()
         self._kept.close()
         for watch in self._watches.values():
@@ -191,7 +191,10 @@ class Actors:
 
 
 def _kill_if_paused(record: ActorRecord) -> None:
-    """Kill a replica that its paused worker cannot end. Only its death shows which of its calls will never begin."""
+    """Kill a service's paused replica if its worker is paused too, and so cannot end it.
+
+    Only the replica's death lets its callers know which of their calls will never begin.
+    """
     worker = record.worker_process
     if worker is not None and record.pid > 1 and _is_paused(worker.pid) and _is_paused(record.pid):
         with suppress(ProcessLookupError, PermissionError):

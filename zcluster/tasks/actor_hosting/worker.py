@@ -3,9 +3,10 @@
     HOST --> read the recipe --> a new runner, with one task --constructed--> SERVING --> the runner exits
                                      '--------------- every change is sent as HOSTED ---------------'
 
-Such a runner has a running-task record that no router reads, so it takes no task slot and no limit of tasks applies to
-it. Its output goes the way of a task's output, to the log and to the actor's creator. Calls do not pass through the
-worker. The router decides whether an actor is constructed again.
+An actor's runner has a running-task record that no router reads. So the actor does not occupy the worker's capacity for
+tasks, and the limits for tasks do not apply to it. The actor's output takes the same path as a task's output, to the
+log and to the actor's creator. Calls to the actor do not pass through the worker. The router decides whether an actor
+is constructed again.
 """
 
 from __future__ import annotations
@@ -37,16 +38,17 @@ from zcluster.transport.limits import SHORTAGES
 from zcluster.transport.reactor import Reactor
 
 EXCEPTION_BYTES_MAX: Final = 1 << 20
-"""Of a larger exception of a constructor, only the text is reported."""
+"""If a constructor's pickled exception is larger than this, only its text is reported."""
 
 
 class _Incarnation:
     """One process of an actor.
 
     Attributes:
-        report: what the router is told now.
-        last_report: what it will be told when the runner has exited, if the worker is ending the runner.
-        grace_ns: the time for its running calls when the worker stops. Only the replica of a service has one.
+        report: the current report for the router.
+        last_report: the report to send once the runner has exited. It is set when the worker begins to end the runner.
+        grace_ns: the time that the running calls get to finish when the worker stops. Only the replica of a service has
+            such a grace period.
     """
 
     def __init__(self, placement: Placement) -> None:
@@ -92,7 +94,7 @@ class Actors:
 
     # -- the router ---------------------------------------------------------------------------------------------------
     def host(self, placements: list[Placement]) -> None:
-        """Handle HOST: start the new incarnations, and end those that are to end or are not listed."""
+        """Handle HOST: start the new incarnations, and end those that have `end` set or are no longer listed."""
         wanted = {(placement.id, placement.incarnation): placement for placement in placements}
         for key, incarnation in list(self._incarnations.items()):
             if key not in wanted and incarnation.report.exited:
@@ -110,7 +112,7 @@ class Actors:
             self.report()
 
     def report(self) -> None:
-        """Send HOSTED, after the output that has been collected."""
+        """Flush the collected output, and then send HOSTED."""
         if self._incarnations:
             self._outbox.flush()
             self._send([p.pack(p.HOSTED, [incarnation.report for incarnation in self._incarnations.values()])])
@@ -154,7 +156,7 @@ class Actors:
             incarnation.report = msgspec.structs.replace(incarnation.report, phase=hosting.SERVING)
         if output := runner.output.read(partial=bool(finished) or runner.exit_code is not None):
             self._relay.forward(runner.output, output, None)
-            self._outbox.flush()  # the replies to calls take a shorter way, and should not be far ahead
+            self._outbox.flush()  # replies to calls bypass the worker, and the output should not lag far behind them
         while runner.output.hung_up:
             self._reactor.unwatch(runner.output.hung_up[-1])
             os.close(runner.output.hung_up.pop())
@@ -166,7 +168,7 @@ class Actors:
             self.report()
 
     def _on_finished(self, incarnation: _Incarnation, runner: RunnerProcess, result: p.RunResult) -> None:
-        """End a runner whose task has ended, which only an exception brings about."""
+        """End a runner whose task has ended. An actor's task ends only by raising an exception."""
         text = "an exception"
         for failure in runner.failed:
             self._relay.report_failure(None, failure, f"of {self._label(incarnation)}")
@@ -185,7 +187,7 @@ class Actors:
         return f"the actor {incarnation.report.id}"
 
     def _on_exit(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
-        """Release a runner that has exited, and set the final report. One that never started is tried again."""
+        """Release a runner that has exited, and set the final report. If the runner never started, try again."""
         self._release(incarnation)
         if incarnation.last_report is not None:
             incarnation.report = msgspec.structs.replace(incarnation.last_report, pid=runner.pid)
@@ -213,7 +215,7 @@ class Actors:
     def _end(
         self, incarnation: _Incarnation, phase: hosting.Phase, cause: str, exception: bytes = b"", *, busy: bool = True
     ) -> None:
-        """Make a runner clean up and exit, unless that has begun. `busy`: it is in a task, which is interrupted."""
+        """Make a runner clean up and exit, unless it is already doing so. If `busy`, interrupt its running task."""
         runner = incarnation.runner
         if runner is None or incarnation.last_report is not None:
             return
@@ -223,7 +225,8 @@ class Actors:
         runner.leave()
         if runner.pid and runner.exit_code is None:
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(runner.pid, signal.SIGCONT)  # a paused node that is stopped resumes only its workers
+                # Stopping a paused node resumes only its workers, not their actors.
+                os.killpg(runner.pid, signal.SIGCONT)
         grace_ns = incarnation.grace_ns if phase == hosting.EVICTED and runner.constructed else None
         runner.kill_at = monotonic_ns() + (grace_ns or 0) + a.CLEANUP_NS
         self.kill_at = min(self.kill_at, runner.kill_at)
@@ -245,7 +248,7 @@ class Actors:
                 self.kill_at = min(self.kill_at, runner.kill_at)
 
     def begin_stop(self) -> None:
-        """Evict the actors that have a grace period, so that it runs at the same time as that of the tasks."""
+        """Evict the actors that have a grace period, so that it runs concurrently with the tasks' grace period."""
         for incarnation in self._incarnations.values():
             if incarnation.grace_ns is not None:
                 self._evict(incarnation)
