@@ -3,8 +3,8 @@
     def choose(task: TaskInfo, workers: list[WorkerInfo]) -> WorkerInfo:
         return min(workers, key=lambda worker: worker.load)
 
-The function never runs in the router or in `zcluster up`, so it cannot block or crash them. A `PolicyProcess` imports
-it, and answers one question at a time over a socket:
+The function never runs in the router or in `zcluster up`, so it cannot block or crash those processes. A
+`PolicyProcess` imports the function, and answers one question at a time over a socket:
 
     process --Reply--> parent      once, after the import: an error, or an empty reply
     parent  --Question--> process --Reply--> parent
@@ -15,7 +15,8 @@ The function is asked about the next task whenever a worker is idle:
   * It gets the workers in the order of their names, without those that are paused or shutting down.
   * If it chooses a busy worker, the task waits for that worker. If that worker already holds 128 tasks, the whole queue
     waits.
-  * For a `map`, it places whole chunks, as every policy does. So the workers may get different numbers of calls.
+  * For a `map`, the function places whole chunks, as every policy does. So the workers may get different numbers of
+    calls.
   * If it raises an exception or returns no worker, `least_loaded` places that task.
   * If it takes more than 5 s, dies or cannot be imported, `least_loaded` places all tasks until the router restarts.
   * Its printed output goes to `zcluster logs router`.
@@ -46,7 +47,7 @@ from zcluster.release.starting import same_release
 IMPORT_S: Final = 30
 MESSAGE_BYTES_MAX: Final = 1 << 20
 TEXT_MAX: Final = 200
-"""Function names and error messages are cut to this many characters."""
+"""Function names and error messages are truncated to this many characters."""
 _is_policy_process = False
 _PACKAGE_ROOT: Final = os.path.abspath(__file__).rsplit(os.sep, 3)[0]
 _MAIN: Final = f"import sys; sys.path.append({_PACKAGE_ROOT!r}); from {__name__} import main; main(*sys.argv[1:])"
@@ -57,9 +58,9 @@ class TaskInfo(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         function: its name as `zcluster tasks` shows it: "module:function", or the option `name`.
-        expected_s: the moving average of the function's run time; 0.001 until a run has finished.
-        priority: the task's option.
-        attempt: 1 for its first run.
+        expected_s: the moving average of the function's run time, in seconds; 0.001 until a run has finished.
+        priority: the task's option `priority`.
+        attempt: the number of this attempt, which is 1 for the task's first run.
         queued: the number of tasks that are waiting in the router, including this one.
     """
 
@@ -74,8 +75,8 @@ class WorkerInfo(msgspec.Struct, frozen=True, array_like=True):
     """A worker that can be given the task.
 
     Attributes:
-        name: such as "n1.w2".
-        node: such as "n1".
+        name: the worker's name, such as "n1.w2".
+        node: the name of its node, such as "n1".
         load: the number of tasks that it holds, including the running one; 0 if it is idle.
         expected_s: the sum of `expected_s` of those tasks.
         done: the number of tasks that it has finished.
@@ -163,7 +164,8 @@ class PolicyProcess:
 def search_paths(earlier: Iterable[str] = ()) -> tuple[str, ...]:
     """Return the working directory, the directories of this program's own modules, and then the `earlier` ones.
 
-    Python's own directories are left out, so that the list stays right when the cluster moves to another installation.
+    Python's own directories are left out, so that the list stays valid when the cluster moves to another Python
+    installation.
     """
     python = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "purelib", "platlib", "scripts"))
     paths: list[str] = []
@@ -179,7 +181,7 @@ def check_policy(policy: str, paths: Sequence[str]) -> None:
     """Import a policy in a process of its own, and check its signature.
 
     Raises:
-        InvalidInput: The import fails or takes too long, or the policy is no plain function of two arguments.
+        InvalidInput: The import fails or takes too long, or the policy is not a plain function of two arguments.
     """
     if _is_policy_process:
         raise InvalidInput('the module starts a cluster when it is imported; put that under if __name__ == "__main__"')
@@ -204,7 +206,7 @@ def _load(policy: str, paths: Sequence[str]) -> Policy:
 
     Raises:
         InvalidInput: There is no such policy.
-        Exception: Importing the module raised this.
+        Exception: The module raised an exception while it was imported.
     """
     module_name, _, name = policy.partition(":")
     try:
@@ -237,7 +239,7 @@ def _answer(function: Policy, question: Question) -> Reply:
 
 
 def _failure(error: BaseException) -> Reply:
-    """Describe an error. That of the user's code gets its place and its traceback."""
+    """Describe an error as a `Reply`. An error in the user's code is given with its file, line and traceback."""
     if isinstance(error, InvalidInput):
         line, trace = str(error)[: 5 * TEXT_MAX], ""
     else:

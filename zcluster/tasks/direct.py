@@ -4,9 +4,9 @@
                          ^ <----DONE------' <--------'
                          '----------UPDATE--------------------------> client       the same, milliseconds later
 
-A direct result is only an early copy. The router works as if it did not exist and sends the result again, batched with
-others, so no guarantee depends on the copy. A client asks for it (`protocol.DIRECT`) while it has so few tasks in
-flight that a caller is probably waiting for each.
+A direct result is only an early copy. The router works as if the copy did not exist, and sends the result again,
+batched with others. So no guarantee depends on the copy. A client asks for direct results (`protocol.DIRECT`) while it
+has so few tasks in flight that a caller is probably waiting for each one.
 
 The client receives datagrams on a socket named after its id, in the cluster's socket directory. Clusters that use tcp,
 or another balancing policy than `auto`, have no direct results. An `Answers` object belongs to one thread.
@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from zcluster.config import ClusterSpec
 
 ANSWER_BYTES_MAX: Final = 4096
-"""Larger results go through the router alone, unless they may earn a loan: the copy would cost more than the hop."""
+"""Larger results go only through the router, because the copy would cost more time than it saves.
+
+A task that may lead to a loan can have the flag MEDIUM, which raises the limit to MEDIUM_BYTES_MAX.
+"""
 
 
 CLIENT_NAME: Final = "client-"
@@ -34,7 +37,7 @@ CLIENT_NAME: Final = "client-"
 
 def answers_endpoint(spec: ClusterSpec, client: int) -> str | None:
     """Return the endpoint for a client's direct results, or None if the cluster has none."""
-    from zcluster.config import ipc_endpoint  # runners only send, and start faster without it
+    from zcluster.config import ipc_endpoint  # imported late: runners only send, and start faster without it
 
     if spec.settings.transport != "ipc":
         return None
@@ -59,7 +62,7 @@ class Answers:
         sockets: the cluster's directory of sockets.
 
     Raises:
-        OSError: No descriptor.
+        OSError: The process is out of file descriptors.
     """
 
     def __init__(self, sockets: str) -> None:
@@ -67,7 +70,7 @@ class Answers:
         self._sender = DatagramSender()
 
     def send(self, client: int, number: int, status: int, payload: bytes, flags: int = 0) -> bool:
-        """Send a result. Return False if it is too large, or the client has gone or has no room for it."""
+        """Send a result. Return False if it is too large, if the client has gone, or if the client's socket is full."""
         if len(payload) > (p.MEDIUM_BYTES_MAX if flags & p.MEDIUM else ANSWER_BYTES_MAX):
             return False
         return self._sender.send(f"{self._names}{client:x}", p.pack(p.ANSWER, p.Result(number, status, payload)))

@@ -2,8 +2,9 @@
 
     runner --FailedRun--> worker: writes `log_entry` --Failure, in DONE--> router: RecentFailures --> timeline
 
-Workers and the router unpickle nothing, so the exception and its traceback travel as text, apart from the result. That
-also covers the failures that no result shows them: calls inside a chunk of `map`, and loaned tasks.
+Workers and the router unpickle nothing, so the exception and its traceback travel as text, separately from the result.
+The text also reports two kinds of failure that the router would not see otherwise: failures of single calls inside a
+chunk of `map`, and failures of loaned tasks.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _ADDRESS: Final = re.compile(r"(?<= at )0x[0-9a-f]+(?=>)")
 
 
 def headline(error: str) -> str:
-    r"""Return an error's first paragraph as one line, without a traceback that it quotes. It may be a repr.
+    r"""Return an error's first paragraph as one line, without any quoted traceback. `error` may be a repr.
 
     >>> headline("JobFailed: no\n  luck\n\nTraceback ..."), headline(repr(KeyError("no\n\nluck")))
     ('JobFailed: no luck', "KeyError('no…')")
@@ -41,7 +42,8 @@ def headline(error: str) -> str:
         ending = "…" + (closing[0] if closing else "")
         error = _ESCAPE.sub(lambda match: _ESCAPED_SPACES.get(match[0], match[0]), error)
     first, *rest = _HEADLINE_END.split(error.strip())
-    if rest and (not first or first.rstrip(" \n'\"").endswith((":", "("))):  # it only introduces the next paragraph
+    # The first paragraph only introduces the next one.
+    if rest and (not first or first.rstrip(" \n'\"").endswith((":", "("))):
         following = rest.pop(0)
         first += "\n" + _FRAMES.sub("", following)
     line = " ".join(part.strip() for part in first.split("\n") if part.strip())
@@ -49,12 +51,15 @@ def headline(error: str) -> str:
 
 
 def without_ids(text: str) -> str:
-    """Replace the parts in which equal failures differ: the id of a failed job, and the address of an object."""
+    """Mask the parts in which otherwise equal failures differ: the id of a failed job, and the address of an object."""
     return _ADDRESS.sub("…", _JOB_ID.sub("…", text))
 
 
 class FailedRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A failed run of a task. `calls`: how many calls of a chunk failed; the texts are those of the first."""
+    """A failed run of a task.
+
+    For a chunk, `calls` is the number of failed calls, and `exception` and `traceback` describe the first failure.
+    """
 
     client: int
     number: int
@@ -79,7 +84,7 @@ def failed_run(client: int, number: int, exception: str, traceback: str = "", ca
 
 
 def _shorten(text: str, limit: int) -> str:
-    """Cut out the middle: both ends of a traceback matter."""
+    """Shorten a text by removing its middle, because both ends of a traceback matter."""
     if len(text) <= limit:
         return text
     half = limit // 2
@@ -87,7 +92,7 @@ def _shorten(text: str, limit: int) -> str:
 
 
 def log_entry(failure: Failure, timestamp: str) -> bytes:
-    """Format a failure for a worker's log. Later lines are indented, so that none can pass for an entry of its own."""
+    """Format a failure for a worker's log. Further lines are indented, so that none looks like a new log entry."""
     run = failure.run
     calls = f" in {run.calls:,} calls, first" if run.calls > 1 else ""
     head = escape(f"{timestamp} task {failure.function or '(unknown)'} failed{calls}: {run.exception}")
@@ -95,9 +100,9 @@ def log_entry(failure: Failure, timestamp: str) -> bytes:
 
 
 class FailureGroup(msgspec.Struct, gc=False):
-    """Failures of one function with the same traceback, `without_ids`.
+    """The failures of one function that have the same exception and traceback, once `without_ids` has masked the ids.
 
-    The texts are those of the first, and `worker` and `at` those of the latest.
+    `exception` and `traceback` come from the first failure. `worker` and `at` come from the latest one.
     """
 
     id: int
@@ -115,7 +120,7 @@ class RecentFailures:
     GROUPS_MAX: Final = 30
 
     def __init__(self) -> None:
-        self._groups: dict[tuple[str, str, str], FailureGroup] = {}  # the latest last
+        self._groups: dict[tuple[str, str, str], FailureGroup] = {}  # ordered so that the most recent group is last
         self._last_id = 0
 
     def add(self, worker: str, failures: Iterable[Failure], now: Nanoseconds) -> list[tuple[FailedRun, FailureGroup]]:
@@ -126,7 +131,8 @@ class RecentFailures:
             key = (failure.function, without_ids(run.exception), without_ids(run.traceback))
             group = self._groups.pop(key, None)
             if group is None:
-                self._last_id = max(now // 1000, self._last_id + 1)  # microseconds: a later router repeats no id
+                # The id is based on the clock, so that a later router repeats no id.
+                self._last_id = max(now // 1000, self._last_id + 1)
                 group = FailureGroup(self._last_id, failure.function, run.exception, run.traceback)
             self._groups[key] = group
             group.worker, group.at, group.count = worker, now, group.count + run.calls

@@ -1,7 +1,8 @@
-"""End a process that user code has forked, when it leaves that code: its outcome is not that of the call.
+"""End a process that user code has forked, as soon as that process returns from the user code.
 
-Otherwise the child would report a result through its parent's sockets, and then compete with it for further calls.
-Whatever calls user code notes `liveness.forks` first, and calls `exit_fork` if that has changed afterwards.
+The child's outcome is not the outcome of the call. If the child continued, it would report a result through its
+parent's sockets, and then compete with the parent for further calls. So every caller of user code reads the counter
+`liveness.forks` before the call, and calls `exit_fork` afterwards if the counter has changed.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import NoReturn
 
 
 def exit_fork(error: BaseException | None = None) -> NoReturn:
-    """Exit as a script would that has ended with this exception, or without one."""
+    """Exit the process like a script that has ended with the exception `error`, or normally if `error` is None."""
     code = 1
     try:
         if error is None:

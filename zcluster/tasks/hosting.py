@@ -1,10 +1,13 @@
-"""The place for actors in the router and the workers. `actor_hosting` fills it, and `__main__` joins the two.
+"""The messages and interfaces by which the router and the workers host actors.
+
+`actor_hosting` implements the interfaces, and each process's `__main__` passes the implementation to its loop.
 
 Each construction of an actor has a process of its own, an *incarnation*. Both messages carry the sender's whole state
 for one worker, so a lost or repeated message does no harm:
 
-    router -> worker   HOST     [Placement, ...]   the incarnations that the worker is to have
-    worker -> router   HOSTED   [Hosted, ...]      those that it has; one that has exited is listed until HOST omits it
+    router -> worker   HOST     [Placement, ...]   the incarnations that the worker should host
+    worker -> router   HOSTED   [Hosted, ...]      the incarnations that it hosts. One that has exited stays listed
+                                                   until HOST omits it
 """
 
 from __future__ import annotations
@@ -21,11 +24,11 @@ class ProcessId(msgspec.Struct, frozen=True):
 
     pid: int
     ticks: int
-    namespace: str = ""  # of the pid, if that may differ from the cluster's; see `transport.marks`
+    namespace: str = ""  # the PID namespace of `pid`, if it may differ from the cluster's; see `transport.marks`
 
 
 class Placement(msgspec.Struct, array_like=True, frozen=True):
-    """An incarnation that a worker is to start, or with `end` to end. The worker never starts one twice."""
+    """An incarnation that a worker must start, or end if `end` is set. A worker never starts an incarnation twice."""
 
     id: str
     incarnation: int
@@ -37,11 +40,11 @@ CONSTRUCTING: Final = "constructing"
 SERVING: Final = "serving"
 DIED: Final = "died"  # in this phase and the next two, the process has exited
 RAISED: Final = "raised"  # the constructor raised an exception
-EVICTED: Final = "evicted"  # the worker ended it because the worker itself is stopping
+EVICTED: Final = "evicted"  # the worker ended the actor because the worker itself is stopping
 
 
 class Hosted(msgspec.Struct, array_like=True, frozen=True):
-    """A worker's report on one incarnation. The other fields mean the same as in the actor's record."""
+    """A worker's report on one incarnation. All fields but `phase` mean the same as in `ActorRecord`."""
 
     id: str
     incarnation: int
@@ -56,28 +59,28 @@ class Hosted(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RouterActors(Protocol):
-    """The router's part in hosting actors. The loop calls `turn` from the time `due` on."""
+    """The router's part in hosting actors. The router's loop calls `turn` once the time `due` is reached."""
 
     due: Nanoseconds
 
     def create(self, fields: object) -> str:
-        """Register an actor. Return its id, or that of the actor that has its name.
+        """Register an actor, and return its id. If a living actor already has the name, return that actor's id.
 
         Raises:
             ValueError: The fields describe no valid actor.
         """
 
     def end(self, actor_id: str, cause: str) -> None:
-        """End an actor for good."""
+        """End an actor permanently."""
 
     def turn(self, now: Nanoseconds) -> None:
-        """Act on the events since the last turn."""
+        """Do the work of one loop iteration: act on the events since the previous call."""
 
     def close(self) -> None: ...
 
 
 class WorkerActors(Protocol):
-    """A worker's part in hosting actors. The loop calls `kill_overdue` from the time `kill_at` on."""
+    """A worker's part in hosting actors. The worker's loop calls `kill_overdue` once the time `kill_at` is reached."""
 
     kill_at: Nanoseconds
 

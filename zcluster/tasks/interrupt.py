@@ -3,10 +3,11 @@
     worker --SIGNAL--> runner: `Interrupted` is raised in the task; the runner exits when the task has unwound
            --SIGKILL, GRACE_NS later--> the runner's process group, if it is still there
 
-The signal is a spare one. SIGTERM keeps its meaning for the task and for the processes that it forks, and a runner
-without the handler dies at once.
+SIGNAL is a signal that has no other use. So SIGTERM keeps its usual meaning for the task and for the processes that it
+forks. A runner that has no handler for SIGNAL dies at once.
 
-A task may ask that its stack is noted at the signal. The worker adds the note to the text of a timeout, on new lines.
+A task may ask for its stack to be recorded when the signal arrives. The worker appends the recorded stack, on new
+lines, to the message of the timeout.
 """
 
 from __future__ import annotations
@@ -24,16 +25,22 @@ GRACE_NS: Final = 1_000_000_000
 requested = False
 """Set when the signal arrives. The task's outcome is then discarded, even if the task catches the exception."""
 remaining_items: Final[list[Any]] = []
-"""The items of a pool's running chunk. The signal empties the list, in case a call catches the exception."""
+"""The items of the running chunk of a `Pool`.
+
+The signal handler empties the list, so that the chunk ends even if a call catches `Interrupted`.
+"""
 _note: tuple[int, int] | None = None
 
 
 class Interrupted(SystemExit):
-    """Raised in a task that has timed out or was cancelled. As a `SystemExit` it passes through asyncio's loop."""
+    """Raised in a task that has timed out or was cancelled. It is a `SystemExit`, so that asyncio propagates it."""
 
 
 def install(note_file: int, note_offset: int) -> None:
-    """Handle the signal in this process. A stack is noted in a file that the worker reads, from this offset on."""
+    """Install the signal handler in this process.
+
+    A recorded stack is written to the descriptor `note_file`, starting at `note_offset`. The worker reads it there.
+    """
     global _note
     _note = note_file, note_offset
     signal.signal(SIGNAL, _raise)
@@ -41,7 +48,7 @@ def install(note_file: int, note_offset: int) -> None:
 
 
 def note_stack_at_signal() -> None:
-    """Have `faulthandler` note the stack when the signal arrives, even in C code. Does nothing outside a runner."""
+    """Have `faulthandler` record the stack when the signal arrives, even in C code. Does nothing outside a runner."""
     import faulthandler
 
     if _note is not None:
@@ -50,7 +57,7 @@ def note_stack_at_signal() -> None:
 
 
 def note_stack(stack: str) -> None:
-    """Replace the noted stack."""
+    """Replace the recorded stack."""
     if _note is not None:
         file, offset = _note
         os.ftruncate(file, offset)

@@ -2,8 +2,9 @@
 
     client.options(retries=2) --apply_options--> Options --in the task's context--> router, worker, runner
 
-`TaskOptions` has the keywords' types. The table `OPTIONS` has each one's help text, validation, default, backends, and
-the field that carries it. An option without a field travels in `Options.extra`, which older routers pass on unchanged.
+`TaskOptions` has the keywords' types. The table `OPTIONS` has each option's help text, validation, default and
+backends, and the field that carries it. An option without a field travels in `Options.extra`, which older routers pass
+on unchanged.
 """
 
 # No `from __future__ import annotations`: `lists_options` puts the types themselves into a signature.
@@ -28,7 +29,7 @@ RAY: Final = "Ray"
 SECONDS_MAX: Final = 1e9
 
 Encoder = Callable[[str, object], "OptionValue"]
-"""Takes an option's name and a user's value, and returns the value that travels, or raises InvalidInput."""
+"""A function that takes an option's name and a user's value, and returns the wire value or raises InvalidInput."""
 
 
 class TaskOption(NamedTuple):
@@ -38,10 +39,12 @@ class TaskOption(NamedTuple):
         description: Markdown for docs/tasks.md. Its first line also goes into `help`.
         encode: validates a value and converts it for the wire.
         default: the value of tasks that do not set the option, as a user would write it.
-        field: the field of `Options` that carries the value. Empty: `Options.extra`, under the option's name.
+        field: the field of `Options` that carries the value. If this is empty, `Options.extra` carries the value under
+            the option's name.
         backends: the backends that support the option. The others raise NotSupported.
-        alternatives: backend -> why it lacks the option, and what to do instead.
-        not_for_actors: why actors refuse the option. If this is empty, an option in `extra` reaches their calls.
+        alternatives: for a backend that lacks the option, the reason and what to do instead.
+        not_for_actors: the reason why actors refuse the option. If this is empty and the option travels in `extra`, it
+            is passed on to the calls of actors.
     """
 
     description: str
@@ -76,7 +79,7 @@ def count(name: str, value: object) -> int:
 
 
 def label(name: str, value: object) -> str:
-    """Accept a string for display, and cut it to NAME_MAX characters."""
+    """Accept a string for display, and truncate it to NAME_MAX characters."""
     from zcluster.tasks.protocol import NAME_MAX
 
     if not isinstance(value, str):
@@ -189,7 +192,7 @@ def apply_options(options: "Options", changes: Mapping[str, object], backend: st
     extra = dict(options.extra)
     for name, value in given.items():
         option = OPTIONS[name]
-        switches_off = not value and value == option.default  # every backend can do that, as with timeout=0
+        switches_off = not value and value == option.default  # every backend accepts an "off" value, such as timeout=0
         if backend not in option.backends and not switches_off:
             alternative = option.alternatives.get(backend, "leave it out, or run these tasks on a zcluster cluster")
             raise NotSupported(f"{backend} does not support the task option {name!r}: {alternative}")
@@ -217,7 +220,9 @@ def lists_options(method: F) -> F:
 
 
 def declare(keywords: type) -> None:
-    """Add the entries `name: Annotated[type, TaskOption(...)]` of a TypedDict to `OPTIONS`. Kept as a released name.
+    """Add the entries `name: Annotated[type, TaskOption(...)]` of a TypedDict to `OPTIONS`.
+
+    This function is kept because its name has been released.
 
     Raises:
         InvalidInput: If a name is taken or an entry has another form. No option is added in that case.

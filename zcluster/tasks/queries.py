@@ -1,12 +1,14 @@
 """Queries to the router, for the CLI, the dashboard and metrics. Pure: the caller supplies the transport.
 
-Requests have the replicas' framing, [head][body]. The kind `wire.STATUS` asks for the router's status. The kind `QUERY`
-carries a list of queries, and each adds its fields to that status. A task in an answer is this map:
+Requests use the framing of the replicas' protocol, [head][body]. The kind `wire.STATUS` asks for the router's status.
+The kind `QUERY` carries a list of queries, and each query adds its own fields to that status. An answer describes a
+task with this map:
 
     {"id": for CancelTask, "function": "module:name" or the task's display name, "client_pid", "attempt": 1 or more}
 
-Routers of protocol 4 and earlier know no QUERY. They take a binary body with STATUS instead, and the last section of
-this module translates in both directions, so that tools and routers of different releases work together in an upgrade.
+Routers of protocol 4 and earlier do not know QUERY. They take a binary body with STATUS instead. The last section of
+this module translates in both directions, so that tools and routers of different releases work together during an
+upgrade.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from zcluster.base import wire
 QUERY: Final = 70
 """The kind of a request with queries. No message of `protocol` has this number."""
 PROTOCOL_FIELD: Final = "task_protocol"
-"""The status field with the router's protocol number. Routers without it know no QUERY."""
+"""The status field with the router's protocol number. A router without this field does not know QUERY."""
 RECORDS_FIELD: Final = "can_record"
 """A router without this status field does not know `RecordTasks`, and would not answer it."""
 LISTED_MAX: Final = 1000
@@ -49,7 +51,9 @@ class GetAccounts(msgspec.Struct, frozen=True, tag=True):
 
 
 class GetTimeline(msgspec.Struct, frozen=True, tag=True):
-    """Ask for the timeline's bars from number `after` on (0: all). The router records only while it is asked.
+    """Ask for the timeline's bars numbered `after` or higher, or for all bars if `after` is 0.
+
+    The router records the timeline only while these queries keep coming.
 
     Answer: {"timeline": {
         "now", "since": monotonic nanoseconds, "next": the number of the next bar,
@@ -62,28 +66,28 @@ class GetTimeline(msgspec.Struct, frozen=True, tag=True):
 
 
 class CreateActor(msgspec.Struct, frozen=True, tag=True):
-    """Register an actor whose recipe is written. The answer may come before the record is stored.
+    """Register an actor whose recipe file has been written. The answer may come before the actor's record is stored.
 
-    Answer: {"actor": its id, or the id of the living actor that has its name}
+    Answer: {"actor": its id, or the id of the living actor that already has the name}
     """
 
     record: Any  # an `ActorRecord`, which arrives as a dictionary
 
 
 class EndActor(msgspec.Struct, frozen=True, tag=True):
-    """End an actor for good. `cause` completes "the actor is dead: ...". Answer: {"actor": its id}."""
+    """End an actor permanently. `cause` completes the message "the actor is dead: ...". Answer: {"actor": its id}."""
 
     id: str
     cause: str
 
 
 class RecordTasks(msgspec.Struct, frozen=True, tag=True):
-    """Have the router look for the pipes of recordings; see `router.tap`. The answer has no further field."""
+    """Have the router check for the pipes of new recordings; see `router.tap`. The answer adds no field."""
 
 
 Query = ListTasks | CancelTask | GetAccounts | GetTimeline | CreateActor | EndActor | RecordTasks
 Send = Callable[[list[str], int, bytes], Mapping[str, tuple[int, bytes]]]
-"""`system.ask.ask` with its cluster and timeout bound: takes (process names, kind, body), returns replies by name."""
+"""`system.ask.ask` with its cluster and timeout bound: (process names, kind, body) -> the replies by process name."""
 
 _decode: Final = msgspec.msgpack.Decoder(list[Query]).decode
 
@@ -91,7 +95,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[Query]).decode
 def ask_router(send: Send, *queries: Query) -> dict[str, Any] | None:
     """Return the router's status with the answers to `queries`, or None if the router does not answer.
 
-    A router that is older than a query leaves out its fields.
+    A router that is too old to know a query leaves out that query's fields.
     """
     status = _request(send, wire.STATUS, b"")
     if status is None:
@@ -111,7 +115,7 @@ def decode(kind: int, body: bytes) -> list[Query]:
     """Return the queries of a STATUS or QUERY request.
 
     Raises:
-        ValueError: If it is malformed.
+        ValueError: If the body is malformed.
     """
     if kind != QUERY:
         return _decode_protocol_4(body)

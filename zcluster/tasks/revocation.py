@@ -1,12 +1,14 @@
-"""Revoking the tasks of a stopped worker, which cannot answer a recall, so that none starts twice when it continues.
+"""Revoking the tasks of a stopped worker, which cannot answer a recall. No task starts twice when the worker resumes.
 
     run/<worker>.gate, words:  | pid | WORK reached | WORK closed | loan reached | loan closed |
 
-Each WORK has a ticket, which is the router's clock, and the worker enters a `Gate` with it. The router closes the gate,
-moves the tasks of the messages that the worker has not reached, and names them in the next WORK. A worker that finds
-the gate closed holds the router's orders back until then. The tasks that it had read before it stopped stay with it.
+Each WORK message with tasks carries a sequence number (its *ticket*), which is taken from the router's clock. Before
+the worker acts on the message, it checks that number against a revocation flag in shared memory (a `Gate`). To revoke
+tasks, the router closes the flag, requeues the tasks of the messages that the worker has not reached, and lists them in
+the next WORK. A worker that finds the flag closed buffers the router's commands until that list arrives. The worker
+keeps the tasks that it had read before it stopped.
 
-A loaned task also waits in the runner's socket, so the runner enters a second gate with it.
+A loaned task also waits in the runner's socket, so the runner checks a second revocation flag before it starts one.
 """
 
 from __future__ import annotations
@@ -27,12 +29,12 @@ _SIZE_BYTES: Final = 5 * WORD_BYTES
 
 
 def loan_ticket(task_id: p.TaskId) -> int:
-    """Return the ticket of a loaned task. The ids of clients are random, so each has a range of tickets to itself."""
+    """Return a loaned task's sequence number. Client ids are random, so each client has its own range of numbers."""
     return task_id.client + task_id.number
 
 
 class Gates:
-    """The mapping of a worker's file of gates."""
+    """A worker's two revocation flags, for WORK and for loaned tasks, mapped from its file `run/<worker>.gate`."""
 
     def __init__(self, descriptor: int) -> None:
         self.memory = SharedMemory(descriptor, _SIZE_BYTES)
@@ -41,7 +43,7 @@ class Gates:
 
 
 class RouterCommand(NamedTuple):
-    """A WORK, RECALL or END. `tasks` are those of a WORK, each with its buffers."""
+    """A WORK, RECALL or END message from the router. For WORK, `tasks` holds its tasks, each with its buffers."""
 
     kind: int
     body: Any
@@ -49,7 +51,7 @@ class RouterCommand(NamedTuple):
 
 
 class Entrance:
-    """The worker's side.
+    """The worker's side of revocation: it checks each command of the router against the revocation flag.
 
     Raises:
         OSError: The file cannot be created, for example on a full disk.
@@ -64,7 +66,7 @@ class Entrance:
         self._closed_by_earlier_router = 0
 
     def admit(self, order: RouterCommand) -> list[RouterCommand]:
-        """Return the orders to obey now, without their revoked tasks."""
+        """Take one command of the router, and return the commands to execute now, with their revoked tasks removed."""
         ticket = order.body.ticket if order.kind == p.WORK else 0
         if 0 < ticket <= self._closed_by_earlier_router:
             return []
@@ -80,7 +82,7 @@ class Entrance:
         return [order]
 
     def reconnect(self, router: int) -> None:
-        """Treat the orders that are held back as lost with the connection. `router` is the one that has sent WHO."""
+        """Drop the buffered commands, as if lost with the connection. `router` is the incarnation that has sent WHO."""
         self._held_back.clear()
         if router != self._router:
             self._router = router
@@ -92,7 +94,7 @@ class Entrance:
 
 
 class Revoker:
-    """The router's side, for one worker."""
+    """The router's side of revocation, for one worker."""
 
     def __init__(self, gates: Gates) -> None:
         self._gates = gates
@@ -101,7 +103,7 @@ class Revoker:
 
     @classmethod
     def open(cls, run_directory: Path, worker: str, pid: int) -> Revoker | None:
-        """Return None if worker process `pid` has no gates, as in release 0.8.0 and earlier."""
+        """Open the revocation flags of worker process `pid`. Return None if it has none, as up to release 0.8.0."""
         with suppress(OSError, ValueError), open(run_directory / f"{worker}{_SUFFIX}", "r+b") as file:
             gates = Gates(file.fileno())
             if gates.memory.words[0] == pid:
@@ -110,7 +112,7 @@ class Revoker:
         return None
 
     def ticket_for(self, tasks: list[p.Assignment], now: Nanoseconds) -> int:
-        """Return the ticket of the next WORK, or 0 if it needs none."""
+        """Return the sequence number for the next WORK, or 0 if the message has no tasks and so needs none."""
         self._forget_up_to(self._gates.work.reached())
         if not tasks:
             return 0
@@ -119,7 +121,7 @@ class Revoker:
         return self._ticket
 
     def revoke(self) -> list[p.TaskId]:
-        """Return tasks that the worker has not started and never will. The caller must send them as `Work.revoked`."""
+        """Revoke and return the tasks that the worker has not read. The caller must send them as `Work.revoked`."""
         self._forget_up_to(self._gates.work.close(self._ticket))
         revoked = []
         while self._unread:
@@ -132,7 +134,7 @@ class Revoker:
         ticket = loan_ticket(task_id)
         earlier_tickets = range(task_id.client, ticket)
         if not gate.reached():
-            return True  # the lender was an earlier process of this name
+            return True  # the runner was lent by an earlier process of this worker
         return gate.reached() in earlier_tickets and gate.close(ticket) in earlier_tickets
 
     def _forget_up_to(self, ticket: int) -> None:

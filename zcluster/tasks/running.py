@@ -8,21 +8,25 @@
     pid, ticks       the worker process and its start time
     client, number   the running task, or 0 and 0; `flags` are the task's, and `began` is in monotonic nanoseconds
     runner           pid of the current runner, which leads a process group; 0 if there is none
-    loaned           tasks that finished without the router's knowledge (see `client.loan`); `failed` counts the
-                     failures among them, and `duration` is their total in nanoseconds
+    loaned           the number of tasks that finished without the router's knowledge (see `client.loan`); `failed`
+                     counts the failures among them, and `duration` is their total run time in nanoseconds
 
-The worker's name follows. Earlier releases did not write it, and then the file's name tells it.
+The worker's name follows these 88 bytes. Earlier releases did not write it; a reader then takes it from the file's
+name.
 
-The runner writes each task as it starts it, and counts loaned tasks. The worker writes the rest, and clears the task
-when the runner has finished all that it was given.
+The runner records each task as it starts it, and counts the loaned tasks. The worker writes the other fields, and
+clears the task once the runner has finished all the tasks that it was given.
 
-The task is a `SharedRecord` whose stamp is `began`. It is written only between tasks, so no task runs while a write is
-unfinished. All other fields are independent words. Processes of earlier releases share this layout.
+The task's fields form a `SharedRecord` (a seqlock) whose stamp is `began`. They are written only between tasks, so no
+task runs while a write is unfinished. All other fields are independent words. Processes of earlier releases use the
+same layout.
 
 Each worker process creates a new file (a new inode), so a reader that has mapped the old one still sees the dead
-worker's last record. The file is in the cluster's run directory and stays in the page cache: a task waits for no disk.
+worker's last record. The file is in the cluster's run directory and stays in the page cache, so no task waits for the
+disk.
 
-The signal `FINISH` tells a worker to take no new task, finish the running one, and exit. SIGTERM allows less time.
+The signal `FINISH` tells a worker to take no new task, finish the running one, and exit. After SIGTERM, the running
+task has only a limited time to finish.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ class Run(NamedTuple):
 
 
 class LoanTotals(NamedTuple):
-    """The loaned tasks of one worker process that the router has not seen."""
+    """The totals of one worker process's loaned tasks that the router has not seen."""
 
     finished: int
     failed: int
@@ -75,7 +79,7 @@ def record_path(run_directory: Path, worker: str) -> Path:
 
 
 def create_file(path: Path, content: bytes) -> int:
-    """Put a new file in the place of a predecessor's, and return its descriptor for mapping.
+    """Create a file that atomically replaces any earlier file at `path`, and return its descriptor for mapping.
 
     Raises:
         OSError: The file cannot be created or written.
@@ -83,7 +87,7 @@ def create_file(path: Path, content: bytes) -> int:
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
-        os.write(fd, content)  # fails on a full disk, where a write through the mapping would kill the process
+        os.write(fd, content)  # on a full disk this raises, whereas a write through the mapping would kill the process
         os.replace(temporary, path)
     except OSError:
         os.close(fd)
@@ -100,7 +104,7 @@ def worker_of(descriptor: int) -> str:
 
 
 class _MappedRecord:
-    """The reading of the task, which both sides need."""
+    """The code that reads the task from the record, shared by the writing and the reading side."""
 
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory
@@ -123,13 +127,13 @@ class _MappedRecord:
         return None if run is None else run.id
 
     def running_since(self) -> tuple[TaskId | None, Nanoseconds]:
-        """Return the task and its start, for showing. During a write, repeat the previous answer."""
+        """Return the task and its start time, for display. While a write is unfinished, repeat the previous answer."""
         run = self.run() or self._last_read
         return (None, 0) if run is None else (run.id, run.began)
 
 
 class RunningTask(_MappedRecord):
-    """The writing side, for a worker and for its runners, which get the descriptor `fd`.
+    """The writing side of the record, used by a worker and by its runners, which receive the descriptor `fd`.
 
     Raises:
         OSError: The file cannot be mapped.
@@ -142,7 +146,7 @@ class RunningTask(_MappedRecord):
 
     @classmethod
     def create(cls, run_directory: Path, worker: str) -> RunningTask:
-        """Create the record of this process, replacing its predecessor's.
+        """Create the record of this worker process, replacing the record of the worker's previous process.
 
         Raises:
             OSError: The file cannot be created or written, for example on a full disk.
@@ -192,7 +196,7 @@ class RunningTask(_MappedRecord):
             self._words[_FAILED] += failed
 
     def uncount_loaned(self, result: RunResult) -> RunResult:
-        """Take a loaned task out of the totals because its client has registered it, so that the router counts it.
+        """Subtract a loaned task from the totals, because its client has registered it and the router now counts it.
 
         Returns:
             The result without the ANSWERED bit.
@@ -201,7 +205,7 @@ class RunningTask(_MappedRecord):
             return result
         status = result.status & ~ANSWERED
         for index, amount in ((_LOANED, 1), (_FAILED, status != RETURNED), (_DURATION, result.duration_ns)):
-            self._words[index] = max(0, self._words[index] - amount)  # a runner that counts just now can skew a total
+            self._words[index] = max(0, self._words[index] - amount)  # a race with the runner can skew a total
         return msgspec.structs.replace(result, status=status)
 
 
@@ -210,7 +214,7 @@ class RunningTaskReader(_MappedRecord):
 
     Raises:
         OSError: The file cannot be opened or mapped.
-        ValueError: If the file is no record.
+        ValueError: If the file is not a running-task record.
     """
 
     def __init__(self, path: Path) -> None:

@@ -1,14 +1,16 @@
-"""The memory that the processes of tasks share, and the three ways to use it. No process ever waits for another here.
+"""Three lock-free ways for the router, workers and runners to share memory. No process ever waits for another here.
 
-    a word           an aligned 64-bit number, which the processor reads and writes whole
-    `SharedRecord`   several words that belong together
-    `Gate`           two words that decide whether a process may begin a piece of work
+    a word           an aligned 64-bit number, which the processor reads and writes atomically
+    `SharedRecord`   several words that are read and written together (a seqlock)
+    `Gate`           a revocation flag: two words that decide whether a process may begin a piece of work
 
-Each has one writer at a time, which may stop or die at any point. x86 only lets a load overtake an earlier store, so
-there only a gate needs fences. Arm reorders all accesses, so there a record needs them too.
+Each word or record has one writer at a time, which may stop or die at any point. The only reordering on x86 is that a
+load may overtake an earlier store, so on x86 only a `Gate` needs memory fences. Arm may reorder all accesses, so on Arm
+a `SharedRecord` needs fences too.
 
-Two other files are shared and need no record. A service's gauge consists of independent words. So do the slots of the
-change table, whose cells have several writers and therefore a checksum.
+Two other kinds of file are shared, and neither needs a `SharedRecord`. The gauge of a service's replica consists of
+independent words. In the change table (`cached_reads`), the slots are independent words too, and the cells have a
+checksum because they have several writers.
 """
 
 from __future__ import annotations
@@ -20,7 +22,11 @@ from zcluster import platform
 
 WORD_BYTES: Final = 8
 _BEING_WRITTEN: Final = 1 << 62
-"""A reader of release 0.8.0 or earlier takes this stamp for a time in the far future. Its writers pass through 0."""
+"""The stamp of an unfinished write.
+
+Readers of release 0.8.0 or earlier take this stamp for a time in the far future. Writers of those releases set the
+stamp to 0 during a write.
+"""
 _READS_MAX: Final = 16
 
 
@@ -42,19 +48,20 @@ class SharedMemory:
 
 
 def keep_order() -> None:
-    """Keep this process's stores in their order, and its loads in theirs."""
+    """Keep this process's stores from being reordered with each other, and likewise its loads."""
     if platform.REORDERS_STORES:
         platform.fence()
 
 
 class SharedRecord:
-    """Bytes that are written and read whole, under a *stamp*: a word that is different for each write (a seqlock).
+    """A seqlock: bytes that are read and written atomically, guarded by a word that each write changes (the *stamp*).
 
-    The writer voids the stamp, writes the content, and sets the new stamp. So a reader that sees one stamp before and
-    after the content has the content of that write. A writer that dies in the middle leaves no record.
+    The writer invalidates the stamp, writes the content, and sets the new stamp. So a reader that sees the same valid
+    stamp before and after reading the content has the content of one complete write. If the writer dies in the middle
+    of a write, readers find no record.
 
     Args:
-        stamp_at, content_at: indexes of words.
+        stamp_at, content_at: the positions of the stamp and the content in `memory`, counted in words.
     """
 
     def __init__(self, memory: SharedMemory, stamp_at: int, content_at: int) -> None:
@@ -85,18 +92,20 @@ class SharedRecord:
 
 
 class Gate:
-    """Lets one process revoke the work that another has not begun, whatever that one is doing meanwhile.
+    """A revocation flag, by which one process revokes the work that another has not begun, without needing a reply.
 
-    The pieces of work have rising *tickets*, and come in groups that are named by their first ticket.
+    Each piece of work has an increasing sequence number, its *ticket*. The pieces come in groups, and a group is
+    identified by its first sequence number.
 
         enter:  reached = ticket;  fence;  begin only if closed < group
         close:  closed = group;    fence;  revoke the tickets above reached
 
-    Each side writes before it reads, so at least one sees the other's word (Dekker's algorithm). Hence no piece is both
-    begun and revoked. If both see it, the piece is neither, and a message must settle that.
+    Each side writes its own word before it reads the other's, so at least one side sees the other's write (Dekker's
+    algorithm). Hence no piece is both begun and revoked. If each side sees the other's write, the piece is neither
+    begun nor revoked, and the two processes must resolve that with a message.
 
     Args:
-        reached_at, closed_at: indexes of words.
+        reached_at, closed_at: the positions of the words `reached` and `closed` in `memory`, counted in words.
     """
 
     def __init__(self, memory: SharedMemory, reached_at: int, closed_at: int) -> None:
@@ -105,15 +114,15 @@ class Gate:
         self.closed_at = closed_at
 
     def enter(self, ticket: int, group: int) -> bool:
-        """Return whether the work with this ticket may begin."""
-        if platform.REORDERS_STORES:  # a process that sees the ticket also sees what was written before it
+        """Record that the work with the sequence number `ticket` has been reached, and return whether it may begin."""
+        if platform.REORDERS_STORES:  # a process that sees this ticket must also see all earlier writes
             platform.fence()
         self.words[self.reached_at] = ticket
         platform.fence()
         return self.words[self.closed_at] < group
 
     def close(self, group: int) -> int:
-        """Forbid further work of this group and the earlier ones. Return the last ticket that may have begun."""
+        """Forbid further work of this and all earlier groups. Return the last sequence number that may have begun."""
         self.words[self.closed_at] = group
         platform.fence()
         return self.reached()
@@ -127,6 +136,6 @@ class Gate:
         return self.words[self.closed_at]
 
     def reopen(self, reached: int) -> None:
-        """Begin another series of tickets, while no process can enter."""
+        """Reset the flag for a new series of sequence numbers. Call this only while no process can call `enter`."""
         self.words[self.reached_at] = reached
         self.words[self.closed_at] = 0

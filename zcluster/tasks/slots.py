@@ -1,18 +1,21 @@
-"""Reuse the shared files of medium values. Making, mapping and removing such a file costs far more than copying it.
+"""Reuse the shared files of medium-sized values. Creating, mapping and removing such a file costs far more than a copy.
 
-A *slot* is a file below BYTES_MAX whose readers copy its data, so that it is free again even if they keep the value.
-It is a spare (`shared_files`) that needs no search. It never leaves its client's directory, and goes at the next sweep.
+A *slot* is a shared file smaller than BYTES_MAX. Its readers copy the data, so the file is free again even if they keep
+the value. Unlike the other spare files (`shared_files`), a free slot is found without searching the directory. A slot
+never leaves its client's directory, and a free one is removed at the client's next sweep.
 
     arguments   a1 --its call has ended--> in the client's list --the client renames it--> a9
     results     r7.PID.1 --the client has copied it--> f7 --the runner of task 7 + RESULT_SLOTS renames it--> r39.PID.5
 
-To a reader a slot is a shared file like any other, so it needs no agreement between releases.
+To a reader, a slot looks like any other shared file, so slots also work between processes of different releases.
 
-A slot changes hands only by a system call or a message, so the processor's order of memory accesses does not matter:
-  * A writer takes a slot by renaming it. Only one can succeed, and a name that was sent never gets other data.
-  * A name is sent after the last write. If the writer dies before, the file is removed without being read or reused.
-  * A late run may still read its arguments. The kernel then refuses the lease of `claim`, and the file is not reused. A
-    run that opens the file after the lease sees that its name is gone, and fails before it calls the function.
+A slot changes its owner only by a system call or a message, so the processor's memory ordering does not matter:
+  * A writer takes a slot by renaming it. Only one writer can succeed, and a name that was sent never refers to other
+    data.
+  * A name is sent after the last write. If the writer dies earlier, the file is removed without being read or reused.
+  * A stale run of a finished call may still be reading its arguments. The kernel then refuses the write lease in
+    `claim`, and the file is not reused. A run that opens the file after the lease was granted sees that the old name is
+    gone, and fails before it calls the function.
   * Only the client reads a result in a slot, and it does so before it frees the slot.
 
 Threads: `FreeSlots` needs no lock, so finalizers may use it.
@@ -29,7 +32,10 @@ from zcluster.guest.unfaked import os
 BYTES_MAX: Final = 256 << 10
 ARGUMENT_SLOTS: Final = 128
 RESULT_SLOTS: Final = 32
-"""A client has at most this many free slots of each kind. A result needs its slot only until it arrives."""
+"""A client has at most ARGUMENT_SLOTS free slots for arguments, and RESULT_SLOTS for results.
+
+Results need fewer slots, because a result occupies its slot only until it arrives.
+"""
 
 
 def claim(free: str, path: str, may_have_readers: bool = True) -> int:
@@ -65,12 +71,12 @@ def remove(path: str) -> None:
 
 
 def result_slot(directory: str, number: int) -> str:
-    """Return the path at which the runner of this task looks for a free slot, and to which the client returns it."""
+    """Return the path of this task's result slot. The runner takes a free slot there, and the client puts it back."""
     return f"{directory}/f{number % RESULT_SLOTS}"
 
 
 class FreeSlots:
-    """The files of arguments whose calls have ended."""
+    """The free argument slots: the files that held the arguments of calls that have ended."""
 
     def __init__(self) -> None:
         self._paths: list[str] = []
@@ -83,7 +89,7 @@ class FreeSlots:
             remove(path)
 
     def claim(self, path: str) -> int:
-        """Rename the latest of the files to `path`. Return its descriptor, or -1."""
+        """Rename the most recently freed file to `path`. Return its descriptor, or -1 if there is none to use."""
         try:
             return claim(self._paths.pop(), path)
         except IndexError:
