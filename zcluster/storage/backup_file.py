@@ -1,14 +1,15 @@
-"""The bytes of a backup: a manifest that people and programs can read, a checkpoint, and the files that it names.
+"""The format of a backup: a readable JSON manifest, a checkpoint, and the files that the checkpoint names.
 
     0            8        10         12                16    20
     | "zcbackup" | format | reserved | manifest length | crc | manifest, JSON | a checkpoint file | owned file | … |
 
-The crc covers everything in front of it and the manifest; the manifest names the size and the BLAKE2b digest of the
-checkpoint; the checkpoint names the size and the CRC-32 of each file that a service owns (format 2), in their order;
-and nothing follows. So a backup that was cut off, changed or joined to another one is never taken for whole.
-Little endian. A backup is written under a temporary name beside its place, read back, synced, and given its name.
+The crc covers the bytes before it and the manifest. The manifest gives the size and the BLAKE2b digest of the
+checkpoint. The checkpoint lists the size and the CRC-32 of each file that a service owns (format 2), in the order in
+which the files follow. Nothing follows the last file. So a backup that was truncated, modified or concatenated with
+another backup is never accepted as intact. Integers are little endian. A backup is written under a temporary name in
+the target's directory, read back, synced, and then given its final name.
 
-Not here: what the checkpoint means (`machines`), where it comes from and what becomes of it (`admin`).
+Not here: the meaning of the checkpoint's content (`machines`), and taking or restoring a backup (`admin`).
 """
 
 from __future__ import annotations
@@ -43,26 +44,26 @@ MANIFEST_BYTES_MAX: Final = 1 << 20
 PIECE_BYTES: Final = 64 << 10
 DIGEST_BYTES: Final = 32
 FROM_POSTGRES: Final = "PostgreSQL"
-"""The `node` in the manifest of a backup that was read from there."""
+"""The `node` in the manifest of a backup that was read from a PostgreSQL database."""
 SYNC_EVERY_BYTES: Final = 256 << 10
-"""The syncs of a serving cluster must not wait for a whole backup."""
+"""A backup is synced in steps of this size, so that a running cluster's syncs never wait for a whole backup's data."""
 
 REST: Final = 2
-"""Pauses are so many times as long as the work before them: processor and disk are for the cluster then."""
+"""Each pause lasts this many times as long as the work before it, which leaves CPU and disk to the cluster."""
 
 T = TypeVar("T")
 Progress = Callable[[int, int], None]
-"""Called with (bytes done, bytes in all)."""
+"""Called with (bytes done, total bytes)."""
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a backup says about itself. Times are wall clock.
+    """The metadata at the start of a backup. Times are wall-clock times.
 
     Attributes:
-        size_bytes, blake2b: Of the checkpoint in it.
+        size_bytes, blake2b: The size and the digest of the backup's checkpoint.
         files, files_bytes: The number and total size of the files after the checkpoint, such as stream segments.
-        deployments: The modules that were deployed, see `admin.backups.redeploy`. None in the backups of
-            earlier releases, which also ignore this field when they read one.
+        deployments: The modules that were deployed; see `admin.backups.redeploy`. It is None in backups from earlier
+            releases, and those releases ignore the field when they read a newer backup.
     """
 
     format: int = 1
@@ -108,8 +109,8 @@ def write_backup(
     """Write a backup file. It appears at `target` only when it is complete, verified and synced.
 
     Args:
-        manifest: size and digest are filled in here, from what has arrived in the file.
-        force: replace a file that is there already.
+        manifest: this function fills in the sizes and the digest, which it computes by reading the written file back.
+        force: replace `target` if it exists.
         read_file: reads the files that the checkpoint names.
 
     Returns:
@@ -133,7 +134,7 @@ def write_backup(
                     raise Corrupt(target, begin, f"the copy of {file_name(file)} differs from what was written")
             with CheckpointReader(disk, temporary, base, checkpoint.size) as copy:
                 manifest = msgspec.structs.replace(manifest, blake2b=_digest(_gently(_pieces(copy))))
-                for _ in _gently(copy.chunks()):  # every checksum in it, read back from what was written
+                for _ in _gently(copy.chunks()):  # reading the copy back verifies each of its checksums
                     pass
             disk.pwritev(handle, [_head(manifest)], 0)
     except (FileNotFoundError, NotADirectoryError, PermissionError, IsADirectoryError) as error:
@@ -156,7 +157,7 @@ def new_file(disk: Disk, target: Path, *, force: bool, beside: Path) -> Iterator
     temporary = beside.with_name(f".{beside.name}.{os.getpid()}-{os.urandom(4).hex()}.tmp")
     lock = None
     try:
-        with suppress(OSError):  # a file system without locks; there `remove_leftovers` cannot lock either
+        with suppress(OSError):  # a file system without locks; `remove_leftovers` cannot lock there either
             lock = disk.lock(temporary.with_suffix(".lock"))
         handle = disk.open(temporary, create=True)
         try:
@@ -181,18 +182,18 @@ def stream_backup(
 ) -> Manifest:
     """Write a backup to a pipe.
 
-    Nothing can be read back from a pipe, so the checkpoint is checked before the first byte is written, and its digest
-    once more while writing. Files are checked as they are read.
+    Nothing can be read back from a pipe, so the checkpoint is checked before the first byte is written. The
+    checkpoint's digest is computed a second time during the writing. Files are checked as they are read.
 
     Args:
-        write: takes all that it is given, or raises OSError.
+        write: writes all the bytes that it is given, or raises OSError.
 
     Returns:
         The manifest as written.
 
     Raises:
-        StorageError: Reading or writing failed. The output so far is no backup, and `open_backup` refuses it.
-        Corrupt: The data to back up is damaged. The same holds for the output.
+        StorageError: Reading or writing failed. The output so far is not a valid backup, and `open_backup` refuses it.
+        Corrupt: The data to back up is damaged. The output so far is not a valid backup either.
     """
     for _ in _gently(checkpoint.chunks()):
         pass
@@ -225,11 +226,12 @@ def stream_backup(
 
 
 def remove_leftovers(disk: Disk, target: Path) -> None:
-    """Remove temporary files of earlier backups to the same place whose processes were killed.
+    """Remove the temporary files that killed processes have left while they wrote a backup to `target`.
 
-    A writer may be in another PID namespace, so its lock decides. The lock has a file of its own, because on SMB it
-    would keep the writer from reading its backup back. Where there is no lock to ask, the pid decides: for a file of an
-    older zcluster, and for a lock file alone, which its writer may be about to lock.
+    A writer may be in another PID namespace, so its lock, and not its pid, shows whether it is alive. The lock is on a
+    separate file, because on SMB a lock on the backup would keep the writer from reading the backup back. The pid is
+    checked in two cases only: for a file of an older zcluster, which takes no lock, and for a lock file itself, which
+    its writer may be about to lock.
     """
     pattern = re.compile(rf"\.{re.escape(target.name)}\.(?P<pid>\d+)(?P<token>-[0-9a-f]{{8}})?\.(?P<kind>tmp|lock)")
     with suppress(OSError):
@@ -251,14 +253,14 @@ def _discard(disk: Disk, temporary: Path, lock: int | None) -> None:
 
 
 def _publish(disk: Disk, temporary: Path, target: Path, *, force: bool) -> None:
-    """Give the file its name; without `force` in a way that can never replace another file."""
+    """Give the file its final name. Without `force`, try a hard link first, which cannot replace an existing file."""
     if not force:
         try:
             disk.link(temporary, target)
             return
         except FileExistsError:
             raise refusal(target) from None
-        except OSError:  # a file system without links: the best that can be done there
+        except OSError:  # a file system without hard links: check and then rename, although that is a race
             if disk.exists(target):
                 raise refusal(target) from None
     disk.rename(temporary, target)
@@ -282,7 +284,7 @@ def _describing(manifest: Manifest, checkpoint: CheckpointReader, digest: str) -
 
 
 def _head(manifest: Manifest) -> bytes:
-    """Everything in front of the checkpoint; its length does not depend on the digest."""
+    """Return the header and the manifest, which precede the checkpoint. Their length does not depend on the digest."""
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
     assert len(text) <= MANIFEST_BYTES_MAX
     covered = HEADER.pack(MAGIC, manifest.format, 0, len(text), 0)[:-4]
@@ -347,8 +349,7 @@ def _pieces(reader: CheckpointReader) -> Iterator[tuple[int, bytes]]:
 
 
 def _gently(pieces: Iterable[T]) -> Iterator[T]:
-    """The same pieces, with a pause after the work on each, so that the cluster's processes do not wait for a
-    processor."""
+    """Yield the same pieces, and sleep after the work on each, so that the cluster's processes get the CPU."""
     began = time.monotonic()
     for piece in pieces:
         yield piece
@@ -357,7 +358,7 @@ def _gently(pieces: Iterable[T]) -> Iterator[T]:
 
 
 class Backup:
-    """An open, wholly checked backup file. `chunks`: those of its checkpoint, checked once more as they are read."""
+    """An open backup file, which `open_backup` has verified. `chunks` checks the checkpoint again as it reads."""
 
     def __init__(self, disk: Disk, manifest: Manifest, checkpoint: CheckpointReader, base: int) -> None:
         self.manifest = manifest
@@ -367,11 +368,14 @@ class Backup:
         self._starts = dict(zip(checkpoint.files, starts, strict=False))
 
     def read_file(self, file: OwnedFile) -> ReadAt:
-        """See `ReadFile`; it works after the backup is closed, too. `FileDirectory.write` checks the content again."""
+        """Return a function that reads one of the backup's files, even after the backup is closed (see `ReadFile`).
+
+        That function verifies nothing. `FileDirectory.write` checks the content again when it stores the file.
+        """
         return file_reader(self._disk, self._checkpoint.path, self._starts[file])
 
     def check_files(self, progress: Progress) -> None:
-        """Read the files after the checkpoint.
+        """Read the files that follow the checkpoint, and verify their checksums.
 
         Raises:
             DamagedBackup: One of them does not match its checksum.
@@ -437,13 +441,13 @@ def open_backup(disk: Disk, path: Path, progress: Progress = lambda done, size: 
 
 
 def copy_backup(stream: IO[bytes], copy: IO[bytes], name: Path, progress: Progress = lambda done, size: None) -> None:
-    """Copy a backup from a pipe. Its head is checked first, and no more is taken than the manifest announces.
+    """Copy a backup from a pipe. Check the manifest first, and read at most one byte more than it announces.
 
     Args:
-        name: of the stream, for messages.
+        name: the stream's name, for error messages.
 
     Raises:
-        DamagedBackup: The stream is no intact backup. `open_backup` finds all further damage in the copy.
+        DamagedBackup: The header or the manifest is invalid. Other damage is found when `open_backup` checks the copy.
         FormatTooNew: A newer version of zcluster wrote the backup.
         OSError: Reading the stream or writing the copy failed.
     """
@@ -456,14 +460,17 @@ def copy_backup(stream: IO[bytes], copy: IO[bytes], name: Path, progress: Progre
         return data
 
     manifest, _ = read_manifest(name, take)
-    left = manifest.body_bytes + 1  # one more byte shows that something follows its end
+    left = manifest.body_bytes + 1  # the extra byte reveals any data after the end of the backup
     while left > 0 and (piece := take(min(left, PIECE_BYTES))):
         left -= len(piece)
         progress(min(manifest.body_bytes + 1 - left, manifest.body_bytes), manifest.body_bytes)
 
 
 def read_manifest(path: Path, read: Callable[[int, int], bytes]) -> tuple[Manifest, int]:
-    """The manifest, and where the checkpoint begins. `read` takes a size and an offset, and is called in order."""
+    """Return the manifest, and the offset at which the checkpoint begins.
+
+    `read` takes a size and an offset. It is called for consecutive ranges, so it may read from a pipe.
+    """
     fixed = read(HEADER.size, 0)
     if not fixed or fixed[: len(MAGIC)] != MAGIC[: len(fixed)]:
         raise _damaged(path, 0, "this is not a backup made by zcluster")

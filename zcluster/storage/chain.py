@@ -21,7 +21,7 @@ from zcluster.storage.wal import (
 
 
 class ChainSegment(msgspec.Struct, frozen=True):
-    """A segment of the chain and where its part of the chain ends."""
+    """A segment of the chain. `end` is the offset up to which its frames belong to the log."""
 
     segment: Segment
     header: SegmentHeader
@@ -29,11 +29,14 @@ class ChainSegment(msgspec.Struct, frozen=True):
 
 
 class Chain(msgspec.Struct):
-    """The usable log. kept: its segments, oldest first, without a gap.
+    """The usable part of the log, and the segments that do not belong to it.
 
-    damage: the worst that was found. lost: no checkpoint covers what it concerns, so that entries may be missing.
-    obsolete: readable segments before the first one in use, left by an interrupted trim.
-    aside: segments that must not be read again, damaged or cut off from the rest by damage.
+    Attributes:
+        kept: The segments of the usable log, oldest first, without a gap.
+        damage: The most serious damage that was found.
+        lost: No checkpoint covers the damaged part, so entries may be missing.
+        obsolete: Segments older than the first one in use, as an interrupted trim leaves them.
+        aside: Segments that must not be read again, because they are damaged or damage separates them from the log.
     """
 
     kept: list[ChainSegment] = msgspec.field(default_factory=list)
@@ -49,13 +52,13 @@ class Chain(msgspec.Struct):
 
 
 def assemble(segments: list[Segment], covered: Index, directory: Path, watermark: SyncWatermark | None) -> Chain:
-    """Follow the links from the newest segment back.
+    """Build the chain of segments by following their links from the newest segment back.
 
     Args:
-        segments: all there are, ascending by id, without a segment that was never begun at the end.
-        covered: index of the newest valid checkpoint; segments whose successor's floor is at or below it are not
-            needed, so damage there is reported but loses nothing.
-        watermark: what is known of the newest end from elsewhere.
+        segments: all segments, ascending by id. The caller omits the newest one if it was created but never written.
+        covered: the index of the newest valid checkpoint. A segment is not needed if its successor's floor is at or
+            below this index, so damage in such a segment is reported but loses nothing.
+        watermark: the sync watermark, which is independent evidence of how far the log was synced.
     """
     chain = Chain()
     pending = list(segments)
@@ -69,7 +72,7 @@ def assemble(segments: list[Segment], covered: Index, directory: Path, watermark
             continue
         link = chain.kept[-1].header  # newest first until the end of this function
         if link.previous_id == 0 or segment.id > link.previous_id:
-            chain.aside.append(segment)  # by a repair that was interrupted before it renamed them
+            chain.aside.append(segment)  # a repair has unlinked it from the chain, but crashed before renaming it
         elif segment.id == link.previous_id and _reaches(segment, link.previous_end):
             assert segment.header is not None
             chain.kept.append(ChainSegment(segment, segment.header, link.previous_end))
@@ -108,7 +111,7 @@ def _is_damaged(segment: Segment, watermark: SyncWatermark | None) -> bool:
 
 
 def _reaches(segment: Segment, end: int) -> bool:
-    """Return whether a segment has a valid header, and an unbroken run of frames of which one ends at `end`."""
+    """Return whether a segment has a valid header, and its frames are valid up to a frame boundary at `end`."""
     return segment.header is not None and segment.has_frame_end(end)
 
 
@@ -133,7 +136,7 @@ def newest_state(segments: list[Segment], watermark: SyncWatermark | None) -> Wa
     """Return the later of two hard states: the watermark's, and that of the newest segment's last readable frame.
 
     Returns:
-        None if neither exists. The newest state may then be lost, whatever older segments say.
+        None if neither exists. The newest hard state may then be lost, even if older segments are readable.
     """
     frame = segments[-1].newest_frame() if segments else None
     if frame is not None and watermark is not None:
@@ -146,7 +149,7 @@ def newest_state(segments: list[Segment], watermark: SyncWatermark | None) -> Wa
 
 
 def began_early(disk: Disk, segment: Segment) -> bool:
-    """Return whether buffered writes began this segment, and no frame shows that its predecessor was synced since."""
+    """Return whether this segment was begun in buffered mode, and no frame shows that its predecessor was synced."""
     newest = segment.newest_frame()
     if segment.scan.last is None or newest is None or newest.synced:
         return False
@@ -159,7 +162,7 @@ def began_early(disk: Disk, segment: Segment) -> bool:
 
 
 def follows_torn_tail(disk: Disk, segments: list[Segment], watermark: SyncWatermark | None) -> bool:
-    """Return whether the newest segment survived a power cut that took the unsynced end of its predecessor."""
+    """Return whether the newest segment survived a power cut that destroyed the unsynced end of its predecessor."""
     link = segments[-1].header
     if link is None or len(segments) < 2 or segments[-2].id != link.previous_id:
         return False

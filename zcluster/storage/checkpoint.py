@@ -1,4 +1,4 @@
-"""Checkpoint files: the state of the machines after one index, complete or not there at all.
+"""Checkpoint files: the state machine's state at one log index. A file appears atomically, once it is complete.
 
     0            8        10         12              16    20
     | "zcckpt\\r\\n" | format | reserved | header length | crc | msgpack head | block … | footer |
@@ -7,19 +7,22 @@
     block   | "C" | length u32 | crc u32 | bytes |          one chunk, as it was handed to `CheckpointWriter.write`
     footer  | "F" | chunks u32 | bytes u64 | crc u32 |      nothing may follow
 
-All checksums are one running crc32: each covers everything before it, so a missing, repeated or foreign block is as
-visible as a flipped bit. Little endian. No length is believed before it was compared with the size of the file. The
-fixed part of the header and its checksum are the same in every format, so that a flipped bit in the format's number is
-told from a file that a newer version wrote.
+All checksums are values of one running crc32, so each covers the content before it. A missing, repeated or foreign
+block is therefore detected as reliably as a flipped bit. Integers are little endian. No length field is trusted until
+it has been compared with the size of the file. The fixed part of the header and its checksum have the same layout in
+every format. So a flipped bit in the format number can be distinguished from a file that a newer version wrote.
 
-A file is written as `<name>.tmp`, synced, renamed to `<index>-<epoch>.ckpt`, and the directory is synced: a file with
-the final name is whole. A received checkpoint goes the same way, after all of it was verified; it *counts* only once
-the log agrees with it or says INSTALLED (see `recover`). Damaged files are set aside as `*.damaged`.
-A second checkpoint of the same index is named `<index>-<epoch>.again.ckpt`. It pushes out the older of the two that
-are kept although no entry was applied, so that an idle node can delete the files that only the older one names.
+A file is written as `<name>.tmp`, synced, renamed to `<index>-<epoch>.ckpt`, and the directory is synced. So a file
+with the final name is complete. A checkpoint received from a peer takes the same steps, after all of it has been
+verified. Recovery uses a received checkpoint only if the log agrees with it or has an INSTALLED record for it (see
+`recover`). Damaged files are set aside as `*.damaged`.
+
+A second checkpoint at the same index is named `<index>-<epoch>.again.ckpt`. A node keeps two checkpoints, so this
+second file displaces the older checkpoint even though no entry was applied. An idle node can then delete the files that
+only the older checkpoint named.
 
 Not here: what the chunks mean, when to take a checkpoint.
-Threads: one per object; only `BackgroundCheckpoint` has a thread of its own.
+Threads: one thread at a time may use an object. Only `BackgroundCheckpoint` has a thread of its own.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ CHECKPOINT_FORMAT: Final = 2
 CHUNK_BYTES_MAX: Final = 128 << 20
 HEADER_BYTES_MAX: Final = 128 << 20
 SYNC_EVERY_BYTES: Final = 256 << 10
-"""The log's syncs wait for these: one of 4 MB held up all writes for 12 ms, again and again."""
+"""A file is synced in steps this small because log syncs wait for them: each 4 MB step stalled all writes for 12 ms."""
 TEMPORARY: Final = ".tmp"
 MAGIC: Final = b"zcckpt\r\n"
 HEADER: Final = Struct("<8sHHII")
@@ -57,9 +60,9 @@ FOOTER: Final = Struct("<cIQI")
 FOOTER_COVERED: Final = Struct("<cIQ")
 DAMAGED: Final = ".damaged"
 QUEUE_CHUNKS: Final = 32
-"""Chunks between the event loop and the thread of a `BackgroundCheckpoint`."""
+"""The capacity, in chunks, of the queue between the event loop and the thread of a `BackgroundCheckpoint`."""
 
-_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # these say nothing about a file
+_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # a lack of resources is no sign of a damaged file
 _NAME: Final = re.compile(r"(\d{20})-(\d{20})(?:\.again)?\.ckpt")
 
 
@@ -141,7 +144,7 @@ class CheckpointReader:
     """An open checkpoint file whose header was read and checked.
 
     Args:
-        base, size: The part of the file that it occupies; by default all of it.
+        base, size: The offset and the length of the checkpoint within the file. By default it is the whole file.
     """
 
     def __init__(self, disk: Disk, path: Path, base: int = 0, size: int | None = None) -> None:
@@ -182,7 +185,7 @@ class CheckpointReader:
             raise storage_error("read", self.path, error) from error
 
     def chunks(self) -> Iterator[bytes]:
-        """All chunks; ends normally only after a correct footer at the end of the file."""
+        """Yield all chunks. Raise Corrupt at a damaged block, or if the checkpoint does not end with a valid footer."""
         offset, crc, count, total = self._body, self._crc, 0, 0
         while (tag := self.read(offset, 1)) == b"C":
             block = self._exactly(offset, BLOCK.size)
@@ -238,7 +241,7 @@ class CheckpointReader:
 
 
 class CheckpointInfo(msgspec.Struct, frozen=True):
-    """One complete file."""
+    """The path, index, epoch and size of one complete checkpoint file."""
 
     path: Path
     index: Index
@@ -247,7 +250,7 @@ class CheckpointInfo(msgspec.Struct, frozen=True):
 
 
 def list_checkpoints(disk: Disk, directory: Path) -> list[CheckpointInfo]:
-    """Complete files, newest (highest index, then epoch) first; damage is found by `verify` only."""
+    """Return the complete checkpoints, newest first (by index, then epoch). Their content is not verified."""
     found: list[CheckpointInfo] = []
     for name in disk.listdir(directory):
         if match := _NAME.fullmatch(name):
@@ -256,7 +259,7 @@ def list_checkpoints(disk: Disk, directory: Path) -> list[CheckpointInfo]:
                 size = _size(disk, path)
             except FileNotFoundError:  # pruned at this moment, by another thread
                 continue
-            except OSError:  # only those who read this file are to fail
+            except OSError:  # list the file anyway, so that only the callers that read it fail
                 size = 0
             found.append(CheckpointInfo(path, int(match[1]), int(match[2]), size))
     found.sort(key=lambda info: (info.index, info.epoch), reverse=True)
@@ -264,11 +267,13 @@ def list_checkpoints(disk: Disk, directory: Path) -> list[CheckpointInfo]:
 
 
 def prune(disk: Disk, directory: Path, keep: int = 2, *, up_to: Index | None = None) -> Index:
-    """Remove all but the `keep` newest; returns the index of the oldest one left (0: fewer than `keep`): the log is
-    still needed above it. A received checkpoint must not be counted (call this) before its installation is persisted.
+    """Remove all but the `keep` newest checkpoints, and return the index of the oldest one that remains.
 
-    `up_to` is the index of the replica's newest checkpoint. Later ones were received but not installed, so recovery may
-    reject them. They are neither counted nor removed.
+    The log is still needed above that index. The result is 0 if there are fewer than `keep` checkpoints. A received
+    checkpoint must not count among the newest until its installation is durable.
+
+    `up_to` is the index of the replica's newest checkpoint. Checkpoints above it were received but not installed, so
+    recovery may reject them. They are neither counted nor removed.
     """
     assert keep >= 1
     found = [info for info in list_checkpoints(disk, directory) if up_to is None or info.index <= up_to]
@@ -280,7 +285,7 @@ def prune(disk: Disk, directory: Path, keep: int = 2, *, up_to: Index | None = N
 
 
 def remove_leftovers(disk: Disk, directory: Path) -> int:
-    """Delete temporary files of an earlier process; returns how many. No checkpoint may be in progress."""
+    """Delete an earlier process's temporary files, and return their number. No checkpoint may be in progress."""
     names = [name for name in disk.listdir(directory) if name.endswith(TEMPORARY)]
     for name in names:
         _attempt_unlink(disk, directory / name)
@@ -296,10 +301,10 @@ def set_aside(disk: Disk, path: Path) -> Path:
 
 
 def read_checkpoint(disk: Disk, path: Path) -> Iterator[bytes]:
-    """The chunks as they were written.
+    """Yield the chunks of a checkpoint file, as they were written.
 
     Raises:
-        Corrupt: Possibly after some chunks.
+        Corrupt: The file is damaged. Some chunks may have been yielded before the error.
         FormatTooNew: A newer zcluster wrote the checkpoint.
         StorageError: The file cannot be opened or read.
     """
@@ -308,13 +313,13 @@ def read_checkpoint(disk: Disk, path: Path) -> Iterator[bytes]:
 
 
 def verify(disk: Disk, path: Path, cluster_id: str | None = None) -> SnapshotMeta:
-    """Read the whole file, return its meta.
+    """Read and check a whole checkpoint file, and return its metadata.
 
     Raises:
         Corrupt: The file is truncated, or does not match its checksums.
         FormatTooNew: A newer zcluster wrote the checkpoint.
         StorageError: The file cannot be opened or read.
-        WrongCluster: If the file is not of `cluster_id` (None: any).
+        WrongCluster: `cluster_id` is given, and the file belongs to another cluster.
     """
     with CheckpointReader(disk, path) as reader:
         if cluster_id is not None and reader.cluster_id != cluster_id:
@@ -328,7 +333,7 @@ def copies_of(disk: Disk, directory: Path, meta: SnapshotMeta) -> list[Path]:
     """Return the files that are named after this checkpoint: one, or two if it was written again.
 
     Raises:
-        StorageError: There is none, or the directory cannot be listed.
+        StorageError: There is no such file, or the directory cannot be listed.
     """
     try:
         found = list_checkpoints(disk, directory)
@@ -341,18 +346,18 @@ def copies_of(disk: Disk, directory: Path, meta: SnapshotMeta) -> list[Path]:
 
 
 def verify_or_set_aside(disk: Disk, directory: Path, meta: SnapshotMeta, cluster_id: str) -> None:
-    """Read each copy of a checkpoint, and set those aside that are damaged or unreadable.
+    """Read each copy of a checkpoint, and set the damaged or unreadable copies aside.
 
     Raises:
         StorageError: The checkpoint is missing, or a copy could not be verified.
     """
     failure = None
     for path in copies_of(disk, directory, meta):
-        # A file is given up only if it fails twice, since an error of the device may pass.
+        # A file is set aside only if it fails twice, because a device error may be transient.
         if _fault_of(disk, path, meta, cluster_id) and (fault := _fault_of(disk, path, meta, cluster_id)):
             failure = fault
             if getattr(fault.__cause__, "errno", None) not in _SHORTAGES:
-                with contextlib.suppress(OSError):  # a new checkpoint is needed all the same
+                with contextlib.suppress(OSError):  # even if the rename fails, a new checkpoint is needed
                     set_aside(disk, path)
     if failure is not None:
         raise failure
@@ -369,7 +374,7 @@ def _fault_of(disk: Disk, path: Path, meta: SnapshotMeta, cluster_id: str) -> St
 
 
 class CheckpointWriter:
-    """One checkpoint being written. Either `finish` or `abort` ends it; after a StorageError only `abort` is left."""
+    """Writes one checkpoint. End with `finish` or `abort`; after a StorageError, only `abort` may be called."""
 
     def __init__(
         self, disk: Disk, directory: Path, meta: SnapshotMeta, cluster_id: str, files: Sequence[OwnedFile] = ()
@@ -415,7 +420,7 @@ class CheckpointWriter:
 
 
 class CheckpointFile:
-    """Raw bytes of a complete checkpoint, for shipping it to a peer. Stays readable while open, even if pruned.
+    """A complete checkpoint as raw bytes, for sending to a peer. While open, it stays readable even if it is pruned.
 
     Raises:
         StorageError: The file cannot be opened.
@@ -431,7 +436,7 @@ class CheckpointFile:
         self.files = self._reader.files
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """At most `size` bytes from `offset`; fewer only at the end.
+        """Return `size` bytes from `offset`, or fewer at the end of the file.
 
         Raises:
             StorageError: The file cannot be read.
@@ -449,7 +454,7 @@ class CheckpointFile:
 
 
 class CheckpointReceiver:
-    """A peer's checkpoint, arriving in raw pieces in order. The result is the peer's file, byte for byte.
+    """Receives a peer's checkpoint as consecutive raw pieces. The result is the peer's file, byte for byte.
 
     `meta` and `size` are what the sender announced. Both are checked against the bytes that arrive.
     """
@@ -459,13 +464,13 @@ class CheckpointReceiver:
         self.size = size
         self._cluster_id = cluster_id
         self._disk = disk
-        # Pieces are written by the event loop, which must not wait for a sync; `finish` has a thread for that.
+        # The event loop writes the pieces and must not wait for a sync. Only `finish` syncs, in another thread.
         final = directory / checkpoint_name(meta.index, meta.epoch)
         self._file = TemporaryFile(disk, final, suffix=".received", sync_every_bytes=1 << 62)
 
     @property
     def received(self) -> int:
-        """Bytes that are here: the offset at which the next piece begins."""
+        """The number of bytes received so far, which is the offset of the next piece."""
         return self._file.offset
 
     def write(self, offset: int, data: bytes) -> bool:
@@ -502,7 +507,7 @@ class CheckpointReceiver:
             if self._file.offset != self.size:
                 raise Corrupt(self._file.path, self._file.offset, f"the transfer ended early, {self.size} expected")
             found = verify(self._disk, self._file.path, self._cluster_id)
-            # A node of 0.10.0 announces no history, even if it has got the file from a newer node.
+            # A node of 0.10.0 announces no history, even if its file came from a newer node and contains one.
             if self.meta not in (found, msgspec.structs.replace(found, history=None)):
                 raise Corrupt(self._file.path, 0, f"announced as {self.meta}, but it is {found}")
             return self._file.publish()
@@ -516,14 +521,15 @@ class CheckpointReceiver:
 
 
 class BackgroundCheckpoint:
-    """One checkpoint written beside normal service: the event loop hands over chunks, a thread does the rest.
+    """Writes one checkpoint in the background: the event loop hands over the chunks, and a thread writes them.
 
-    The queue between the two is bounded (`QUEUE_CHUNKS`): the event loop cuts the next chunks only while there is
-    `room`, and goes on when `notify` wakes it. The thread ends with the checkpoint.
+    The queue between the loop and the thread is bounded (`QUEUE_CHUNKS`), which gives backpressure. The event loop
+    produces chunks only while `room` reports free capacity, and continues when `notify` wakes it. The thread exits when
+    the checkpoint is complete, has failed or was aborted.
 
     Args:
-        notify: Called in the writing thread when the event loop may be waiting for room, and at the end. It must only
-            wake the event loop.
+        notify: Called in the writing thread when the event loop may be waiting for free capacity, and when the thread
+            ends. It must only wake the event loop.
     """
 
     def __init__(
@@ -552,12 +558,15 @@ class BackgroundCheckpoint:
             self._fail(error)
 
     def room(self) -> int:
-        """How many chunks `put` takes now; grows again with every `notify`. After a failure it stays generous: see
-        `result`."""
+        """Return the free capacity of the queue: the number of chunks that `put` accepts now.
+
+        The capacity grows as the thread writes chunks. After a failure it is practically unlimited: `put` discards the
+        chunks, and `result` raises the error.
+        """
         return max(QUEUE_CHUNKS - (self._put - self._taken), 0)
 
     def put(self, chunk: bytes) -> None:
-        """Hand over one chunk; never blocks. Only while there is room."""
+        """Queue one chunk without blocking. Call this only while `room()` is positive."""
         assert not self._ended, "no chunk after the last"
         assert self.room() > 0, "ask room() first"
         self._put += 1
@@ -565,14 +574,16 @@ class BackgroundCheckpoint:
             self._queue.put(chunk)
 
     def finish(self) -> None:
-        """No more chunks; the file is completed and `result` follows."""
+        """Signal that no more chunks follow. The thread completes the file, and `result` then returns its path."""
         assert not self._ended
         self._ended = True
         self._queue.put(None)
 
     def abort(self) -> None:
-        """Give up: waits for the write in progress, removes the temporary file; `result` raises from then on. Comes too
-        late if the file is already complete."""
+        """Cancel the checkpoint, and wait until the thread has removed the temporary file and exited.
+
+        `result` raises from then on. If the thread is already completing the file, the checkpoint is not cancelled.
+        """
         self._aborted = True
         if not self._ended:
             self._ended = True
@@ -584,7 +595,7 @@ class BackgroundCheckpoint:
         """Return the path of the completed checkpoint, or None while it is being written.
 
         Raises:
-            StorageError: If it failed or was aborted.
+            StorageError: The checkpoint has failed or was aborted.
         """
         if self._error is not None:
             raise self._error
@@ -609,7 +620,7 @@ class BackgroundCheckpoint:
         self._notify()
 
     def _fail(self, error: Exception) -> None:
-        """Keep the error for `result`, and make `room` ample, so that the event loop never waits for this thread."""
+        """Keep the error for `result`, and lift the limit of `room`, so that the event loop does not wait."""
         if not isinstance(error, StorageError):
             wrapped = StorageError(f"checkpoint {self.meta.index}: {error!r}")
             wrapped.__cause__ = error

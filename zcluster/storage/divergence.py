@@ -1,4 +1,4 @@
-"""The files of a replica whose history differs from its cluster's; `node.histories` has the rules.
+"""The files of a replica whose log has diverged from its cluster's; `node.histories` has the rules.
 
     <directory>/diverged.json   a `Divergence`: written before the replica stops, and removed when it has rejoined
 
@@ -21,7 +21,7 @@ from zcluster.storage.disk import DIVERGENCE, Disk
 
 
 def read_divergence(disk: Disk, directory: Path) -> Divergence | None:
-    """Return why the replica of a data directory has stopped, if that was for its history.
+    """Return the divergence that has stopped the replica of a data directory, or None if none is recorded.
 
     Raises:
         Corrupt: The file cannot be parsed.
@@ -38,7 +38,7 @@ def read_divergence(disk: Disk, directory: Path) -> Divergence | None:
 
 
 def store_divergence(disk: Disk, directory: Path, divergence: Divergence | None) -> None:
-    """Write the file durably. With None, remove it."""
+    """Write `diverged.json` durably, or remove that file if `divergence` is None."""
     path = directory / DIVERGENCE
     if divergence is not None:
         replace_file(disk, path, [msgspec.json.encode(divergence)])
@@ -48,7 +48,7 @@ def store_divergence(disk: Disk, directory: Path, divergence: Divergence | None)
 
 
 def set_foreign_checkpoints_aside(disk: Disk, checkpoints: Path, history: History) -> None:
-    """Keep a start from adopting a received checkpoint that contradicts `history`."""
+    """Set aside the received checkpoints that contradict `history`, so that the replica does not start from one."""
     for info in list_checkpoints(disk, checkpoints):
         with suppress(StorageError), CheckpointReader(disk, info.path) as checkpoint:  # recovery deals with damage
             if first_difference(history, history_of(checkpoint.meta)):

@@ -3,13 +3,14 @@
     files/<label>-<size>-<checksum>.dat      | content | crc u32 | crc u32 | … |        one crc for each 32 KiB page
 
 A page's crc is the running CRC-32 of the content up to the end of that page, so the last one is the checksum in the
-file's name, and any range of pages can be checked alone. Little endian. A file is written like a checkpoint: temporary
-name, sync, rename. It is never changed; a damaged one is replaced whole, and kept as `*.damaged`.
+file's name. Any range of pages can be verified without reading the other pages. Integers are little endian. A file is
+written like a checkpoint: under a temporary name, then synced and renamed. A file is never modified. A damaged file is
+replaced as a whole, and the damaged copy is kept as `*.damaged`.
 
-    files/<token>.hold                       msgpack: the files that a backup is copying; counts while it is locked
+    files/<token>.hold                       msgpack: the files that a backup is copying; valid only while locked
 
-The directory is made for the first file. Not here: when to do any of this (`node.files`). Any thread may call these
-functions, but only one may write and delete in a directory.
+The directory is created when the first file is written. Not here: when to do any of this (`node.files`). Any thread may
+call these functions, but only one thread may write and delete in a directory.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ class FileDirectory:
 
     # -- one file -----------------------------------------------------------------------------------------------------
     def write(self, file: OwnedFile, read_at: ReadAt, *, keep_damaged: bool = False) -> None:
-        """Write a file durably. It replaces one of the same name, which `keep_damaged` keeps as `*.damaged`.
+        """Write a file durably, replacing any file of that name. `keep_damaged` keeps the old file as `*.damaged`.
 
         Raises:
             Corrupt: The content does not have the file's checksum; nothing was stored.
@@ -176,10 +177,11 @@ class FileDirectory:
             return Swept(0, 0)
         with self._translating("clean up"):
             unused = {file for file in self.stored() if file not in in_use}
-            # Checkpoints first: a backup makes its hold, and then checks that its checkpoint is still there.
+            # Read the checkpoints before the holds, because a backup first creates its hold, and then checks that its
+            # checkpoint still exists.
             named = self._named_by_checkpoints(checkpoints, unused) if unused else set()
             unnamed = unused - named - self._held()
-            if unnamed:  # a checkpoint that was removed must not come back without its files
+            if unnamed:  # a crash must not bring back a removed checkpoint whose files are deleted
                 self._disk.fsync_directory(checkpoints)
             leftovers = [name for name in self._disk.listdir(self.path) if name.endswith(TEMPORARY)]
             for name in (*map(file_name, sorted(unnamed)), *leftovers):
@@ -190,11 +192,11 @@ class FileDirectory:
     def hold(self, files: Sequence[OwnedFile], token: str) -> Iterator[Callable[[], bool]]:
         """Keep the node, which may be another process, from deleting `files`. The hold ends with this process.
 
-        Yield a function that says whether the hold is in force. It protects only files that a checkpoint named at a
-        moment when it was.
+        Yield a function that says whether the hold is in force. The hold protects a file only if a checkpoint still
+        named that file at some moment while the hold was in force.
 
         Raises:
-            Conflict: The node took the new hold for an abandoned one; try again.
+            Conflict: The node mistook the new hold for an abandoned one; try again.
         """
         self._create()
         path = self.path / (token + HOLD)
@@ -210,7 +212,7 @@ class FileDirectory:
             self._disk.close(handle)
 
     def _named_by_checkpoints(self, checkpoints: Path, files: set[OwnedFile]) -> set[OwnedFile]:
-        """Return those of `files` that a checkpoint names: all of them if a checkpoint cannot be read."""
+        """Return the subset of `files` that checkpoints name, or all of `files` if a checkpoint cannot be read."""
         named: set[OwnedFile] = set()
         for info in list_checkpoints(self._disk, checkpoints):
             try:
@@ -230,7 +232,7 @@ class FileDirectory:
             try:
                 handle = self._disk.lock(self.path / name)
             except Conflict:
-                with suppress(FileNotFoundError, *wire.DecodeError):  # just ended, or not yet in force
+                with suppress(FileNotFoundError, *wire.DecodeError):  # the hold has just ended, or is not written yet
                     held.update(msgspec.msgpack.decode(self._disk.read(self.path / name), type=list[OwnedFile]))
                 continue
             try:
@@ -286,7 +288,7 @@ class _Reader:
         self._file = file
 
     def check_identity(self) -> None:
-        """Refuse a file that is cut off, has grown, or is another one under this name."""
+        """Raise Corrupt if the file is truncated, has grown, or is a different file under this name."""
         last = stored_bytes(self._file) - CRC.size
         if self._pread(last, CRC.size + 1) != CRC.pack(self._file.checksum):
             raise Corrupt(self._path, last, "the file does not end with the checksum in its name")
@@ -317,7 +319,10 @@ class _Reader:
 
 
 def read_any_copy(directories: Sequence[FileDirectory], file: OwnedFile) -> ReadAt:
-    """Return a function that reads each range from the first directory in which it is intact. It raises Corrupt."""
+    """Return a function that reads each range of a file from the first directory that has the range intact.
+
+    That function raises Corrupt if no directory has an intact copy of the range.
+    """
 
     def read_at(offset: int, size: int) -> bytes:
         errors: list[StorageError] = []

@@ -1,10 +1,11 @@
-"""Reads entries back from a log that is in use, for those that a replica has dropped from memory.
+"""Reads entries back from a log that is in use, after the replica has dropped them from memory.
 
 The log notes where its entries lie, in `FrameRange` records. A read visits the ranges that may hold the entries,
-oldest first, so a later record of an index replaces an earlier one, as in recovery. Every frame is checked again: a
-file that was damaged, trimmed or recycled since gives an error, never other bytes.
+oldest first, so a later record of an index replaces an earlier one, as in recovery. Every frame's checksums are
+verified again. So a file that has since been damaged, trimmed or recycled causes an error, and never yields wrong data.
 
-Threads: any one, beside the writer. It opens the files itself, and reads only frames that are completely written.
+Threads: any thread may read, concurrently with the writer. The reader opens the files itself, and reads only frames
+that are completely written.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class LogReader:
         self._segments = segments
 
     def read(self, first: Index, stop: Index) -> list[Entry]:
-        """Return the entries from `first` on and below `stop`.
+        """Return the entries with `first <= index < stop`.
 
         The caller must know that the log holds these entries, because truncations are not replayed.
 
@@ -49,7 +50,7 @@ class LogReader:
         return [by_index[index] for index in range(first, stop)]
 
     def stop_after(self, first: Index, size_bytes: int) -> Index:
-        """Return the index that follows about `size_bytes` of log from `first` on, or NEVER if there is less."""
+        """Return the `stop` at which a read from `first` covers about `size_bytes`, or NEVER if the log ends sooner."""
         for segment in tuple(self._segments):
             for span in tuple(segment.spans):
                 if span.last >= first:

@@ -1,16 +1,17 @@
-"""What the writer decides: what goes into the next write, when to sync, what to acknowledge. Pure.
+"""The log writer's decisions: what goes into the next write, when to sync, what to acknowledge. Pure.
 
     mode          acknowledged              synced
     fsync         after the sync            after every write
-    interval:MS   after write(2)            at most MS ms after the first unsynced write; writes wait meanwhile
-    buffered:MS   after write(2)            as often, but in the background; writes wait only if it is `LAG_MAX` late
+    interval:MS   after write(2)            at most MS ms after the first unsynced write; writes wait for the sync
+    buffered:MS   after write(2)            as often, in the background; writes wait if the sync is `LAG_MAX` late
     none          after write(2)            when a segment is full, before trimming, at a clean stop
 
-    In every mode a batch with a hard state, an incarnation, a repair flag, an installed snapshot or an entry that is no
-    client's is synced before it is acknowledged, and so is whatever was queued in front of it.
+    In every mode, a batch is synced before it is acknowledged if it has a hard state, an incarnation, a repair flag, an
+    installed snapshot or an entry that does not come from a client. That sync also covers all earlier batches.
 
-Everything that waits when the disk is free goes into one write and one sync, up to `GROUP_BYTES_MAX`; nothing waits for
-company. `writer` carries it out; so does the simulator, over its own disk.
+Group commit: when the disk becomes free, all queued batches share one write and one sync, up to `GROUP_BYTES_MAX`. No
+batch is delayed in order to wait for further batches. The module `writer` carries out these decisions, also on the
+simulator's disk.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ from zcluster.base.types import KIND_FRAMES, MS, NEVER, Nanoseconds, WriteBatch
 from zcluster.config import parse_durability
 
 GROUP_BYTES_MAX: Final = 4 << 20
-"""Bytes of entries in one write: bounds how long a hard state waits behind data. A single larger batch goes alone."""
+"""The most bytes of entries in one write, which bounds how long a hard state waits behind data.
+
+A batch that is larger by itself gets a write of its own.
+"""
 
 LAG_MAX: Final[Nanoseconds] = 1000 * MS
 """New buffered writes wait once the background sync is this far behind its schedule."""
@@ -34,7 +38,7 @@ BUFFERED: Final = "buffered"
 
 
 class Durability(msgspec.Struct, frozen=True):
-    """A parsed durability setting. interval: only for the modes "buffered" and "interval"."""
+    """A parsed durability setting. `interval` is used only by the modes "buffered" and "interval"."""
 
     mode: str
     interval: Nanoseconds = 0
@@ -53,7 +57,10 @@ class Durability(msgspec.Struct, frozen=True):
 
 
 class _RunningSync(msgspec.Struct):
-    """What a background sync covers, and when it was due. next_since: when the first write after its start was made."""
+    """The writes that a background sync covers, and the time at which the sync was due.
+
+    `next_since` is the time of the first write after the sync began, or 0 if there has been none.
+    """
 
     seq: int
     size: int
@@ -62,14 +69,16 @@ class _RunningSync(msgspec.Struct):
 
 
 class WriterPolicy:
-    """Decides; never touches a disk or a clock.
+    """Decides what to write, sync and acknowledge. It never touches a disk or a clock.
 
-    Calls come in the order submit* (take written synced?)* . A background sync is reported by `sync_began` and
-    `sync_ended` instead, and writes may come between the two.
+    The caller queues batches with `submit`. For each write it calls `take`, then `written`, and then `synced` if it has
+    synced the log. A background sync is reported by `sync_began` and `sync_ended` instead, and writes may come between
+    these two calls.
 
     Attributes:
-        submitted, acknowledged, durable: The `seq` of the last such batch.
-        unsynced_since, unsynced_bytes: What is written but not durable, including what a running sync covers.
+        submitted, acknowledged, durable: The `seq` of the last batch that has reached each of these stages.
+        unsynced_since, unsynced_bytes: The time of the oldest write that is not yet durable, and the size of all such
+            writes. Both include the writes that a running sync covers.
     """
 
     def __init__(self, durability: Durability) -> None:
@@ -83,7 +92,7 @@ class WriterPolicy:
         self._waiting: deque[WriteBatch] = deque()
         self._written = 0
         self._force_sync = False  # the last write is not acknowledged before it is synced
-        self._due: Nanoseconds = NEVER  # for the writes that no running sync covers
+        self._due: Nanoseconds = NEVER  # the sync deadline of the writes that no running sync covers
         self._running: _RunningSync | None = None
 
     def submit(self, batch: WriteBatch) -> None:
@@ -100,7 +109,7 @@ class WriterPolicy:
         return self._force_sync or now - due >= LAG_MAX
 
     def take(self) -> list[WriteBatch]:
-        """The batches of the next write, in order; empty if nothing waits."""
+        """Dequeue and return the batches of the next write, in order. The list is empty if no batch is queued."""
         group: list[WriteBatch] = []
         size = 0
         while self._waiting:
@@ -113,7 +122,7 @@ class WriterPolicy:
         return group
 
     def written(self, group: list[WriteBatch], size: int, now: Nanoseconds) -> bool:
-        """`group` was accepted by the operating system at `now`. Returns whether to sync at once."""
+        """Record that `group` was written, but not synced, at `now`. Return whether to sync at once."""
         self._written = group[-1].seq
         self.unsynced_bytes += size
         self.unsynced_since = self.unsynced_since or now
@@ -131,7 +140,7 @@ class WriterPolicy:
         return self._due <= now
 
     def synced(self) -> None:
-        """Everything written is durable."""
+        """Record that everything written so far is durable."""
         self.acknowledged = self.durable = self._written
         self.unsynced_since = 0
         self.unsynced_bytes = 0
@@ -144,13 +153,13 @@ class WriterPolicy:
             self._due = min(self._due, now)
 
     def sync_began(self) -> None:
-        """A background sync has begun. It covers what is written by now."""
+        """Record that a background sync has begun. It covers everything written so far."""
         assert self._running is None, "of two syncs at once, only one would report a failure"
         self._running = _RunningSync(self._written, self.unsynced_bytes, self._due)
         self._due = NEVER
 
     def sync_ended(self) -> None:
-        """The background sync has succeeded."""
+        """Record that the background sync has succeeded."""
         ended, self._running = self._running, None
         assert ended is not None
         if ended.seq == self._written:
@@ -161,13 +170,16 @@ class WriterPolicy:
             self.unsynced_bytes -= ended.size
 
     def sync_deadline(self) -> Nanoseconds:
-        """When the next sync is due; NEVER if none is."""
+        """Return when the next sync is due, or NEVER if no sync is planned."""
         return self._due
 
 
 def _needs_sync(batch: WriteBatch) -> bool:
-    """Whether a batch must not be lost in any mode: a vote, an incarnation, the repair flag, the only pointer to a
-    snapshot; a change of the members or the no-op that seals it, or a power cut could bring back erased voters."""
+    """Return whether a batch must be synced before it is acknowledged, in every durability mode.
+
+    This holds for a vote, an incarnation, the repair flag, and the log's only reference to a snapshot. It also holds
+    for a membership change and the no-op that seals it, or a power cut could bring back voters whose data was erased.
+    """
     return (
         batch.hard_state is not None
         or batch.incarnation is not None

@@ -1,14 +1,16 @@
 """Leave a dead replica's log as a power cut would: without its unsynced tail, and as if from an earlier boot.
 
     before    | synced frames | unsynced frames | zeros |      | a newer segment, all unsynced |
-    after     | synced frames | start mark |
+    after     | synced frames | START record |
                               ^ the sync watermark
 
-The log writes its watermark after each sync, and before anything relies on that sync. The new start mark repeats the
-one in force, with a boot id that no machine has. So recovery needs no rule for this, in any release.
+The log writes its watermark after each sync, and before anything relies on that sync. The new START record repeats the
+current one, but with a boot id that no machine has. Recovery then sees an ordinary reboot, so no release needs a
+special rule for a simulated power cut.
 
-A log must never lose its tail without getting that mark, or its replica would vote as if it had lost nothing. One
-rename does both. Where there is any doubt about what was synced, the log stays as it is: a real cut may spare it too.
+A log must never lose its tail without getting that record, or its replica would vote as if it had lost nothing. So one
+rename both drops the tail and adds the record. If there is any doubt about what was synced, the log is left unchanged,
+which is also a possible outcome of a real power cut.
 """
 
 from __future__ import annotations
@@ -40,9 +42,10 @@ def cut_log(
     witnessed: SyncWatermark | None,
     before_loss: Callable[[], None] = lambda: None,
 ) -> int:
-    """Cut the log in the directory `wal`, and return the bytes that it has lost. The caller holds its lock.
+    """Drop the unsynced tail of the log in the directory `wal`, and return the number of bytes that were dropped.
 
-    If there are any, `before_loss` is called while the log is still whole.
+    The caller must hold the lock of the data directory. If any bytes are to be dropped, `before_loss` is called first,
+    while the log is still complete.
     """
     cut = read_watermark(disk, wal, digest)
     if cut is None or (witnessed is not None and is_behind(cut, witnessed)):
@@ -55,11 +58,13 @@ def cut_log(
     if start is None or _running_start(disk, tail[-1], tail[-1].scan.end, boot_id) is None:
         return 0
     assert tail[-1].scan.last is not None
-    if start.durability == SYNCED_MODE:  # only marked, so that its promise does not rest on the watermark
+    if start.durability == SYNCED_MODE:  # drop nothing: this mode's guarantee must not depend on the watermark
         cut = SyncWatermark(tail[-1].id, tail[-1].scan.end, tail[-1].scan.last.state)
     kept, *later = [segment for segment in tail if segment.id >= cut.segment_id]
     mark = _mark(start, cut, digest, EARLIER_BOOT)
-    if cut.end + len(mark) == kept.scan.end:  # after an interruption, a later segment's link must not fit the new end
+    # The segment's new end must differ from its old end. Otherwise, if this function is interrupted before it deletes
+    # the next segment, that segment's link would still be valid.
+    if cut.end + len(mark) == kept.scan.end:
         mark = _mark(start, cut, digest, EARLIER_BOOT + ".")
     lost_bytes = kept.scan.end - cut.end + sum(segment.scan.end for segment in later)
     if lost_bytes:
@@ -86,7 +91,7 @@ def _agrees_with(tail: list[Segment], synced: SyncWatermark) -> bool:
 
 
 def _running_start(disk: Disk, segment: Segment, end: int, boot_id: str) -> StartMark | None:
-    """Return the start mark in force at `end`, or None if it is of an earlier boot, or its process has stopped."""
+    """Return the last START record before `end`, or None if it is from another boot or its process stopped cleanly."""
     assert segment.header is not None
     replay = Replay()
     replay.read(disk, ChainSegment(segment, segment.header, end), data_from=end)

@@ -1,8 +1,9 @@
 """The bytes of the log: frames, records and the sync watermark; and the rule that tells a torn tail from damage.
 
-One *frame* is what one write puts into a segment: every batch that was waiting, under one checksum. So a frame is there
-as a whole or not at all. Each frame repeats the whole hard state in its header (a few bytes a write), so that the
-newest readable frame, wherever it is, answers "which term, which vote": no damage elsewhere can take them away.
+A *frame* is the data that one write puts into a segment: all the batches that were queued, under one checksum. So a
+frame is recovered either completely or not at all. Each frame repeats the whole hard state in its header, at the cost
+of a few bytes per write. The newest readable frame therefore gives the term and the vote, whatever damage there is
+elsewhere.
 
 Frame (little endian, 36 bytes of header):
 
@@ -15,7 +16,7 @@ Frame (little endian, 36 bytes of header):
     synced        everything in this segment below this offset was synced before this frame was written
     flags         bit 0: repair mode
 
-The payload is a row of records, 24 bytes of header each:
+The payload is a sequence of records, each with a header of 24 bytes:
 
     0      1      2          4        8       16      24
     | type | kind | reserved | length | index | epoch | body …
@@ -23,18 +24,20 @@ The payload is a row of records, 24 bytes of header each:
     PUT       kind, index, epoch and body are those of the entry; a later PUT of the same index wins
     TRUNCATE  forget all entries after `index`
     MARK      kind START: body is a msgpack `StartMark`; first record of each segment and of each start of the process
-              kind INSTALLED: the checkpoint (index, epoch) took the place of the log up to `index`
-              kind CHOSEN: the slots up to `index` are chosen; `recover` decides which values that proves
-              kind CLEAN_STOP: written and synced last by an orderly stop; `index` is the time, in monotonic nanoseconds
-              In these two, `epoch` is the highest index in any earlier frame, or 0 for unknown (see `salvage`).
+              kind INSTALLED: the checkpoint (index, epoch) has replaced the log up to `index`
+              kind CHOSEN: the slots up to `index` are chosen; `recover` decides which stored values are the chosen ones
+              kind CLEAN_STOP: the last record of a clean stop, synced; `index` is the time, in monotonic nanoseconds
+              In CHOSEN and CLEAN_STOP, `epoch` holds the highest index in any earlier frame, or 0 if that is unknown
+              (see `salvage`).
 
 **The torn-tail rule.** Reading stops at the first offset where no valid frame begins. If a valid frame header further
-on says `synced` > that offset, then bytes that had been synced are gone: *damage*. If none does, no replica or client
-was ever promised what is missing: a *torn tail*, to be cut. In the weak durability modes several frames may be unsynced
-at once and survive a power cut in any pattern; the rule holds there too.
+on has a `synced` above that offset, then synced bytes have been lost, which is *damage*. If there is no such header,
+no replica or client was ever promised that the missing bytes were durable. These bytes are a *torn tail*, which
+recovery truncates. In the weak durability modes (all but `fsync`), several frames may be unsynced at once, and any
+subset of them may survive a power cut. The rule holds in those modes too.
 
-**The sync watermark** applies the same rule where no later frame can: to the last frame, and to a newest segment that
-is missing as a whole. It is a single record in a file of its own, `wal/proof`:
+**The sync watermark** extends this rule to the cases in which no later frame can give evidence: damage to the last
+frame, and the loss of the whole newest segment. It is a single record in a file of its own, `wal/proof`:
 
     0            8        10         12    16           24    32            36     44          46      47       63
     | "zcwproof" | format | reserved | crc | segment id | end | incarnation | term | voted_for | flags | digest |
@@ -42,9 +45,10 @@ is missing as a whole. It is a single record in a file of its own, `wal/proof`:
     crc   crc32 of the record with these four bytes zero
     end   everything in this segment below it was synced before this record was written
 
-It is overwritten in place; 63 bytes in one sector, so a crash leaves the old one or the new one. It is rewritten after
-each sync, and itself synced where the hard state has changed: so that is durable twice. Otherwise it may be older than
-the log, never newer: then it promises less, and nothing false.
+The watermark is overwritten in place. Its 63 bytes lie in one sector, so a crash leaves either the old or the new
+record. It is rewritten after each sync of the log, but is itself synced only when the hard state has changed. So each
+hard state is durable in two places. After a crash, the watermark may be behind the log, but never ahead of it. A stale
+watermark proves less, but is still true.
 
 Pure: bytes in, bytes out; no disk, no clock.
 """
@@ -70,7 +74,7 @@ FRAME_HEADER: Final = Struct("<4sIIIIIQHBB")
 RECORD_HEADER: Final = Struct("<BBHIQQ")
 FRAME_HEADER_BYTES: Final = FRAME_HEADER.size
 RECORD_HEADER_BYTES: Final = RECORD_HEADER.size
-PAYLOAD_BYTES_MAX: Final = 1 << 30  # a frame above this is a bug of ours or damage
+PAYLOAD_BYTES_MAX: Final = 1 << 30  # a larger frame means a bug in zcluster, or damage
 KIND_MAX: Final = 255
 
 PUT: Final = 1
@@ -97,7 +101,7 @@ _WATERMARK: Final = Struct("<8sHHIQQIQHB16s")
 
 
 class WalState(msgspec.Struct, frozen=True, gc=False):
-    """The hard state as storage keeps it: in every frame header."""
+    """The hard state, with the incarnation and the repair flag, as every frame header stores it."""
 
     term: Term = 0
     voted_for: ReplicaId = 0
@@ -106,8 +110,11 @@ class WalState(msgspec.Struct, frozen=True, gc=False):
 
 
 class StartMark(msgspec.Struct, frozen=True, array_like=True):
-    """Who writes this segment. `suspect_after`: the tail may lack acknowledged entries until an entry of a higher epoch
-    than this one is in the log (None: the tail is sound)."""
+    """The body of a START record: the boot id and the durability mode of the process that writes the next frames.
+
+    If `suspect_after` is not None, the log may lack acknowledged entries until it holds an entry of a higher epoch than
+    `suspect_after`.
+    """
 
     boot_id: str
     durability: str
@@ -115,7 +122,7 @@ class StartMark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LogFrame(msgspec.Struct, frozen=True, gc=False):
-    """A frame whose header is valid; `valid` says whether the payload is too."""
+    """A frame whose header is valid; `valid` says whether its payload is also valid."""
 
     offset: int
     start: int
@@ -140,7 +147,7 @@ def cluster_digest(cluster_id: str) -> bytes:
 def encode_frame_header(
     digest: bytes, segment_id: int, offset: int, synced: int, state: WalState, payload: bytes
 ) -> bytes:
-    """The 36 bytes that go before `payload` at `offset` of the segment."""
+    """Return the 36-byte header for a frame that holds `payload` and begins at `offset` in the segment."""
     assert len(payload) <= PAYLOAD_BYTES_MAX, "the writer bounds its groups"
     assert synced <= offset
     seed = crc32(_SEED.pack(digest[:8], segment_id, offset))
@@ -158,10 +165,10 @@ def encode_frame_header(
 
 
 def decode_frame(data: bytes, offset: int, digest: bytes, segment_id: int, data_offset: int = 0) -> LogFrame | None:
-    """The frame whose header begins at `offset`, or None if there is no valid header for this place.
+    """Return the frame that begins at `offset`, or None if the bytes there are not a valid header for that offset.
 
-    `data` begins at `data_offset` of the segment; all other offsets count within `data`.
-    Never reads or allocates by a length that is not under a valid checksum.
+    `data` begins at `data_offset` of the segment; all other offsets are relative to `data`. The length field is used
+    only after the header's checksum has been verified.
     """
     start = offset + FRAME_HEADER_BYTES
     if start > len(data) or data[offset : offset + 4] != MAGIC:
@@ -173,7 +180,7 @@ def decode_frame(data: bytes, offset: int, digest: bytes, segment_id: int, data_
     if crc32(data[offset + _COVERED_FROM : start], seed) != header_crc:
         return None
     end = start + length
-    # A slice of bytes is a copy: for small frames it is cheaper than a view, for large ones it is not made.
+    # Slicing bytes makes a copy. That is cheaper than a memoryview for small frames, but not for large ones.
     payload = data[start:end] if length < _COPY_MAX else memoryview(data)[start:end]
     valid = end <= len(data) and crc32(payload, seed) == payload_crc
     return LogFrame(offset, start, end, synced, incarnation, term, voted_for, flags, valid)
@@ -186,11 +193,15 @@ def frame_term(data: bytes, offset: int) -> Term:
 
 
 class Scan(NamedTuple):
-    """What a segment's bytes hold.
+    """The frames that were found in a segment's bytes.
 
-    starts, ends: of the payloads of the unbroken run of valid frames from the beginning (arrays: there may be a hundred
-    thousand). last: the last frame of that run; end: where it ends. strays: frames with a valid header somewhere after
-    it. damaged: a stray proves that bytes at `end` were synced.
+    Attributes:
+        starts, ends: The payload offsets of the unbroken run of valid frames at the beginning of the segment. They are
+            arrays because there may be a hundred thousand frames.
+        last: The last frame of that run.
+        end: The offset at which that run ends.
+        strays: The frames with a valid header that lie anywhere after that run.
+        damaged: A stray frame proves that the unreadable bytes at `end` had been synced.
     """
 
     starts: array[int]
@@ -204,7 +215,8 @@ class Scan(NamedTuple):
 def scan_frames(data: bytes, begin: int, digest: bytes, segment_id: int) -> Scan:
     """Read frames from `begin` until the first bad one, then apply the torn-tail rule to the rest.
 
-    Linear in the size of `data`: after the first bad frame only headers are checked, at places where the magic is.
+    After the first bad frame, only the offsets that hold `MAGIC` are tried, so the time is linear in the size of
+    `data`.
     """
     starts, ends = array("I"), array("I")
     last: LogFrame | None = None
@@ -219,7 +231,7 @@ def scan_frames(data: bytes, begin: int, digest: bytes, segment_id: int) -> Scan
 
 
 def find_frames(data: bytes, begin: int, digest: bytes, segment_id: int) -> list[LogFrame]:
-    """All frames with a valid header from `begin` on, wherever they start (but not inside valid ones)."""
+    """Return all frames with a valid header at any offset from `begin` on, except inside another valid frame."""
     found: list[LogFrame] = []
     place = data.find(MAGIC, begin)
     while place >= 0:
@@ -234,7 +246,7 @@ def find_frames(data: bytes, begin: int, digest: bytes, segment_id: int) -> list
 
 
 def put_record(entry: Entry) -> tuple[bytes, bytes]:
-    """Header and body; two pieces so that a large body is copied only once."""
+    """Return the header and the body of an entry's PUT record separately, so that a large body is copied only once."""
     assert 0 <= entry.kind <= KIND_MAX
     return RECORD_HEADER.pack(PUT, entry.kind, 0, len(entry.data), entry.index, entry.epoch), entry.data
 
@@ -259,11 +271,11 @@ def decode_start(path: Path, offset: int, body: bytes) -> StartMark:
 
 
 def decode_records(path: Path, data: bytes, start: int, end: int) -> Iterator[tuple[int, int, int, int, bytes]]:
-    """(type, kind, index, epoch, body) of each record of a valid frame's payload.
+    """Yield (type, kind, index, epoch, body) for each record in a valid frame's payload.
 
     Raises:
         Corrupt: If the records do not fill the payload exactly.
-        FormatTooNew: Raised for an unknown type or mark.
+        FormatTooNew: A record has an unknown type, or a MARK record has an unknown kind.
     """
     unpack = RECORD_HEADER.unpack_from
     while start < end:
@@ -284,7 +296,7 @@ def decode_records(path: Path, data: bytes, start: int, end: int) -> Iterator[tu
 
 
 class SyncWatermark(msgspec.Struct, frozen=True):
-    """How far the log was synced, and the last hard state; the module docstring draws the bytes."""
+    """How far the log was synced, and the last hard state; the module docstring shows the layout."""
 
     segment_id: int
     end: int
@@ -311,7 +323,7 @@ def encode_watermark(watermark: SyncWatermark, digest: bytes) -> bytes:
 
 
 def decode_watermark(path: Path, data: bytes, digest: bytes) -> SyncWatermark | None:
-    """None if the record is not whole, or another cluster's.
+    """Decode a watermark. Return None if the record is incomplete, is damaged or belongs to another cluster.
 
     Raises:
         FormatTooNew: A newer zcluster wrote the record.
@@ -327,6 +339,9 @@ def decode_watermark(path: Path, data: bytes, digest: bytes) -> SyncWatermark | 
 
 
 def later_state(one: WalState, other: WalState) -> WalState:
-    """The later of two hard states: the higher term, or the one with a vote."""
+    """Merge two hard states into the later one: the higher term wins, and in the same term a vote wins over none.
+
+    The result has the higher incarnation, and has the repair flag if either state has it.
+    """
     term, voted_for = max((one.term, one.voted_for), (other.term, other.voted_for))
     return WalState(term, voted_for, max(one.incarnation, other.incarnation), one.repair or other.repair)

@@ -1,4 +1,4 @@
-"""The entries and marks that result from reading a log's records in order. `recover` has the rules."""
+"""Rebuilds the entries and the log's state by applying its records in order. `recover` has the rules."""
 
 from __future__ import annotations
 
@@ -28,11 +28,14 @@ from zcluster.storage.wal import (
 class Replay:
     """The state that results from applying the log's records in order.
 
-    entries: by index. floor: indices up to this one are not in `entries` because a checkpoint took their place.
-    highest: the highest index ever put or installed. chosen: the highest CHOSEN mark (Paxos); see `is_chosen`.
-    installed: the newest installed checkpoint (index, epoch).
-    clean, stopped_at: the last frame is that of an orderly stop, and its moment.
-    ends_with_start: the last frame has a start mark, and no entries.
+    Attributes:
+        entries: The entries by index.
+        floor: Indices up to this one are not in `entries`, because a checkpoint has replaced them.
+        highest: The highest index that was ever written, or covered by an installed checkpoint.
+        chosen: The highest index in a CHOSEN record (Paxos); see `is_chosen`.
+        installed: The index and the epoch of the newest installed checkpoint.
+        clean, stopped_at: Whether the last frame records a clean stop, and the time of that stop.
+        ends_with_start: The last frame has a START record, and no entries.
     """
 
     def __init__(self) -> None:
@@ -44,16 +47,17 @@ class Replay:
         self.start: StartMark | None = None
         self.clean = self.ends_with_start = False
         self.stopped_at: Nanoseconds = 0
-        self._last: Index = 0  # no entry is above it
-        self._promised: Term = 0  # the writer learns no further slot under a lower ballot
-        self._skipped: dict[Index, Term] = {}  # slots that a mark covers without proof, and the ballot that they hold
+        self._last: Index = 0  # an upper bound of the indices in `entries`
+        self._promised: Term = 0  # the replica learned no later slot under a lower ballot than this one
+        self._skipped: dict[Index, Term] = {}  # slot -> ballot, for values that a CHOSEN record does not prove
 
     def read(self, disk: Disk, kept: ChainSegment, data_from: int = 0) -> LiveSegment:
-        """Apply one segment's part, and return where its entries lie. Frames that end at or before the offset
-        `data_from` leave their clients' data on disk.
+        """Apply a segment's frames up to `kept.end`, and return a `LiveSegment` that says where its entries lie.
+
+        For frames that end at or before the offset `data_from`, the data of clients' entries is not kept in memory.
 
         Raises:
-            Corrupt: A frame's records do not fill it exactly, or a start mark is unreadable.
+            Corrupt: A frame's records do not fill it exactly, or a START record is unreadable.
             FormatTooNew: A newer zcluster wrote the segment.
             OSError: The segment's file cannot be read.
         """
@@ -72,7 +76,7 @@ class Replay:
         return live
 
     def _apply(self, path: Path, data: bytes, start: int, end: int, *, with_data: bool) -> list[Index]:
-        """Apply one frame, and return the indices that it puts."""
+        """Apply one frame, and return the indices of its PUT records."""
         entries = self.entries
         indices: list[Index] = []
         promised, is_start = 0, False
@@ -99,19 +103,20 @@ class Replay:
                 self.choose(index)
             else:
                 self.clean = True
-                self.stopped_at = index  # the mark of a clean stop has its time in the place of an index
+                self.stopped_at = index  # a CLEAN_STOP record stores its time in the index field
         self.ends_with_start = is_start and not indices
-        if promised > self._promised:  # only now: a frame's header has the term of its last batch
+        if promised > self._promised:  # only after the records: a frame's header has the term of its last batch
             self._promised = promised
         return indices
 
     def choose(self, index: Index) -> None:
-        """Apply the mark that the slots up to `index` are chosen, and note those whose values it does not prove.
+        """Apply a CHOSEN record for the slots up to `index`, and note the slots whose stored values it does not prove.
 
-        A replica learns a slot only under the ballot that it has promised. It promises at least the ballot of its
-        checkpoint when it installs one or starts from one. So a newly marked value of a lower ballot was skipped, and
-        may have lost. A skipped value of that ballot or a higher one is the chosen one, because no slot of a checkpoint
-        was first chosen under a higher ballot than the checkpoint's.
+        A replica learns a slot only under the ballot that it has promised. When it installs a checkpoint or starts from
+        one, it promises at least the checkpoint's ballot. So if a newly covered slot holds a value of a ballot below
+        the promised one, the replica has skipped that slot, and another value may have been chosen there. If a skipped
+        slot holds a value of the checkpoint's ballot or a higher one, that value is the chosen one. The reason is that
+        no slot in a checkpoint was first chosen under a higher ballot than the checkpoint's.
         """
         marked = range(self.chosen + 1, index + 1)
         for slot in marked if index - self.chosen <= len(self.entries) else self.entries:
@@ -121,20 +126,21 @@ class Replay:
         self.chosen = max(self.chosen, index)
 
     def is_chosen(self, entry: Entry) -> bool:
-        """Return whether the marks prove that one of `entries` is the chosen value.
+        """Return whether the CHOSEN records prove that `entry`, which is in `entries`, is its slot's chosen value.
 
-        A value that replaces a skipped one is: it was accepted under at least the checkpoint's ballot.
+        A value that has replaced an unproved value in a skipped slot counts as chosen, because it was accepted under at
+        least the checkpoint's ballot.
         """
         return entry.index <= self.chosen and self._skipped.get(entry.index) != entry.epoch
 
     def chosen_after(self, covered: Index) -> Index:
-        """Return `chosen`, lowered to end before the first unproved value after a checkpoint at `covered`."""
+        """Return the index before the first unproved value above the checkpoint at `covered`, or else `chosen`."""
         held = (self.entries[slot] for slot in self._skipped if slot > covered and slot in self.entries)
         return min((entry.index - 1 for entry in held if not self.is_chosen(entry)), default=self.chosen)
 
     def truncate(self, after: Index) -> None:
         """Forget all entries after this index."""
-        if self._last - after > 2 * len(self.entries):  # far apart: do not walk through indices that are not there
+        if self._last - after > 2 * len(self.entries):  # a sparse range: filtering beats visiting every index
             self.entries = {index: entry for index, entry in self.entries.items() if index <= after}
         else:
             for index in range(after + 1, self._last + 1):
@@ -142,10 +148,10 @@ class Replay:
         self._last = min(self._last, after)
 
     def install(self, index: Index, epoch: Term) -> None:
-        """Apply the mark that a checkpoint has replaced the log up to `index`.
+        """Apply an INSTALLED record, which says that a checkpoint has replaced the log up to `index`.
 
-        A log with the checkpoint's last entry keeps everything. A log with another entry at that index is dropped. A
-        log without an entry there keeps the later entries.
+        If the log holds the checkpoint's last entry, all entries are kept. If it holds a different entry at that index,
+        all entries are dropped. If it has no entry there, only the later entries are kept.
         """
         entry = self.entries.get(index)
         self.installed = (index, epoch)
@@ -160,16 +166,19 @@ class Replay:
         self.floor = max(self.floor, index)
 
     def contradicts(self, index: Index, epoch: Term) -> bool:
-        """Whether the log has another entry where a checkpoint of (index, epoch) ends. Only a checkpoint received from
-        a leader can do that, and only if the process ended before the log said so."""
+        """Return whether the log holds an entry of another epoch at the last index of an uninstalled checkpoint.
+
+        In Raft, this happens only if the checkpoint was received from a leader, and the process ended before it logged
+        the INSTALLED record.
+        """
         entry = self.entries.get(index)
         return entry is not None and entry.epoch != epoch and self.installed != (index, epoch)
 
     def final_from(self, checkpoint: SnapshotMeta, engine: str) -> Index:
         """Return the start of the unbroken run of committed entries that ends at a checkpoint.
 
-        In Raft the checkpoint's entry proves those before it. In Paxos a value of another ballot may have lost, unless
-        this replica saw its slot chosen.
+        In Raft, a log that holds the checkpoint's last entry also holds the committed entries before it. In Paxos, a
+        value of another ballot than the checkpoint's counts only if this replica has learned that it was chosen.
         """
         index = checkpoint.index
         while (entry := self.entries.get(index)) is not None:
@@ -180,7 +189,7 @@ class Replay:
         return index + 1
 
     def above(self, index: Index) -> list[Entry]:
-        """Return the entries after a checkpoint at `index` (0: none), and the unbroken run that leads up to it."""
+        """Return the unbroken run of entries that ends at `index`, and all later entries. For 0, return all entries."""
         first = index + 1
         while first - 1 in self.entries and first > 1:
             first -= 1

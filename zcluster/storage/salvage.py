@@ -1,19 +1,21 @@
-"""Keep the intact log that follows damage that a checkpoint covers.
+"""Keep the intact part of the log after damage, if a checkpoint covers the damaged part.
 
     found       | frames … | unreadable | frames that continue the checkpoint … |
     salvaged    | filler                | frames that continue the checkpoint … |
 
-A *run* is an unbroken row of valid frames, through any number of segments. If a run continues the checkpoint, its first
-segment is replaced by a copy that begins with it. Frames keep their offsets, and so their checksums. The result looks
-like a trimmed log, so `recover` needs no rule for it, and also judges any damage after the run.
+A *run* is an unbroken sequence of valid frames, which may span several segments. If a run continues from the
+checkpoint, the run's first segment is replaced by a copy in which a filler frame covers everything before the run.
+Frames keep their offsets, and therefore their checksums. The result looks like a trimmed log, so `recover` needs no
+special rule for it, and handles any damage after the run as usual.
 
-An unreadable frame may have held anything. Nothing is lost only if the run gives a *bound* on the indices before it,
-and itself puts every index between the checkpoint and that bound. These give a bound:
+An unreadable frame may have held any entries. To prove that nothing is lost, the run must give an upper *bound* on the
+indices in the frames before it. The run must also contain every index between the checkpoint and that bound. Each of
+these gives a bound:
 
-* a segment's floor, and the marks CHOSEN and CLEAN_STOP (`record`);
-* any entry, in a log without holes: that of Raft, or of a Paxos replica that is the only voter.
+* a segment's floor, and the CHOSEN and CLEAN_STOP records (`record`);
+* any entry, if the log has no holes, as in Raft or on a Paxos replica that is the only voter.
 
-Without this proof, or without the mark of the last start, the run is kept all the same, but the replica is repaired.
+If this proof or the last START record is missing, the run is still kept, but the replica starts in repair mode.
 """
 
 from __future__ import annotations
@@ -32,17 +34,18 @@ from zcluster.storage.wal import SEGMENT_HEADER_BYTES, Segment, SegmentHeader, e
 
 
 class _Run(msgspec.Struct):
-    """What a run holds.
+    """A summary of one run: an unbroken sequence of valid frames.
 
     Attributes:
-        segment, first: where it begins.
-        end: the segment's id and the offset at which it ends.
-        inherited: the record of the start that wrote its first frame, if an earlier run has it.
-        start: the record of the start that wrote its last frame, if it is known; `incarnation` is that frame's.
-        epochs: by index, the epoch of the last entry put there.
-        bound: no frame before the run has a higher index.
-        installed: the highest index of a checkpoint that it installs.
-        last_change: the highest index at which it changes the members.
+        segment, first: the segment and the frame with which the run begins.
+        end: the segment id and the offset at which the run ends.
+        inherited: the START record of the process that wrote the run's first frame, if an earlier run contains it.
+        start: the START record of the process that wrote the run's last frame, if it is known.
+        incarnation: the incarnation in the run's last frame.
+        epochs: for each index, the epoch of the last entry that the run wrote there.
+        bound: an upper bound on the indices in the frames before the run.
+        installed: the highest index in the run's INSTALLED records.
+        last_change: the highest index of a membership change in the run.
     """
 
     segment: Segment
@@ -76,7 +79,12 @@ class _Run(msgspec.Struct):
 
 
 class _Verdict(NamedTuple):
-    """`floor`: the salvaged log needs a checkpoint of this index. `is_complete`: it provably lacks nothing else."""
+    """What a salvaged log would need and lack.
+
+    Attributes:
+        floor: the log needs a checkpoint at or above this index.
+        is_complete: it is proven that the log and that checkpoint together lack nothing.
+    """
 
     floor: Index
     is_complete: bool
@@ -85,24 +93,25 @@ class _Verdict(NamedTuple):
 def salvage(
     disk: Disk, segments: list[Segment], synced: SyncWatermark, checkpoint: SnapshotMeta, identity: Identity
 ) -> bool:
-    """Let the log begin with the newest run that continues `checkpoint`. Return whether a file was changed.
+    """Make the log begin with the newest run that continues from `checkpoint`. Return whether a file was changed.
 
     Args:
-        segments: all that were begun, ascending by id.
+        segments: all segments that have been written to, ascending by id.
         synced: how far the log is known to have been synced, and its newest hard state.
     """
     digest = record.cluster_digest(identity.cluster_id)
     for run in reversed(_read_runs(disk, segments, digest)):
         if (run.segment.id, run.first.offset) > (synced.segment_id, synced.end):
-            continue  # after a torn tail
+            continue  # the run lies after a torn tail
         verdict = _judge(run, checkpoint, identity)
         if verdict is None:
             continue
         header = run.segment.header
         if header is not None and run.first.offset == SEGMENT_HEADER_BYTES and header.floor <= checkpoint.index:
-            return False  # the log can begin there as it is
-        # The proof may rest on unsynced frames, so from here on their loss is damage. Without a proof, recovery is to
-        # miss a segment, also after a crash, and so ask for a repair.
+            return False  # the log can begin with this segment without any change
+        # The proof may rely on unsynced frames, so advance the watermark past them: their loss then counts as damage.
+        # Without a proof, let the watermark name a segment that does not exist. Recovery then finds that segment
+        # missing, even after a crash, and asks for a repair.
         segment_id, end = max(run.end, (synced.segment_id, synced.end))
         if not verdict.is_complete:
             segment_id = max(segment_id, segments[-1].id) + 1
@@ -114,7 +123,7 @@ def salvage(
 
 
 def _linked(segments: list[Segment]) -> Iterator[tuple[Segment, int]]:
-    """Yield the segments that no repair has cut off, newest first, each with the offset at which its part ends."""
+    """Yield the segments that no repair has dropped from the chain, newest first, each with its end offset."""
     link: SegmentHeader | None = None
     for segment in reversed(segments):
         if link is None or segment.id < link.previous_id:
@@ -147,7 +156,7 @@ def _read_runs(disk: Disk, segments: list[Segment], digest: bytes) -> list[_Run]
 
 
 def _judge(run: _Run, checkpoint: SnapshotMeta, identity: Identity) -> _Verdict | None:
-    """Return None unless the run continues the checkpoint."""
+    """Return the verdict on a log that begins with `run`, or None if the run does not continue from the checkpoint."""
     covered, epochs = checkpoint.index, run.epochs
     is_alone = checkpoint.configuration.voters == (identity.replica_id,) and run.last_change <= covered
     bound = run.bound
@@ -156,7 +165,8 @@ def _judge(run: _Run, checkpoint: SnapshotMeta, identity: Identity) -> _Verdict 
     if run.installed > covered or (bound > covered and epochs.keys().isdisjoint((covered, covered + 1))):
         return None
     if identity.engine != PAXOS and run.installed != covered and not is_alone:
-        # A received checkpoint may contradict the log. A next entry of the same term shows that it does not.
+        # A received checkpoint may contradict the log. An entry of the checkpoint's term, at the checkpoint's index or
+        # right after it, rules that out.
         shown_by = covered if covered in epochs else covered + 1
         if epochs.get(shown_by, checkpoint.epoch) != checkpoint.epoch:
             return None
@@ -165,18 +175,18 @@ def _judge(run: _Run, checkpoint: SnapshotMeta, identity: Identity) -> _Verdict 
 
 
 def _filler_room(first: LogFrame) -> int:
-    """Return the bytes that a filler in front of this frame has for a start mark and for zeros."""
+    """Return the free space for a START record and zero padding in a filler frame that ends where `first` begins."""
     return first.offset - SEGMENT_HEADER_BYTES - FRAME_HEADER_BYTES - RECORD_HEADER_BYTES
 
 
 def _begin_with(disk: Disk, run: _Run, floor: Index, digest: bytes) -> None:
-    """Replace the run's first segment with one that begins the log. Keep the original as `*.damaged`."""
+    """Replace the run's first segment with a copy that can begin the log. Keep the original as `*.damaged`."""
     segment, first = run.segment, run.first
     data = disk.read(segment.path)
     replace_file(disk, segment.path.with_name(f"{segment.path.name}.{first.offset}{DAMAGED}"), [data])
     parts: list[Buffer] = [encode_segment_header(SegmentHeader(segment.id, 0, 0, floor), digest)]
     if first.offset > SEGMENT_HEADER_BYTES:
         zeros = bytes(_filler_room(first) - len(run.inherited))
-        filler = run.inherited + record.mark_record(record.MARK_CHOSEN, body=zeros)  # "chosen up to 0" says nothing
+        filler = run.inherited + record.mark_record(record.MARK_CHOSEN, body=zeros)  # "chosen up to 0" is a no-op
         parts += [record.encode_frame_header(digest, segment.id, SEGMENT_HEADER_BYTES, 0, first.state, filler), filler]
     replace_file(disk, segment.path, [*parts, data[first.offset :]])

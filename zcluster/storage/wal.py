@@ -1,8 +1,8 @@
 """The write-ahead log: numbered segment files, and appending frames to them. No threads, no clock, no protocol.
 
 `Wal.append` makes one frame of everything it is given and hands it to the disk in one write; `sync` makes it durable;
-`trim` releases whole segments. `read_segment` checks a file from end to end. What the frames mean after a crash is
-`recover`'s part; `record` draws the bytes of a frame.
+`trim` releases whole segments. `read_segment` checks a file from end to end. `recover` interprets the frames after a
+crash, and `record` shows the layout of a frame.
 
 **A segment file:**
 
@@ -11,36 +11,41 @@
 
     crc           crc32 of the header with these four bytes zero
     previous id   the segment before this one, 0 if the log begins here; previous end: where its valid frames end
-    floor         no segment from here on is needed for indices <= floor: they are in earlier segments or in checkpoints
+    floor         entries up to this index may lie in earlier segments or in checkpoints, so the log can begin with this
+                  segment only if a checkpoint covers this index
 
-The links make the log a chain: a segment that is no longer linked to (set aside by an interrupted repair) does not
-count, and a shortened middle segment is noticed even if it was cut between two frames.
+The links make the log a chain. A segment to which no later segment links, as after an interrupted repair, is not part
+of the log. A truncated segment in the middle is noticed, even if it ends exactly between two frames.
 
 A new segment is *begun* when its header and its first frame, written together, are valid. Before that the header is
-absent, zero, that of an older segment (a recycled file), or valid without a frame after it; sectors are written as a
-whole, so anything else is damage.
+absent, zero, that of an older segment (a recycled file), or valid without a frame after it. Sectors are written
+atomically, so any other content is damage.
 
-**Space.** Overwriting bytes that exist costs half of what a growing file costs per sync, but filling 8 MiB with zeros
-takes 20 ms. So the active segment is filled with zeros ahead of the writes, in idle moments where there are any
-(`fill_ahead`), and trimmed segments are recycled, old bytes and all: those need no filling. A file that grows makes the
-file system commit its journal, and every sync on that file system waits for it (measured: 4.5 ms); so each filling is
-as large as the file is by then, up to `FILL_BYTES_MAX`: few of them under load, little disk for a log that stays small.
+**Space.** A sync after overwriting existing bytes costs half as much as a sync of a growing file, but filling 8 MiB
+with zeros takes 20 ms. So the active segment is filled with zeros in steps ahead of the writes, preferably while the
+log is idle (`fill_ahead`). Trimmed segments are recycled with their old bytes, and need no filling. When a file grows,
+the file system commits its journal, and every sync on that file system waits for the commit (measured: 4.5 ms). So
+`fill_ahead` doubles the size of the file each time, but adds at least `ZERO_FILL_BYTES` and at most `FILL_BYTES_MAX`. A
+busy log then needs few fills, and a small log takes little disk space.
 
 **Order.**
 1. A segment is synced before the next one begins.
 2. The name of a new segment is synced into the directory before its first byte is written.
-3. Before a segment is trimmed the active one is synced: it carries the hard state.
+3. The active segment is synced before an older one is trimmed, because it must carry the hard state from then on.
 4. Nothing is ever written after bytes that a failed write or sync left uncertain: after the first failure every call
    raises that same error.
-5. After each sync the watermark is rewritten; it is synced itself where the hard state has changed, so that this is
-   durable twice before it counts. Its copy outside the data directory (`witness`) follows it.
+5. After each sync, the watermark is rewritten. If the hard state has changed, the watermark is synced too, so a new
+   hard state is durable in two places before it is acknowledged. The watermark's copy outside the data directory
+   (`witness`) is written next, in the same way.
 
 **A buffered log** never syncs within `append`, so rules 1 and 2 do not hold for it. Instead, the frames of a new
-segment say `synced == 0`, and the watermark does not name it, until its predecessor and its name are synced. No further
-segment begins before that; the active one grows past its size. Such a log has no use for `fill_ahead`, and recycles
-nothing: a power cut could undo a spare's renaming and leave frames in it that are valid for the next segment.
+segment have `synced == 0`, and the watermark does not name the segment, until the previous segment and the new file's
+name are synced. No further segment begins before then, even if the active segment grows past its size limit. A buffered
+log does not use `fill_ahead`, and recycles no segments. Recycling would be unsafe, because a power cut could undo the
+renaming of a spare file, and leave frames in the spare that would be valid in the next segment.
 
-Threads: one at a time; the owner is the writer. In a buffered log, one call of `sync_to` or `trim` may run beside it.
+Threads: the log writer owns the `Wal`, and uses it from one thread at a time. In a buffered log, one call of `sync_to`
+or `trim` may run concurrently in a second thread.
 """
 
 from __future__ import annotations
@@ -88,12 +93,12 @@ DEFAULT_SEGMENT_BYTES: Final = 8 << 20
 SEGMENT_BYTES_MIN: Final = 4096
 ZERO_FILL_BYTES: Final = 256 << 10
 FILL_BYTES_MAX: Final = 1 << 20
-"""Writes wait for a filling: with 4 MiB the 99th percentile of 256 callers is a third higher, at the same rate."""
+"""Writes wait for a zero fill. With 4 MiB, the p99 latency of 256 callers is a third higher at the same throughput."""
 LARGE_FRAME_BYTES: Final = 768 << 10
-"""After such a frame nothing is filled: to write its bytes twice costs more than to let the file grow."""
+"""No zero fill follows a frame this large, because writing that many bytes twice costs more than growing the file."""
 SPARES_MAX: Final = 4
 SPAN_BYTES: Final = 256 << 10
-"""The grain at which the log remembers where its entries lie: a read takes whole spans."""
+"""The granularity at which the log remembers where its entries lie. A read always fetches a whole `FrameRange`."""
 
 _ZEROS: Final = bytes(ZERO_FILL_BYTES)
 
@@ -102,7 +107,7 @@ Ts = TypeVarTuple("Ts")
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, gc=False):
-    """The fields of the 64 bytes; see the module docstring."""
+    """The fields of a segment's 64-byte header; see the module docstring."""
 
     id: int
     previous_id: int
@@ -111,7 +116,11 @@ class SegmentHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """One file as found on disk. blank: it was never begun. header: None if blank, or not valid."""
+    """One segment file, as found on disk.
+
+    `blank` means that its header and first frame were never completely written. `header` is None if the segment is
+    blank or its header is invalid.
+    """
 
     id: int
     path: Path
@@ -121,13 +130,16 @@ class Segment(msgspec.Struct, frozen=True):
     scan: Scan
 
     def newest_frame(self) -> LogFrame | None:
-        """The last frame with a valid header, wherever it is: the one that knows the newest hard state."""
+        """Return the last frame with a valid header, even after a gap. It has the segment's newest hard state."""
         if self.scan.strays:
             return self.scan.strays[-1]
         return self.scan.last
 
     def has_frame_end(self, end: int) -> bool:
-        """Whether the valid frames reach `end` exactly (more may follow). A link may name a header alone."""
+        """Return whether a frame in the segment's initial run of valid frames ends exactly at `end`.
+
+        The end of the segment header counts too, because a link may point there.
+        """
         return end == SEGMENT_HEADER_BYTES or end in self.scan.ends
 
     def corrupt(self) -> Corrupt:
@@ -138,12 +150,12 @@ class Segment(msgspec.Struct, frozen=True):
 
 
 def segment_name(segment_id: int, floor: Index) -> str:
-    """`<id>-<first index>.wal`: the first index that may be put here, and the order of the files in a listing."""
+    """Return the file name `<id>-<first index>.wal`, with `floor + 1` as the first index. Names sort in log order."""
     return f"{segment_id:010d}-{floor + 1:020d}.wal"
 
 
 def spare_name(segment_id: int) -> str:
-    """A trimmed segment that waits to be used again; the id only keeps names apart."""
+    """Return the file name of a trimmed segment that is kept for reuse. The id only makes the name unique."""
     return f"{segment_id:010d}.spare"
 
 
@@ -174,11 +186,11 @@ def encode_segment_header(header: SegmentHeader, digest: bytes) -> bytes:
 
 
 def decode_segment_header(path: Path, data: bytes, digest: bytes) -> SegmentHeader | None:
-    """The header at the beginning of `data`; None if it is not one.
+    """Return the segment header at the beginning of `data`, or None if there is no valid header.
 
     Raises:
         FormatTooNew: A newer zcluster wrote the segment.
-        WrongCluster: Raised for a readable header of another cluster.
+        WrongCluster: The header is valid, but belongs to another cluster.
     """
     if len(data) < SEGMENT_HEADER_BYTES or data[:8] != SEGMENT_MAGIC:
         return None
@@ -197,7 +209,7 @@ def decode_segment_header(path: Path, data: bytes, digest: bytes) -> SegmentHead
 
 
 def read_bytes(disk: Disk, path: Path) -> bytes | None:
-    """The whole file, but never more than a segment can be: None for a larger one."""
+    """Return the content of a file, or None if the file is larger than any segment can be."""
     handle = disk.open(path)
     try:
         size = disk.size(handle)
@@ -207,7 +219,7 @@ def read_bytes(disk: Disk, path: Path) -> bytes | None:
 
 
 def read_segment(disk: Disk, path: Path, segment_id: int, digest: bytes) -> Segment:
-    """Check one file from end to end; damage is a result, not an error.
+    """Check one segment file from end to end. Damage is reported in the result, and is not raised.
 
     Raises:
         FormatTooNew: A newer zcluster wrote the segment.
@@ -229,7 +241,7 @@ def read_segment(disk: Disk, path: Path, segment_id: int, digest: bytes) -> Segm
         if scan.last is not None or scan.damaged:
             return Segment(segment_id, path, len(data), header, False, scan)
         blank = True
-    # Nothing in the file counts as read; every frame is a stray, and those after the first prove damage.
+    # The segment has no usable beginning, so every frame is a stray. A stray with `synced > 0` proves damage.
     strays = find_frames(data, SEGMENT_HEADER_BYTES, digest, segment_id)
     blank = blank and not any(frame.synced > 0 for frame in strays)
     return Segment(segment_id, path, len(data), None, blank, _unread(strays, not blank))
@@ -259,7 +271,7 @@ def read_watermark(disk: Disk, wal: Path, digest: bytes, name: str = WATERMARK) 
 
 
 def _unread(strays: list[LogFrame], damaged: bool) -> Scan:
-    """Return the scan of a segment in which no frame counts as read."""
+    """Return the scan of a segment that has no usable frames, only strays."""
     return Scan(array("I"), array("I"), None, 0, strays, damaged)
 
 
@@ -273,8 +285,13 @@ class FrameRange(msgspec.Struct, gc=False):
 
 
 class LiveSegment(msgspec.Struct):
-    """A segment in use. max_index: the highest index ever put there (0: none). size: of the file, known once the next
-    segment has begun. spans: where its entries lie, for `log_reader`."""
+    """A segment in use.
+
+    Attributes:
+        max_index: The highest index ever written to the segment, or 0 if it has no entries.
+        size: The size of the file, which is final once the next segment has begun.
+        spans: The byte ranges in which its entries lie, for `log_reader`.
+    """
 
     id: int
     path: Path
@@ -283,7 +300,7 @@ class LiveSegment(msgspec.Struct):
     spans: list[FrameRange] = msgspec.field(default_factory=list)
 
     def note_frame(self, start: int, end: int, first: Index, last: Index) -> None:
-        """Record that the frame in the bytes [start, end) puts entries with indices from `first` to `last`."""
+        """Record that the frame in the bytes [start, end) holds entries with indices from `first` to `last`."""
         self.max_index = max(self.max_index, last)
         if self.spans and end - (span := self.spans[-1]).start <= SPAN_BYTES:
             span.end, span.first, span.last = end, min(span.first, first), max(span.last, last)
@@ -292,13 +309,18 @@ class LiveSegment(msgspec.Struct):
 
 
 class WalPosition(msgspec.Struct, kw_only=True):
-    """Where a log continues: made by recovery, or empty for a new log.
+    """The position at which a log continues. Recovery computes it, and a new log uses the defaults.
 
-    segments: oldest first, the active one last; offset: end of its valid frames; size: of the active file.
-    link: (id, end) that the next segment's header names as its predecessor, where there is no active segment.
-    floor: the highest index that may be needed from somewhere else than later segments; see the module docstring.
-    watermark: the one on disk, if it agrees with the log. witness: the file that gets a copy of each watermark.
-    start: the mark of the previous start; boot_id, suspect_after: for that of this one.
+    Attributes:
+        segments: The segments in use, oldest first. The last one is the active segment.
+        offset, size: The end of the active segment's valid frames, and the size of its file.
+        link: If the next append must begin a segment, the id and the end offset of that segment's predecessor. None if
+            the log continues in the active segment.
+        floor: The highest index that existing segments or checkpoints may hold; see the module docstring.
+        watermark: The watermark on disk, if it agrees with the log.
+        witness: The file that gets a copy of each watermark.
+        start: The START record of the previous process.
+        boot_id, suspect_after: The values for the START record of this process.
     """
 
     segments: list[LiveSegment] = msgspec.field(default_factory=list)
@@ -317,7 +339,7 @@ class WalPosition(msgspec.Struct, kw_only=True):
 
 
 class SyncPoint(msgspec.Struct, frozen=True, gc=False):
-    """A segment's open file, and the watermark that a sync of it will justify."""
+    """A segment's open file, and the watermark that may be written once that file is synced."""
 
     path: Path
     handle: int
@@ -326,7 +348,7 @@ class SyncPoint(msgspec.Struct, frozen=True, gc=False):
 
 
 class Wal:
-    """One log, positioned for appending. Every method may raise StorageError; after that all of them do."""
+    """One log, positioned for appending. After one StorageError, every later write or sync raises it again."""
 
     def __init__(self, disk: Disk, directory: Path, digest: bytes, position: WalPosition, segment_bytes: int) -> None:
         assert segment_bytes >= SEGMENT_BYTES_MIN
@@ -346,11 +368,11 @@ class Wal:
         self._spares = position.spares
         self._highest = position.floor  # the highest index ever put, or covered by an installed checkpoint
         self._start_pending = True
-        self._link = position.link  # set: the next append begins a segment
+        self._link = position.link  # if not None, the next append begins a segment
         self._handle = -1
         self._offset = position.offset
         self._filled = position.size  # the file holds bytes (zeros, old frames) up to here
-        self._large = False  # the last frame was
+        self._large = False  # whether the last frame had a payload of at least LARGE_FRAME_BYTES
         self._synced = position.offset
         self._is_buffered = False
         self.unsynced_predecessor: SyncPoint | None = None
@@ -364,7 +386,7 @@ class Wal:
 
     @property
     def unsynced_bytes(self) -> int:
-        """Those of the active segment."""
+        """The number of bytes that were written to the active segment, but are not yet synced."""
         return self._offset - self._synced
 
     @property
@@ -380,7 +402,7 @@ class Wal:
 
     @property
     def segments(self) -> Sequence[LiveSegment]:
-        """The segments in use, oldest first. The same list stays up to date."""
+        """The segments in use, oldest first. The log updates this list in place."""
         return self._segments
 
     @property
@@ -394,15 +416,17 @@ class Wal:
     # -- appending ----------------------------------------------------------------------------------------------------
 
     def begin_mode(self, durability: str) -> None:
-        """From the next append on, mark the log as written by this start of the process, in this durability mode.
-        (Until then the previous start's mark stays in force, so that a crash is judged by its mode and boot once
-        more.)"""
+        """Make the next append write a START record with this process's boot id and this durability mode.
+
+        Until that append, the previous START record stays in force. So after a crash before that append, recovery again
+        judges the log by the previous process's mode and boot id.
+        """
         self.start = StartMark(self._boot_id, durability, self._suspect_after)
         self._is_buffered = durability.startswith(BUFFERED)
         self._start_pending = True
 
     def append(self, batches: Iterable[WriteBatch]) -> int:
-        """Write the batches as one frame; returns its bytes. Accepted by the operating system, not yet synced."""
+        """Write the batches as one frame, without syncing that frame, and return the number of bytes written."""
         parts: list[bytes] = []
         state = self.state
         highest = 0
@@ -432,7 +456,7 @@ class Wal:
         return written
 
     def mark_clean_stop(self, now: Nanoseconds) -> None:
-        """The last frame of an orderly stop at `now` (monotonic); the caller syncs before and after."""
+        """Append a CLEAN_STOP record with the monotonic time `now`. The caller syncs before and after this call."""
         self._write_frame([record.mark_record(record.MARK_CLEAN_STOP, now, self._highest)], self.state)
 
     def sync(self) -> None:
@@ -441,12 +465,15 @@ class Wal:
             self._sync_segment()
 
     def renew_watermark(self) -> None:
-        """Write and sync the watermark, whatever its files seem to hold. The log must be synced."""
+        """Write and sync the watermark, even if it seems up to date. The log must already be synced."""
         self._watermark = None
         self._write_watermark(self.sync_point().watermark)
 
     def sync_point(self) -> SyncPoint:
-        """Return the present end of the log, for `sync_to` and then `note_synced`. Its files stay open until then."""
+        """Return the current end of the log, to be passed to `sync_to` and then to `note_synced`.
+
+        The file handles in the result stay open at least until `note_synced` is called.
+        """
         active = self._segments[-1]
         watermark = SyncWatermark(active.id, self._offset, self.state)
         return SyncPoint(active.path, self._handle, watermark, self.unsynced_predecessor)
@@ -460,7 +487,7 @@ class Wal:
         self._write_watermark(point.watermark)
 
     def note_synced(self, point: SyncPoint) -> None:
-        """Let later frames vouch for what `sync_to` has made durable."""
+        """Record that `sync_to(point)` has succeeded, so that later frames report it in their `synced` field."""
         if point.watermark.segment_id == self._segments[-1].id:
             self._synced = point.watermark.end
         if point.predecessor is not None:
@@ -468,7 +495,7 @@ class Wal:
             self.disk.close(point.predecessor.handle)
 
     def fill_ahead(self) -> bool:
-        """Fill the file further with zeros if little is left; for idle moments. Returns whether there was work."""
+        """Extend the active segment with zeros if few are left, and return whether it did. Call this when idle."""
         if not self.needs_filling:
             return False
         count = min(max(ZERO_FILL_BYTES, self._filled), FILL_BYTES_MAX, self.segment_bytes - self._filled)
@@ -478,12 +505,12 @@ class Wal:
         self._sync_segment()
         return True
 
-    # -- forgetting ---------------------------------------------------------------------------------------------------
+    # -- trimming and closing ------------------------------------------------------------------------------------------
 
     def trim(self, keep_from: Index) -> int:
-        """Drop the oldest segments that hold nothing at or above `keep_from`; returns how many. The last one stays."""
+        """Drop the oldest segments with no index at or above `keep_from`, except the last, and return their number."""
         count_max = len(self._segments) - 1
-        if self.unsynced_predecessor is not None:  # a power cut may make it the last one again
+        if self.unsynced_predecessor is not None:  # keep the predecessor too: a power cut may make it the last segment
             count_max -= 1
         count = 0
         while count < count_max and self._segments[count].max_index < keep_from:
@@ -491,7 +518,7 @@ class Wal:
         if self._link is not None or count == 0:
             return 0
         if not self._is_buffered:
-            self.sync()  # the segments that go may carry the only synced hard state
+            self.sync()  # the trimmed segments may carry the only synced hard state
         for segment in self._segments[:count]:
             self._attempt("recycle", segment.path, self._recycle, segment)
         del self._segments[:count]
@@ -509,13 +536,13 @@ class Wal:
                 self.disk.close(handle)
         self.failed = self.failed or StorageError(f"{self.directory}: the log is closed")
 
-    # -- inside -------------------------------------------------------------------------------------------------------
+    # -- internals -----------------------------------------------------------------------------------------------------
 
     def _write_frame(self, parts: Sequence[bytes], state: WalState) -> int:
         """Write the records as one frame, beginning a new segment if necessary, and return the bytes written.
 
-        The start mark is put first in a new segment and in the first frame of a start. Zeros that fill the file ahead
-        may go with the same write, and are not counted.
+        A START record is put first in each new segment, and in the first frame that a process writes. The same write
+        may also fill the file ahead with zeros, which the result does not count.
         """
         payload = b"".join(parts)
         if self._start_pending:
@@ -582,7 +609,7 @@ class Wal:
         return end <= self.segment_bytes or end <= self._filled
 
     def _finish_segment(self) -> None:
-        """Sync and close the active segment. A buffered log leaves both to its next sync."""
+        """Sync and close the active segment. A buffered log postpones both steps until its next sync."""
         if self._is_buffered:
             self.unsynced_predecessor = self.sync_point()
         else:
@@ -622,7 +649,7 @@ class Wal:
         self._spares.append(spare)
 
     def _attempt(self, action: str, path: Path, call: Callable[[*Ts], T], *arguments: *Ts) -> T:
-        """Make a disk call. An OSError becomes a StorageError, which every later call raises without trying."""
+        """Make a disk call. An OSError becomes a StorageError, which later calls raise without touching the disk."""
         if self.failed is not None:
             raise self.failed
         try:
@@ -637,7 +664,7 @@ def _installed_record(meta: SnapshotMeta) -> bytes:
 
 
 def _next_state(state: WalState, batch: WriteBatch) -> WalState:
-    """The hard state after `batch`. Asserts that neither term nor incarnation falls: that would break a promise."""
+    """Return the hard state after `batch`. Assert that neither the term nor the incarnation decreases."""
     if batch.hard_state is None and batch.incarnation is None and batch.repair is None:
         return state
     hard = batch.hard_state or HardState(state.term, state.voted_for)

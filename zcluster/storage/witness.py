@@ -1,27 +1,31 @@
 """Evidence outside a data directory, by which a replica notices that its files are an older copy.
 
     <cluster>/witness/<replica id>            a copy of the replica's sync watermark, which its log keeps up to date,
-                                              and after it the file's own inode number
-    <cluster>/witness/<replica id>.together   the witnesses of the peers that were put back together with it
-    <cluster>/witness/<replica id>.partial    the same, if its files in a copy of the cluster were damaged
-    <cluster>/witness/<replica id>.loss       its last incarnation before the cluster may have given up committed writes
+                                              followed by the witness file's own inode number
+    <cluster>/witness/<replica id>.together   the witnesses of the peers that were restored together with this replica
+    <cluster>/witness/<replica id>.partial    the peers' witnesses, if this replica is damaged in a copied cluster
+    <cluster>/witness/<replica id>.loss       the replica's last incarnation before a possible loss of committed writes
 
-An older copy is consistent in itself, but lacks votes and entries that the replica has acknowledged. The witness gives
-the vote back. The entries must come from a leader, so the replica starts in repair mode.
+An older copy is consistent in itself, but lacks votes and entries that the replica has acknowledged. Recovery restores
+the vote from the witness. The entries must come from a leader, so the replica starts in repair mode.
 
-If so many replicas were put back that the others cannot elect a leader, nothing would ever repair them. They then start
-as *suspect*, as after a power cut: the next election needs every voter, and so finds whatever any disk still holds.
-The first of them to start ceases to look older. So it leaves a note, by which the others reach the same decision.
+If so many replicas were restored from older copies that the others cannot elect a leader, no leader would ever repair
+them. This case is a *rollback*. The restored replicas then start as *suspect*, as after a power cut. The next election
+needs every voter, and so finds every entry that any disk still holds. Once a restored replica has started, its files no
+longer look older than its witness. So it leaves a note (`.together`), from which the other restored replicas reach the
+same decision.
 
-A copy from before such a loss may hold commits that the cluster has since replaced. No repair would remove them, so it
-is refused, unless all replicas are put back from before it.
+A copy from before a rollback or a power cut may hold commits that the cluster has since replaced. No repair would
+remove those commits, so such a copy is refused, unless all replicas are restored from before that loss.
 
-A witness in its place is never ahead of the log. One that is behind, missing or damaged proves less, and nothing false.
+A witness that was not copied is never ahead of the log that its replica has written. A witness that is stale, missing
+or damaged proves less, but never leads to a false conclusion.
 
-**A witness that was itself copied** may be ahead or behind, because a running cluster is copied file by file. It proves
-of no replica that it is complete. So none waits for a repair, and each one without a clean stop starts as suspect. That
-is also safe if the witness only looks copied, as after a remount that changes inode numbers: a suspect vote decides no
-election that leaves out a voter.
+**A witness that was itself copied** may be ahead of the log or behind it, because a running cluster is copied file by
+file. Such witnesses cannot prove that any replica's log is complete. So a replica does not wait for a repair just
+because it is behind its witness. Instead, each replica without a clean stop starts as suspect. This is also safe if the
+witness only appears to be copied, as after a remount that changes inode numbers, because a suspect's vote counts only
+in an election in which every voter takes part.
 
 Only the inode number shows that a witness was copied. A file's times prove nothing, because containers change the owner
 or mode of every file at each start.
@@ -47,7 +51,7 @@ _INODE_BYTES: Final = 16
 
 
 class ForkedCopy(StorageError):
-    """The files may belong to a history that the cluster has left."""
+    """The files may belong to a history that the cluster has abandoned."""
 
     REASON: Final = "its files are a copy from before a rollback or a power cut, and may hold abandoned writes"
 
@@ -59,7 +63,10 @@ def is_behind(found: SyncWatermark, witnessed: SyncWatermark) -> bool:
 
 
 class _Copy(NamedTuple):
-    """A replica's older files, which end in `term`. `loss_term` is that of a loss which they predate."""
+    """An older copy of a replica's files.
+
+    `term` is the last term in the copy. If the copy predates a loss of writes, `loss_term` is the term of that loss.
+    """
 
     witnessed: SyncWatermark
     term: Term
@@ -67,9 +74,10 @@ class _Copy(NamedTuple):
 
 
 def _share_history(copies: list[_Copy]) -> bool:
-    """Return whether no copy is from after a loss that another one predates.
+    """Return whether the copies share one history: no loss of writes lies between any two of them.
 
-    A replica that kept its files during a rollback has noted no loss. Its term tells: a new history needs an election.
+    A replica that kept its files during a rollback has recorded no loss. So its term is compared instead: a new history
+    begins with an election, and therefore has a higher term.
     """
     term = max((copy.term for copy in copies if copy.loss_term is None), default=0)
     return all(copy.loss_term is None or term <= copy.loss_term for copy in copies)
@@ -99,11 +107,14 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
         return read_watermark(self.disk, self.directory, self.digest, self.path.name)
 
     def is_copied(self) -> bool:
-        """Return whether the witness's file was copied since the replica last ran. Release 0.8.0 noted no inode."""
+        """Return whether the witness's file was copied since the replica last ran. Release 0.8.0 stored no inode."""
         return self._noted_inode() not in (b"", self._inode())
 
     def adopt(self) -> None:
-        """Note that the witness's file is the original from now on. The start's first watermark syncs that."""
+        """Store the witness file's inode number in the file, so that it counts as the original from now on.
+
+        The number becomes durable when this start of the replica syncs its first watermark.
+        """
         handle = self.disk.open(self.path)
         try:
             self.disk.pwritev(handle, [self._inode()], WATERMARK_BYTES)
@@ -129,31 +140,32 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
         return True
 
     def decide_damaged_copy(self, witnessed: SyncWatermark) -> bool:
-        """Return whether a damaged replica of a copy may vote, because enough others have all older writes."""
-        self._tell_peers("partial")  # first: a peer may be deciding too
+        """Return whether a damaged replica of a copy may vote: an election quorum of peers must report no damage."""
+        self._tell_peers("partial")  # write before reading, because a peer may be deciding at the same time
         own = encode_watermark(witnessed, self.digest)
         return sum(own not in self._note_of(peer, "partial") for peer in self.peers) >= self.election_quorum
 
     def _tell_peers(self, kind: str) -> None:
-        """Leave a note that holds for each peer until it has started, which changes its witness."""
+        """Write a note that lists the peers' witnesses. It applies to a peer until that peer's witness changes."""
         of_peers = [mark for mark in map(self._witness_of, self.peers) if mark is not None]
         self._write(self._note_path(self.replica, kind), of_peers)
 
     def note_loss(self, state: WalState) -> None:
-        """Record that the replica starts as suspect, from this hard state."""
+        """Record that the replica starts from this hard state after a possible loss of writes."""
         self._write(self.path.with_suffix(".loss"), [SyncWatermark(0, 0, state)])
 
     def predates_loss(self, state: WalState) -> bool:
-        """Return whether a hard state of this replica is from before its last start as suspect."""
+        """Return whether a hard state of this replica predates the last loss that `note_loss` has recorded."""
         return self._loss_after(self.replica, state) is not None
 
     def decide_rollback(self, witnessed: SyncWatermark, state: WalState, voters: Collection[ReplicaId]) -> int:
-        """Return how many replicas go on from older copies, this one among them; or 0 if this one must not.
+        """Return how many replicas, including this one, continue from older copies, or 0 if this one must not.
 
         Args:
-            witnessed: its own witness.
-            state: the hard state in its files, which are older.
-            voters: those that its files know. An election among them must not leave out one of today's voters.
+            witnessed: this replica's witness.
+            state: the hard state in this replica's older files.
+            voters: the voters according to those files. They must include all current voters, so that an election among
+                them leaves none out.
         """
         if not all(peer in voters for peer in self.peers):
             return 0
@@ -171,7 +183,7 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
         return max((1 + len(note) // len(own) for note in map(self._note_of, self.peers) if own in note), default=0)
 
     def _loss_after(self, replica: ReplicaId, state: WalState) -> Term | None:
-        """Return the term of a replica's last start as suspect, if its hard state `state` is from before that."""
+        """Return the term of a replica's last recorded loss if its hard state `state` predates that loss, else None."""
         disk = self.disk if replica == self.replica else self.peers[replica][0]
         loss = read_watermark(disk, self.directory, self.digest, f"{replica}.loss")
         return loss.state.term if loss is not None and state.incarnation <= loss.state.incarnation else None
@@ -185,7 +197,7 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
 
     def _copy_if_older(self, peer: ReplicaId) -> _Copy | None:
         disk, wal = self.peers[peer]
-        witnessed = self._witness_of(peer)  # first: a running peer writes it last
+        witnessed = self._witness_of(peer)  # read before the watermark, because a running peer writes it last
         found = read_watermark(disk, wal, self.digest)
         if witnessed is None or found is None or not is_behind(found, witnessed):
             return None

@@ -1,11 +1,11 @@
 """Group commit: writes batches to the log and acknowledges them, as `policy` decides.
 
-`Writer` works in the event loop's own thread, with a helper thread for what can wait; `InlineWriter` is the same
-without a helper, for tests and the simulator. A failed write or sync is never tried again: the error is in
+`Writer` works in the event loop's own thread, and has a helper thread for background work. `InlineWriter` does the same
+work without a helper thread, for tests and the simulator. A failed write or sync is never tried again: the error is in
 `completed()`, and nothing is acknowledged or accepted afterwards. The node must stop.
 
-A *job* is slow work that runs beside the writes: deleting old checkpoints and, in mode `buffered`, every sync and
-trim. There is one at a time, so no two syncs of a file overlap.
+A *job* is slow work that runs concurrently with the writes: deleting old checkpoints and, in mode `buffered`, every
+sync and trim. Only one job runs at a time, so no two syncs of a file overlap.
 
     with the log's lock    begin_job   write   write   write   end_job
     without it                       [ perform ............. ]
@@ -73,12 +73,12 @@ class LogWriter(Protocol):
         """Write the queued batches, and close the log. A disk failure is not raised: see `completed().error`.
 
         Args:
-            clean: Also sync, and write the mark of a clean stop.
+            clean: Also sync, and write the record of a clean stop.
         """
 
 
 class _Trim(msgspec.Struct):
-    """A trim that waits until the batch `seq` is durable. keep_from: what `clear` has returned."""
+    """A trim that waits until the batch `seq` is durable. `keep_from` stores the result of `clear`."""
 
     clear: Callable[[], Index]
     seq: int
@@ -86,7 +86,7 @@ class _Trim(msgspec.Struct):
 
 
 class _Job(msgspec.Struct):
-    """Slow work beside the writes, and its outcome."""
+    """A sync or a trim that runs concurrently with the writes, and its outcome."""
 
     work: SyncPoint | _Trim
     began: Nanoseconds
@@ -100,7 +100,7 @@ class _Executor:
     def __init__(self, wal: Wal, durability: str, notify: Callable[[], None], clock: Callable[[], int]) -> None:
         self.policy = WriterPolicy(Durability.parse(durability))
         self.completion = Completion(error=wal.failed)
-        self.quiet = False  # no notification: the caller of `pump` looks at the completion itself
+        self.quiet = False  # suppresses `notify`, as in `pump`, whose caller reads the completion itself
         self.job: _Job | None = None
         self.watcher: Callable[[Completion, int], None] | None = None
         self._trims: deque[_Trim] = deque()
@@ -114,20 +114,20 @@ class _Executor:
             wal.begin_mode(str(self.policy.durability))
 
     def next_deadline(self) -> Nanoseconds:
-        """Return when a sync is to begin, or NEVER while none can."""
+        """Return when the next sync is due, or NEVER if none is planned or none can begin now."""
         if self.completion.error is not None or (self.job is not None and self.policy.is_buffered):
             return NEVER
         return self.policy.sync_deadline()
 
     def may_write(self) -> bool:
-        """Whether batches wait, and are not held back."""
+        """Return whether batches are queued and may be written now."""
         policy = self.policy
         if not policy.waiting() or self.completion.error is not None:
             return False
         return not (policy.is_buffered and policy.holds_back(self._clock()))
 
     def run(self) -> None:
-        """Write what waits and is not held back, a group at a time. Then sync if that is due, and is not a job."""
+        """Write the queued batches that may be written, in groups. Then sync if due, except in mode `buffered`."""
         policy = self.policy
         while self.may_write():
             self._guard(self._write)
@@ -142,7 +142,10 @@ class _Executor:
         self._trims.append(_Trim(clear, self.policy.submitted))
 
     def begin_job(self) -> _Job | None:
-        """Begin and return the next job, if one is due and none is running. In mode `buffered` it uses no disk."""
+        """Begin and return the next job, if one is due and none is running.
+
+        In mode `buffered`, this method makes no disk calls.
+        """
         policy, now = self.policy, self._clock()
         is_trim_waiting = bool(self._trims) and self._trims[0].seq > policy.durable
         if policy.is_buffered:
@@ -253,7 +256,7 @@ class _Executor:
             self._publish()
 
     def _stop_cleanly(self) -> None:
-        """Sync the log, append the mark of a clean stop, and sync that too."""
+        """Sync the log, append the record of a clean stop, and sync that too."""
         self._sync()
         self._wal.mark_clean_stop(self._clock())
         self._sync_and_publish()
@@ -294,16 +297,17 @@ class _Executor:
 class Writer:
     """The log writer of a node.
 
-    `pump`, called at the end of a turn, writes and syncs what was submitted in the calling thread: handing it to
-    another thread and back costs half as much as a sync. A helper thread does the work that no write waits for
-    (zero-filling ahead, trimming); while it has the disk, `pump` returns at once and the helper writes what is
-    submitted meanwhile. So no call ever waits for more than its own write. In mode `buffered` the helper makes
-    all syncs and `pump` all writes, side by side.
+    The event loop calls `pump` at the end of an iteration. `pump` writes and syncs the submitted batches in the calling
+    thread, because a handoff to another thread and back costs half as much as a sync. A helper thread does the work
+    that no write waits for: zero-filling ahead, and trimming. While the helper holds the log's lock, `pump` returns at
+    once, and the helper writes the batches that are submitted meanwhile. So `pump` never waits for anything but its own
+    write and sync. In mode `buffered`, the helper makes all syncs and `pump` makes all writes, concurrently.
 
     Args:
-        wal: owned from here on.
+        wal: the log, which the writer owns from now on.
         durability: "fsync" | "buffered[:MS]" | "interval:MS" | "none".
-        notify: called whenever `completed()` has changed, in whichever thread changed it.
+        notify: called by the helper thread when `completed()` or `next_deadline()` may have changed. `pump` does not
+            call it, so the caller of `pump` must read `completed()` afterwards.
     """
 
     def __init__(
@@ -312,7 +316,7 @@ class Writer:
         self._executor = _Executor(wal, durability, notify, clock)
         self._wal = wal
         self._clock = clock
-        self._disk = threading.Lock()  # its holder may touch the log
+        self._disk = threading.Lock()  # the log's lock, which serializes the event loop and the helper thread
         self._commands: SimpleQueue[_Job | _FindJob | _FillAhead | _Close] = SimpleQueue()
         self._filling = False
         self._closed = False
@@ -330,7 +334,7 @@ class Writer:
         self._executor.policy.submit(batch)
 
     def pump(self) -> None:
-        """Write and sync what waits or is due, in this thread; or leave it to the helper if that has the disk."""
+        """Write the queued batches and sync if due, in this thread, unless the helper holds the log's lock."""
         executor = self._executor
         if not self._disk.acquire(blocking=False):
             return
@@ -359,14 +363,15 @@ class Writer:
         return self._executor.completion
 
     def watch(self, watcher: Callable[[Completion, int], None] | None) -> None:
-        """Show `watcher` each completion before the loop can see it, with the `seq` of the last synced batch."""
+        """Call `watcher` with each completion and the last synced `seq`, before the event loop sees the completion."""
         self._executor.watcher = watcher
 
     def trim(self, clear: Callable[[], Index]) -> None:
-        """Let the log forget whole segments below the index that `clear` returns.
+        """Drop the log segments that hold only entries below the index that `clear` returns.
 
-        `clear` is called in the helper, once everything submitted so far is synced, and may use the disk as long as it
-        likes: neither the loop nor `pump` waits for it. What it raises ends the writer as a failed write does.
+        `clear` is called in the helper thread, once everything submitted so far is synced. It may do slow disk work,
+        because neither the event loop nor `pump` waits for it. An exception from `clear` stops the writer, as a failed
+        write does.
         """
         self._executor.check_open(self._closed)
         self._executor.queue_trim(clear)
@@ -391,7 +396,7 @@ class Writer:
     def _carry_out(self, command: _Job | _FindJob | _FillAhead) -> _Job | None:
         """Carry out one command in the helper, and return the job that begins after it."""
         executor = self._executor
-        writes = not executor.policy.is_buffered  # a steady flow of writes would keep the helper from its syncs
+        writes = not executor.policy.is_buffered  # a steady flow of writes would starve the helper's syncs
         if isinstance(command, _Job):
             executor.perform(command)
         with self._disk:
@@ -411,7 +416,7 @@ class Writer:
         return job
 
     def _take_over(self) -> None:
-        """Write the batches that `pump` had to leave while the helper held the disk."""
+        """Write the batches that `pump` could not write while the helper held the log's lock."""
         while self._executor.may_write() and self._disk.acquire(blocking=False):
             try:
                 self._executor.run()
@@ -436,7 +441,7 @@ class InlineWriter:
 
     `submit` returns when the batch is acknowledged or has failed. With `immediate=False` nothing happens before `pump`,
     so that a simulator decides when the disk works. In mode `buffered`, `pump` then only begins a job, and
-    `background_step` plays the helper thread.
+    `background_step` stands in for the helper thread.
     """
 
     def __init__(
@@ -469,7 +474,7 @@ class InlineWriter:
         return self._executor.completion
 
     def trim(self, clear: Callable[[], Index] | Index) -> None:
-        """Let the log forget whole segments below an index, or below what a function returns; see `Writer.trim`."""
+        """Drop the log segments below an index, given directly or returned by a function; see `Writer.trim`."""
         self._executor.check_open(self._closed)
         self._executor.queue_trim(clear if callable(clear) else lambda: clear)
         self._has_new_trim = True
@@ -491,7 +496,7 @@ class InlineWriter:
         return self._executor.job is not None
 
     def background_step(self) -> None:
-        """Make the running job's disk calls or, at the second step, publish its outcome and `pump`."""
+        """Advance the running job. The first call does its disk work, and the second ends it and calls `pump`."""
         job = self._executor.job
         if job is None:
             return
