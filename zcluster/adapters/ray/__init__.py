@@ -10,13 +10,13 @@ What a program can notice:
 
 * It can connect to only one Ray, and a second address raises Conflict. If it has called `ray.init`, that Ray is used
   and left running.
-* After a lost connection, later calls connect again, and fail with Closed while Ray is away. Scattered values, large
-  results and handles of actors are lost. A program that has called `ray.init` must reconnect by itself, unless
+* After a lost connection, later calls connect again, and fail with Closed while Ray is unreachable. Scattered values,
+  large results and handles of actors are lost. A program that has called `ray.init` must reconnect by itself, unless
   RAY_ADDRESS is set.
-* Ray reruns a task that its memory monitor kills without limit, unless the task has `rerun=False` or Ray was started
-  with RAY_task_oom_retries.
-* A Ray started by `ray://` sends no usage statistics, and contacts no cloud's metadata address, except that Ray asks
-  Google's for the type of a TPU that it finds in the machine.
+* If Ray's memory monitor kills a task, Ray reruns the task any number of times, unless the task has `rerun=False` or
+  Ray was started with RAY_task_oom_retries.
+* A Ray started by `ray://` sends no usage statistics, and contacts no cloud's metadata address. The exception is a
+  machine with a TPU, where Ray asks Google's metadata server for the TPU's type.
 
 `run_task` is defined here because Ray's workers import it by this name, and they may have an earlier release.
 """
