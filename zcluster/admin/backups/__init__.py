@@ -1,8 +1,8 @@
-"""Write backups and archives. `Cluster` calls these files; `admin.restoring` reads what they have written.
+"""Write backups and archives. `Cluster` calls these modules; `admin.restoring` reads what they have written.
 
 redeploy             carry the record of the deployed modules through a backup
 postgres_checkpoint  turn a snapshot of PostgreSQL into a checkpoint, for a backup
 backup               write a running cluster's acknowledged data to one file
 archiving            switch an archive on, and give the archiver its credentials
-archive_base         ask the archiver for a base, or tell it of damage
+archive_base         ask the archiver for a new base backup, or report damage to it
 """

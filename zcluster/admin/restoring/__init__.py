@@ -1,7 +1,7 @@
-"""Get data back from a backup, an archive or a surviving node. Each file imports only those above it.
+"""Get data back from a backup, an archive or a surviving node. Each file imports only the files listed above it.
 
 archive_writers  check that the writes of this machine's clusters arrive in their archive
-archive_check    look at the archive before a purge
+archive_check    check the archive before a purge makes it the only copy
 revived_tokens   the removed tokens that a restore makes valid again
 restore_keys     put some keys of an earlier state back into a running cluster
 restore          create a cluster from a backup, atomically
