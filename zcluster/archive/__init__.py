@@ -6,19 +6,22 @@
     history, reading        what an archive holds, and its checked objects
     replay, verification    the state at one moment, and the check of all moments
     changes                 every change of the keys with a prefix
-    archiver, host          the loop that writes an archive, and what it needs of its machine
+    archiver, host          the loop that writes an archive, and what that loop needs from its machine
     source, writes          the cluster's committed entries, and which of them are writes
-    writer, ledger          a history's logs and head, and the proof that this directory may continue it
+    writer, ledger          writing a history's logs and head, and the proof that this cluster may continue it
     uploads, pace           overlapping uploads, and the limits on other requests
-    bases, retention        when a base is added, and what is deleted
+    bases, retention        when a base backup is added, and what is deleted
     healing, audit          when and how lost or damaged objects are found
-    inventory, repair       what each object should look like, and the head without the lost ones
+    inventory, repair       what each object should look like, and removing lost objects from the head
 
-One supervised process writes the archive, and no commit waits for it. Logs are chained by hash, and the head names what
-must exist, so a kill at any step is harmless and a loss is noticed. A history has one writer. A replay rebuilds the
-stream segments, which are therefore shipped only in bases. Each format has a sample in tests/data, which every later
-release must restore.
+A *history* is one cluster's part of an archive. It consists of *bases* (full backups), *logs* (files of committed
+entries), and a *head*, which lists the objects that must exist.
+
+One supervised process writes the archive, and no commit waits for it. Logs are chained by hash, and the head lists
+them, so a kill at any step is harmless and a lost object is noticed. A history has only one writer. Replaying the logs
+rebuilds the stream segments, so segments are uploaded only as part of bases. Each format has a sample in tests/data,
+which every later release must be able to restore.
 
 Only committed entries are archived. Consensus and the write path know nothing of an archive. `admin.restoring`
-makes a cluster of a replayed state, or puts some of its keys into a running one.
+creates a cluster from a replayed state, or puts some keys of that state into a running cluster.
 """
