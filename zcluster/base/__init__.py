@@ -1,16 +1,16 @@
-"""The definitions that replicas, clients and tools share. They depend on nothing above them.
+"""The definitions that replicas, clients and tools share. They import nothing from higher layers.
 
 types        identifiers and value types
 wire         the bytes of entries, frames and messages
 operations   the table of operation codes
 checksum     the CRC-32 of logs and checkpoints
 history      the checksums by which replicas compare their logs
-pickles      the standard pickler and cloudpickle, for pickles that stand alone
+pickles      the standard pickler and cloudpickle, for pickles that any process can load
 signatures   the signatures of users' functions
-raising      exceptions that leave no reference cycles
+raising      raising exceptions without creating reference cycles
 awaiting     users' exceptions in asyncio futures
 backoff      the pause before another attempt
-problems     the codes of problems and fixes, and their sentences
+problems     the codes of problems and fixes, and their texts
 exit_codes   the exit codes of a cluster's processes
 media_types  the HTTP headers Accept and Content-Type, and charsets
 histogram    durations in fixed buckets
