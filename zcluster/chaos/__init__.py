@@ -4,7 +4,7 @@
     traffic    callers that use the store under a private prefix and record their operations
     run        injects the faults one at a time, always ends them, and checks the history
 
-The purpose is to test on real processes and disks what the simulator tests in virtual ones. The faults themselves are
+The purpose is to test on real processes and disks what the simulator tests on simulated ones. The faults themselves are
 implemented in `admin`, and the check of a history in `checker`.
 
 Trade-offs. Only one fault is active at a time, so a majority stays available (except with the kinds in `STOPPING`,
