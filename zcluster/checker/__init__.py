@@ -18,11 +18,12 @@ Read the modules in this order:
     revisions   finds contradictions among revisions, without a search
     timeline    preprocesses the operations of one key
     linearize   the fast search, for one key
-    joint       the general search, for keys that transactions join and for increments without a response
+    joint       the general search, for keys that share transactions, and for increments without a response
     text, draw  a failure as text and as HTML
 
 A failure is reported as a *window*: a small part of the history that no order explains.
 
-The problem is NP-complete, so a check has a time limit and may end undecided; distinct written values make it fast. The
-checker models the store's operations itself and shares no code with the store, so one bug cannot hide in both.
+The problem is NP-complete, so a check has a time limit and may end undecided; the check is fast if all written values
+are distinct. The checker models the store's operations itself and shares no code with the store, so one bug cannot hide
+in both.
 """
