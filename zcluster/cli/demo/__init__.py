@@ -1,8 +1,8 @@
 """The `demo` command.
 
-command  tells the story
-task     the task that it submits
-job      the job that it enqueues
+command  runs and narrates the demo
+task     the task that the demo submits
+job      the job that the demo enqueues
 """
 
 
