@@ -1,6 +1,6 @@
-"""The addresses that `connect` accepts, and the systems that it composes a client of.
+"""The addresses that `connect` accepts, and the systems from which it builds a client.
 
-    systems     the interface `System`, and a zcluster cluster as one
+    systems     the interface `System`, and its implementation for a zcluster cluster
     shared      the store and the streams of a cluster that was started with `up --kv`
     job_store   the store that `connect()` reaches in a job on Dask or Ray
 
