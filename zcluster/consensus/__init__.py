@@ -2,8 +2,8 @@
 
 A *core* is one replica's part in the protocol: a `Raft` or a `Paxos` object. The cores decide the order of entries, the
 leader, the members, and when a read is linearizable. They do not know what entries mean, where bytes are stored or how
-messages travel: that is the job of the *driver*, the code that calls a core. A core has no clock, disk, socket, thread
-or randomness of its own, so the same object runs in a replica process and in the deterministic simulator.
+messages travel. These are the concerns of the *driver*, the code that calls a core. A core has no clock, disk, socket,
+thread or randomness of its own, so the same object runs in a replica process and in the deterministic simulator.
 
     inputs (each with `now`)                        output
     ------------------------                        ------
@@ -17,7 +17,8 @@ or randomness of its own, so the same object runs in a replica process and in th
     loaded(load, entries)                   |
     deadline()                          ----+
 
-**The loop.** One thread owns the core. Inputs never return messages; `ready()` hands out what follows from them.
+**The loop.** One thread owns the core. Inputs never return messages; `ready()` returns all outputs that the inputs have
+caused.
 
     while running:
         wait for frames, finished writes, exits of peers, or core.next_deadline()
@@ -31,80 +32,94 @@ or randomness of its own, so the same object runs in a replica process and in th
             core.persisted(seq, now)
             send everything kept for seqs <= seq, in order
         for load, entries in finished reads:         core.loaded(load, entries)
-        for batch of client frames:                  core.propose(batch, now)    # one entry a turn
-        core.deadline(now)                           # last: a queued heartbeat must be stepped before it
+        for batch of client frames:                  core.propose(batch, now)    # one entry per iteration
+        core.deadline(now)                           # last: queued heartbeats must be handled first
         while (ready := core.ready()) is not None:
-            send(ready.messages)                                         # 1. before the write: both run at once
+            send(ready.messages)                                         # 1. first, to overlap with the write
             if ready.write: writer.submit(ready.write)                   # 2. first in, first out
             if ready.write and ready.write.snapshot: machines.restore()  # 3. the file is complete already
             keep(ready.seq, ready.messages_after_persist)                # 4. or send, if ready.seq is persisted
             apply(ready.committed)                                       # 5.
             serve(ready.reads); refuse(ready.reads_failed)               # 6. when last_applied >= index
-            reader.submit(ready.loads)                                   # 7. beside the loop
+            reader.submit(ready.loads)                                   # 7. in the background
 
-**Send now, or after the disk.** Append requests and heartbeats leave at once; the leader's own write runs beside them
-(thesis §10.2.1). Votes, vote requests, and acknowledgements of entries wait: each reports state that must survive a
-crash. `Ready.seq` is the last write handed out, so a Ready without a write may still have to wait for one. Replies to
-heartbeats wait only while the term itself is not on disk: a stalled disk does not look like a dead replica.
+**Send now, or after the sync.** Append requests and heartbeats are sent at once, in parallel with the leader's own
+write (§10.2.1 of Ongaro's thesis). Votes, vote requests and acknowledgements of entries wait for the sync, because each
+reports state that must survive a crash. `Ready.seq` is the number of the last write that the core has issued, so the
+messages of a Ready without a write may still have to wait for an earlier write. Replies to heartbeats wait only while
+the term itself is not on disk, so that a stalled disk does not look like a dead replica.
 
-**What a write contains**, in the order in which it takes effect: snapshot, hard state, truncation, entries. After
-`persisted(n)` all of it, up to write n, survives a crash. Writes are acknowledged in order; a failed one is never
-retried: stop.
+**What a write contains**, in the order in which it takes effect: snapshot, hard state, truncation, entries. The driver
+calls `persisted(n)` once all writes up to number n would survive a crash. Writes are acknowledged in order. A failed
+write is never retried, and the replica must stop.
 
-**Commit** counts copies known to be on disk, the leader's own included, and only for entries of its own term; earlier
-ones commit with them. Each entry is in `committed` exactly once in a life of the core, in order. An entry may be
-committed before it is on the *own* disk, so a checkpoint can be ahead of the log. Recovery accepts a log that ends
-before the checkpoint, but not one with *another* entry at its index: then the older checkpoint is the true one, which
-is why the store keeps two, and the log back to the older.
+**Commit.** The leader counts the copies of an entry that are known to be on disk, including its own. It counts copies
+only for entries of its own term, and earlier entries commit with those. During the life of a core, each entry appears
+in `committed` exactly once, in order. An entry may be committed before it is on this replica's *own* disk, so a
+checkpoint can be ahead of the log. Recovery accepts a log that ends before the checkpoint. If the log has a *different*
+entry at the checkpoint's index, recovery uses the older checkpoint instead. That is why storage keeps two checkpoints,
+and the log back to the older one.
 
-**Memory.** Beyond `memory_bytes_max`, entries that are committed and on the own disk leave memory, and recovery may
-leave any entry's data on disk. The core keeps their terms and sizes. When a follower or the state machine needs them,
-`Ready.loads` asks the driver to read them back, and the core checks their terms. If they are unreadable, a checkpoint
-takes their place (`checkpoint_needed`); a replica that has yet to apply them stops, and recovery finds the damage.
-A driver that has enough to apply says `ready(may_apply=False)`, so a backlog waits on disk too.
+**Memory.** Beyond `memory_bytes_max`, the core evicts entries that are committed and on the local disk, and recovery
+may leave any entry's data on disk. The core keeps the terms and sizes of these entries. When a follower or the state
+machine needs them, `Ready.loads` asks the driver to read them back, and the core checks their terms. If the entries are
+unreadable, a checkpoint replaces them (`checkpoint_needed`). A replica that has yet to apply unreadable entries stops,
+and its recovery finds the damage. A driver that already has enough entries to apply calls `ready(may_apply=False)`, so
+the backlog of committed entries also waits on disk.
 
-**Time.** Deadlines are moments, not ticks. A process that was stopped for ten election timeouts sees one late
-`deadline`, after the messages that waited for it; so a follower of a live leader does not campaign, and a
-leader judges its lease and its majority by the current time.
+**Time.** Deadlines are points in time, not counts of ticks. A process that was suspended for ten election timeouts gets
+one late call of `deadline`, after it has handled the messages that queued up meanwhile. So a follower of a live leader
+does not campaign, and a leader checks its lease and its majority against the current time.
 
 **Incarnations.** A replica id belongs to one data directory. Each start of a replica is a new incarnation, whose higher
-number is on disk before its first message. Messages of older ones are dropped, and so are those of incarnations that
-have provably exited (`peer_lost`). The leader knows nothing of a new one's log. A *certificate* in a vote request names
-the leader's incarnation that has exited, for the receiver to verify.
+number is on disk before its first message. Messages from older incarnations are dropped, and so are messages from
+incarnations that have provably exited (`peer_lost`). The leader assumes nothing about the log of a follower's new
+incarnation. A vote request may carry a *certificate*, which names an incarnation of the leader that has exited. The
+receiver verifies that claim itself.
 
-**Elections.** Timeouts are drawn from [1, 1.5) election timeouts; a pre-vote asks first; a replica that hears from a
-leader refuses all other candidates for one election timeout. Proof of the leader's death voids that, and the survivors
-campaign in rank order, milliseconds apart; still with a pre-vote, whose round trip costs less than deposing another
-survivor that has become leader meanwhile. A restarted replica (`Recovered.hold_votes`) refuses for one election timeout
-after the end of its previous life (`stopped_at`, or now if that is not known): it does not remember which leader it had
-promised its support. Then it asks for pre-votes at once: that disturbs no living leader, and where all were restarted
-it saves a timeout. `Recovered.bootstrap` lets the lowest voter campaign at once.
+**Elections.** Each timeout is drawn from [1, 1.5) times the election timeout, and a pre-vote precedes the election. A
+replica that hears from a leader refuses all other candidates for one election timeout. Proof of the leader's death ends
+this refusal, and the survivors campaign in rank order, milliseconds apart. They still hold a pre-vote, because its
+round trip costs less than deposing another survivor that has become leader meanwhile. A restarted replica
+(`Recovered.hold_votes`) does not remember which leader it had promised to support. So it refuses all candidates for one
+election timeout after its previous process ended (`stopped_at`, or now if that time is unknown). Then it asks for
+pre-votes at once, which disturbs no live leader, and saves a timeout if all replicas were restarted.
+`Recovered.bootstrap` lets the lowest voter campaign at once.
 
-**Reads.** A barrier is answered with an index once a round of heartbeats, sent after the barrier arrived, has been
-answered by a majority, and never before the leader has committed in its own term. A lease answers at once: it counts
-from the *send* time of such a round and ends with the first TimeoutNow of the term. `bounded_index` serves any
-replica: heartbeats carry (time, commit index) of the last confirmed round. `read_index` spares a read its barrier while
-the lease holds and that round is recent (see `reads`).
+**Reads.** A read barrier is answered with an index once a majority has answered a round of heartbeats that was sent
+after the barrier arrived. No barrier is answered before the leader has committed an entry in its own term. Under a
+leader lease, a read is answered at once. The lease counts from the time at which such a round was *sent*, and ends
+early with the first TimeoutNow of the term. `bounded_index` serves reads of bounded staleness on any replica, because
+heartbeats carry the time and the commit index of the last confirmed round. `read_index` lets a read skip the barrier
+while the lease holds and the last confirmed round is recent (see `reads`).
 
-**Membership.** A configuration is in force from the moment it is in the log, and reverts when it is truncated; one
-change at a time, learners first. A learner that has not caught up is not promoted, and nothing is changed that would
-leave no majority of voters that answer: `Busy`, for the time being. `Ready.configuration` reports each change,
-`Raft.configuration_at(index)` gives the one to put into a checkpoint's meta.
+**Membership.** A configuration is in force from the moment it is in the log, and is reverted if its entry is truncated.
+Only one change runs at a time, and a new member joins as a learner first. The core raises `Busy` rather than promote a
+learner that has not caught up, or make a change that would leave no majority of responsive voters. The caller may try
+again later. `Ready.configuration` reports each change, and `Raft.configuration_at(index)` returns the configuration to
+store in a checkpoint's metadata.
 
-**Snapshots.** `InstallSnapshot` in `messages` asks the node to move its newest checkpoint to that replica, at least as
-new as `meta`; then `snapshot_status`. The receiver steps the message once the file is complete and synced; a Ready
-whose write has `snapshot` tells it to restore from the file. `compacted(meta)` after each own checkpoint. The leader
-keeps the log after a checkpoint that it sends until the receiver has caught up; the driver trims below `keeps_from`.
+**Snapshots.** An `InstallSnapshot` in `messages` asks the driver to send its newest checkpoint, which must be at least
+as new as `meta`, to the addressed replica. The driver reports the outcome with `snapshot_status`. The receiving driver
+passes the message to `step` once the file is complete and synced. A Ready whose write has `snapshot` then tells that
+driver to restore the state from the file. After each checkpoint of its own, a driver calls `compacted(meta)`. A leader
+that sends a checkpoint keeps the log after it until the receiver has caught up, so the driver may trim the log only
+below `keeps_from`.
 
 **Repair.** With `Recovered.repair` a replica does not vote or campaign, and its acknowledgements do not count, until
-the leader knows that it holds all it may ever have acknowledged; then `Ready.repaired`, with `write.repair == False`.
+the leader knows that the replica again holds every entry that it may ever have acknowledged. The core then sets
+`Ready.repaired`, together with `write.repair == False`.
 
 **Two engines.** All of the above holds for Multi-Paxos too, with a ballot for the term and the distinguished proposer
-for the leader. What differs: a change of the members is in force once it is *chosen*, and no later slot is proposed
-until then; a write may carry entries in any order and again (the later one wins), `chosen` and `sound`, and never a
-truncation; an entry may be handed out under different epochs by different replicas, with the same value; a checkpoint
-may be asked for by a replica that does not lead. `paxos` says why it is safe; `synod` is the protocol of one slot, on
-one page.
+for the leader. Paxos differs in these points:
+
+* A membership change is in force once it is *chosen*, and no later slot is proposed until then.
+* A write may carry entries in any order, and may repeat an index, in which case the later entry wins. A write may also
+  carry `chosen` and `sound`, but never a truncation.
+* Different replicas may deliver the same committed value under different epochs.
+* A replica that is not the leader may ask for a checkpoint.
+
+`paxos` explains why the protocol is safe, and `synod` shows the protocol for a single slot on one page.
 
 The files, in reading order:
 

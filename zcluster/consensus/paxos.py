@@ -15,7 +15,7 @@ contract, whose `term` is its ballot. The state is that of a log with holes (`sl
     Accept(b, v) ->  accepted, on disk, unless more is promised                      ->  Accepted
     "chosen up to n", by b's proposer, and all up to n is accepted under b           ->  learned, handed out in order
 
-Values live beside it: `quorum` (ballots, quorum sizes), `slots` (what is accepted), `proposer` (its two phases).
+Helper modules: `quorum` (ballots, quorum sizes), `slots` (accepted values), `proposer` (the proposer's two phases).
 
 **Why it is safe.** A value is chosen in a slot when an accept quorum holds it under one ballot, on disk.
 * An acceptor accepts nothing under a ballot below the one it has promised, and both are on disk before it says so.
