@@ -11,5 +11,5 @@ Read in this order:
     streams    the second service: named sequences of records
     plain      a machine made from a plain object, for the simulator
 
-When to capture, where a checkpoint is stored and which replica may answer is decided in `node` and `storage`.
+`node` and `storage` decide when to capture the state, where a checkpoint is stored, and which replica may answer.
 """

@@ -5,8 +5,8 @@
     values         put, get, delete, cas, append, increment
     expiry         operations on leases and ttls; `leases` holds their records
     listings       list, scan, count, delete by prefix; `scans` pins a revision across pages
-    transactions   compare, then all or nothing
-    state          the data that these share, and the one step that changes a key
+    transactions   compare, then apply all steps or none
+    state          the data that the handlers share, and the one step that changes a key
     keymap         the map and its snapshot overlay; `key_index` keeps its keys in order
     history        recent changes, for watchers
     quota          the size of the store and its limit
@@ -14,5 +14,5 @@
     sections       the store's part of a checkpoint
 
 Every limit that decides a result is replicated state, so all replicas refuse the same writes. A large `delete_prefix`
-is one entry that is applied over several turns, and queries and checkpoints wait for it.
+is one entry that is applied over several loop iterations, and queries and checkpoints wait for it.
 """
