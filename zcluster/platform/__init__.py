@@ -1,26 +1,26 @@
-"""What differs by kernel. Other packages use `platform.NAME`, and never a call that only one system has.
+"""The system calls that differ by kernel. Other packages use `platform.NAME`, and never a call that one system lacks.
 
     common      records, and functions that are the same in both modes
     linux       Linux mode: pidfds, epoll, eventfd, memfd, /proc, prctl, locks of open file descriptions
     portable    the same names from POSIX and psutil: poll, pipes, unlinked files, flock, a watcher thread
     procfs      the identity of a process from /proc, for both modes on Linux
-    libc, green helpers of these: calls into the C library, and epoll under gevent
+    libc, green helpers of the modules above: calls into the C library, and epoll under gevent
 
-Imported by name:
+These modules are imported directly:
 
-    clock       the monotonic clock, which no test of the program can freeze
-    clock_identity  whether two processes read the same one
-    queues      a queue whose timeouts hold on every Python
+    clock       the monotonic clock, which the tests of a user's program cannot freeze
+    clock_identity  whether two processes read the same monotonic clock
+    queues      a queue whose timeouts work in every Python version
     peers       sockets between a program and its runners, and socket pairs that keep message boundaries
-    cgroups     limits and counters of control groups; none where the system has no such files
+    cgroups     limits and counters of control groups; unavailable where the system has no such files
     mount_table the mount points that this process sees
     trials      one short use of each facility, for `zcluster doctor`
-    pages       detection of writes to memory; none where the kernel cannot do it
+    pages       detection of writes to memory; unavailable where the kernel does not support it
 
-Each process chooses its mode once, at import. Processes of both modes work together on one machine. Type checkers see
-the portable signatures, and a test compares the two sets.
+Each process chooses Linux mode or portable mode once, at import. Processes of both modes work together on one machine.
+Type checkers see the portable signatures, and a test compares them with the signatures of Linux mode.
 
-In both modes, a process that cannot be seen is *unknown*, never dead.
+In both modes, a process that the caller cannot inspect is reported as *unknown*, never as dead.
 """
 
 from __future__ import annotations
