@@ -10,7 +10,7 @@ restarts a crashed child with the same release too.
     moved       the names that earlier releases had for modules that have moved since
 
 Modules keep their installed paths and use the installed bytecode while their files are unchanged. A snapshot has no
-name on disk, so nothing has to remove it.
+name in the file system, so it needs no cleanup.
 
-Not the purpose: the libraries that zcluster uses, and the messages between releases (see `tasks.protocol`).
+This package does not cover the libraries that zcluster uses, or the messages between releases (see `tasks.protocol`).
 """
