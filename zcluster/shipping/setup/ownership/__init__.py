@@ -3,25 +3,27 @@
     def note(line): _lines.append(line)       tasks append to `_lines`, so each process keeps its own
     def price(n): return n * RATE             tasks only read `RATE`, so it follows the program
 
-The table in `rules` decides. It applies only to data that the program changes while a pool is open, so most programs
-have no source read at all. What the search does not see follows the program, without a notice; `data_flow` lists that.
-`tables` says when a change of a long table is found.
+Data *follows the program* if the program's changes to it are sent to the runners. The table in `rules` decides which
+data does. The rules apply only to data that the program changes while a pool is open, so for most programs no source
+code is read at all. If the search of the source misses a task's write, the data follows the program, without a notice.
+`data_flow` lists the writes that the search misses. `tables` says when a change to a long list, dictionary or set is
+detected.
 
-Clients that are open at the same time share the value that runners start from, and so do their actors. An executor with
-a private cluster has its own. A task that only reads the data follows the program until a task that writes it is
-submitted.
+For data that belongs to each process, all clients that are open at the same time give their runners and actors the same
+initial value. An executor with a private cluster has its own initial value. As long as the submitted tasks only read
+the data, it follows the program. That ends when a task that writes the data is submitted.
 
 If the program and a task both change data that follows the program, later tasks see both changes, provided that the
-script names the data or there is an initializer. With an initializer, the task's change wins where they collide.
-Otherwise later tasks see the program's version, with two exceptions. Fields that tasks assign, such as a model that
-they load, stay until the program changes a field that they may depend on. A random generator goes on from the runner's
-state, unless the program has used or seeded its own.
+script names the data or there is an initializer. With an initializer, the task's change wins where the two changes
+conflict. If neither condition holds, later tasks see the program's version, with two exceptions. Fields that tasks
+assign, such as a model that they load, stay until the program changes a field that they may depend on. A random
+generator continues from the runner's state, unless the program has used or seeded its own copy of the generator.
 
-    holding     keep the program's changes of such data out of a module's slots, and give the notice
-    rules       the rules: whose is this value, given who writes and who names it?
-    writers     the submitted code, and the rest of the program
+    holding     withhold the program's changes to per-process data from the runners, and give the notice
+    rules       decide who owns a value, from the code that writes it and the code that names it
+    writers     who writes the data: the submitted code, or the rest of the program
     outside     the names that the script, a notebook's cells and tests use
     data_flow   find the writes of some code, from its source
-    places      what an expression stands for among the live objects; reading them runs none of their code
-    tables      compare a long table only now and then
+    places      the live objects that an expression refers to, found without running any of their code
+    tables      compare a long list, dictionary or set only occasionally
 """
