@@ -2,7 +2,7 @@
 
     replicas       the invariants of consensus and recovery, across all replicas
     paxos          the additional invariants of Multi-Paxos
-    recovery       what a start must find on a disk, by a model of the log
+    recovery       what recovery must find on a disk, according to a model of the log
     applied        compares what the replicas apply with an independent model of the store
     stream_model   the independent model of the streams
     files          the files of streams on the nodes' disks

@@ -1,9 +1,9 @@
 """One simulated world: its virtual clock and event heap, its seeded generators, and its trace.
 
-Everything that happens is an *action* at a moment of one virtual clock; equal moments keep the order in which they
-were asked for. A world owns no randomness but generators derived from its seed by name, so that one more draw in one
-part changes nothing in another. Every event goes into the trace's hash; two runs are the same run if and only if the
-hashes are equal. Nothing here may depend on `hash()`, `id()` or the order of a set.
+Everything that happens is an *action* at a moment of one virtual clock; actions at the same moment run in the order in
+which they were scheduled. All randomness comes from generators that are derived from the world's seed and a name, so
+that an extra draw in one part changes nothing in another part. Every event goes into the trace's hash; two runs are the
+same run if and only if the hashes are equal. Nothing here may depend on `hash()`, `id()` or the order of a set.
 
 The modules of this package are the things in a world:
 
@@ -13,10 +13,10 @@ The modules of this package are the things in a world:
     cluster         all nodes of a cluster
     operator        changes the members of a cluster
     faults          draws the schedule of faults, and injects them
-    storm           the faults of a world that is all about recovery
-    forks           a cluster whose disks are put back unnoticed, so that it gets two histories
+    storm           the faults of a world that tests recovery: few writes, with a fault between any two
+    forks           a cluster whose disks are replaced by older copies unnoticed, so that its history forks
     harm            kinds of lasting damage to a replica's files
-    rehearsal       starts on a copy of a disk, after any crash and damage
+    rehearsal       tests a replica's start on a copy of its disk, after a simulated crash and damage
     generation      one cluster with its operator, faults and checkers, from its creation to its end
     restores        takes backups, and replaces a cluster by one that is restored
 """
