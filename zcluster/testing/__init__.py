@@ -4,8 +4,8 @@
     fixtures    the cluster of one test, and the cluster that tests share
     isolation   keeps tests away from the developer's own clusters
     cluster     ClusterUnderTest: a private cluster that records the operations of the test's clients
-    database    the schema of such a cluster in the application's PostgreSQL database
-    protection  keeps a test's work from Django's real databases, or names those that it has used
+    database    the schema that such a cluster uses in the application's PostgreSQL database
+    protection  keeps a test's work from Django's real databases, or reports the real databases that it has used
     jobs        JobsUnderTest: job runners that end with the test
     consumers   waits for a test's consumers, and finds the records on which they failed
     clients     clients whose store operations are recorded
