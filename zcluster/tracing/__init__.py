@@ -8,8 +8,8 @@
 A *carrier* is a span's context as bytes. It travels in a job's record, in a service's `CallContext`, and as the last
 buffer of a task. Earlier releases ignore it in all three places.
 
-A process traces with the global provider if its program has set one of the SDK. zcluster never sets that provider,
-because only the first attempt counts, and the program's own may come later.
+A process traces with the global tracer provider if its program has installed a provider from the OpenTelemetry SDK.
+zcluster never sets the global provider, because it can be set only once, and the program may set its own later.
 """
 
 from __future__ import annotations
