@@ -16,6 +16,9 @@ Its last ten keys are in that log alone.
 
 `tests/data/power-cut.tar.gz` continues that sample: n3 was wiped, and the cluster then lost its power. It has the event
 log, a named registration, an absent member of a group, and a backup whose checkpoint has a history.
+
+`tests/data/lost-writes.tar.gz`: three nodes of release 0.12.0 after a power cut that dropped a write, with the file
+`losses`. A group with `retry="split"` has halved its 16 records twice, and its member died with the first four.
 """
 
 from __future__ import annotations
@@ -173,6 +176,24 @@ def test_stored_cluster_without_power_opens_whole(private_home: Path) -> None:
         assert cluster.verify()["equal"]
     finally:
         down("diverged")
+
+
+def test_stored_cluster_that_lost_a_write_continues_its_split_batch(private_home: Path) -> None:
+    unpack("lost-writes", private_home)
+    cluster, _ = up("lossy", {}, 120)
+    try:
+        with cluster.connect() as client:
+            assert users_keys(client.kv.list("", timeout=120)) == {"kept": b"1"}
+            assert client.kv.backend.losses()
+            with client.stream("orders").group("billing", retry="split") as group:
+                batches = []
+                while group.lag():
+                    batch = group.next(120)
+                    batches.append([record.offset for record in batch])
+                    batch.commit()
+        assert batches == [[0, 1], [2, 3], [4, 5, 6, 7], list(range(8, 16))]
+    finally:
+        down("lossy")
 
 
 def test_stored_files_of_a_wiped_node_and_a_backup_with_a_history_open(private_home: Path) -> None:

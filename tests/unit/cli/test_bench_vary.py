@@ -581,12 +581,28 @@ def test_files_of_0_7_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch, name:
     assert run("bench", "compare", old, old, "--tolerance", "1%").exit_code == 0
 
 
-def test_files_of_0_11_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That release wrote the files on two cores. They have its new fields for kills, power cuts and failed calls."""
+def unpack_results(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.bench.workload.allowed_processors", lambda: 2)
-    with tarfile.open(Path(__file__).parents[2] / "data" / "bench-of-0.11.0.tar.gz") as saved:
+    with tarfile.open(Path(__file__).parents[2] / "data" / f"bench-of-{release}.tar.gz") as saved:
         for member in saved:
             Path(member.name).write_bytes(saved.extractfile(member).read())
+
+
+def test_files_of_0_12_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That release wrote the files on two cores. They have a paused leader, and a sweep of two rounds."""
+    unpack_results("0.12.0", monkeypatch)
+    (pair,) = json.loads(run("bench", "compare", "pause.json", "pause.json", "--json").stdout)["runs"]
+    assert (pair["a"]["failover"]["each_ms"], pair["a"]["operations"]) == ([889.175], 528)
+
+    bench(run, "sweep --engine raft --callers-max 2 --rounds 2 --duration 0.3")
+    found = json.loads(run("bench", "compare", "sweep.json", "out.json", "--json").stdout)
+    assert (found["alike"], [pair["a"]["operations"] for pair in found["runs"]]) == (True, [59, 82])
+    assert all(pair["intervals"]["throughput_per_s"] for pair in found["runs"])
+
+
+def test_files_of_0_11_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That release wrote the files on two cores. They have its new fields for kills, power cuts and failed calls."""
+    unpack_results("0.11.0", monkeypatch)
     bench(run, "kv --engine raft --failover 2 --duration 0.3 --warmup 0.1")
     done = run("bench", "compare", "failover.json", "out.json", "--json")
     (pair,) = json.loads(done.stdout)["runs"]
