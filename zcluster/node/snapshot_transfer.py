@@ -48,7 +48,7 @@ Admits = Callable[[ReplicaId, int, SnapshotMeta], bool]
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """Header of one chunk."""
+    """The header of one piece."""
 
     term: int
     meta: SnapshotMeta

@@ -2,8 +2,8 @@
 
     new changes --FeedIndex.match--> Feed <--backfill-- the history and its trail, for a watch that begins in the past
 
-A *feed* holds only the changes of its own prefix. So changes of other keys cost the feed's watchers nothing, and cannot
-evict their unread changes.
+A *feed* holds only the changes of its own prefix. So changes of other keys cost the feed's watchers nothing. They evict
+unread changes only if all feeds together exceed `watches.FEEDS_BYTES_MAX`.
 """
 
 from __future__ import annotations

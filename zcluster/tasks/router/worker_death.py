@@ -38,7 +38,7 @@ def judge_worker_death(
         held: the worker's tasks, in the order in which it received them.
         running: the task in its running-task record, if any.
         charged: False if the worker was killed on purpose.
-        attempts_max: a task is given up when this many processes have died while running it.
+        attempts_max: a task with no retries left is given up when this many processes have died while running it.
         worker: the worker's name.
     """
     started = True
