@@ -290,6 +290,58 @@ def test_deployed_consumer_goes_on_after_an_exception_that_follows_the_commit_of
     assert client.kv.get("billed") == b"10"
 
 
+def bill_and_mail_at_the_third_try(batch, mails, through=...) -> None:
+    for tries_left in (2, 1, 0):
+        with suppress(ConnectionError), batch.transaction(through=through) as step:
+            step.increment("billed")
+            step.commit()
+            if tries_left:
+                raise ConnectionError("the mail server is away")
+            mails.append(through)
+
+
+def test_block_that_has_raised_after_its_commit_may_be_repeated(client, group):
+    batch, mails = group.next(WATCHDOG_S), []
+    for record in batch[:2]:
+        bill_and_mail_at_the_third_try(batch, mails, record)
+    bill_and_mail_at_the_third_try(batch, mails)
+    assert (group.lag(), client.kv.get("billed"), len(mails)) == (0, b"3", 3)
+    with pytest.raises(InvalidInput, match="already committed"), batch.transaction():
+        pass
+
+
+def test_async_block_that_has_raised_after_its_commit_may_be_repeated(client, orders):
+    async def consume():
+        async with memory.AsyncClient(client.stream_backend.store).stream("orders").group("billing") as group:
+            batch = await group.next(WATCHDOG_S)
+            for _ in range(2):
+                with suppress(ConnectionError):
+                    async with batch.transaction() as step:
+                        step.increment("billed")
+                        await step.commit()
+                        raise ConnectionError
+
+    asyncio.run(consume())
+    assert client.kv.get("billed") == b"1"
+
+
+def test_deployed_consumer_that_repeats_such_a_block_writes_once(client, orders):
+    mails = []
+    assert deploy(client, lambda batch: bill_and_mail_at_the_third_try(batch, mails)) == []
+    assert (client.kv.get("billed"), len(mails)) == (b"1", 1)
+
+
+def test_exception_that_follows_the_commit_of_a_step_uses_no_attempt_of_the_rest(orders):
+    with suppress(ConnectionError), orders.group("billing", attempts=1, dead_letters="dead") as group:
+        batch = group.next(WATCHDOG_S)
+        with batch.transaction(through=batch[8]) as step:
+            step.commit()
+            raise ConnectionError("the mail server is away")
+    with orders.group("billing", attempts=1, dead_letters="dead") as group:
+        rest = group.next(WATCHDOG_S)
+        assert (offsets(rest), rest.attempt) == ([9], 1)
+
+
 def test_step_that_was_committed_inside_a_loop_is_not_said_to_have_written_nothing(client, group):
     batch = group.next(WATCHDOG_S)
     with pytest.raises(InvalidInput, match="already committed, with all its records from offset 0 to 9"):

@@ -76,6 +76,10 @@ class AsyncBatch(BaseBatch["AsyncGroup"]):
     @asynccontextmanager
     async def transaction(self, timeout: float = 10, *, through: Through = ...) -> AsyncIterator[AsyncTransaction]:
         """See Batch.transaction. Use it with `async with`."""
+        if self._is_repeat(through):
+            with self._repeating() as transaction:
+                yield transaction
+            return
         with self._transacting(timeout, through):
             if self._attempt is None:
                 commit = self._begin(through)
@@ -86,7 +90,7 @@ class AsyncBatch(BaseBatch["AsyncGroup"]):
             except BaseException:
                 if commit.is_applied:
                     with suppress(Error):
-                        await self._group._run(self._finish(commit, timeout))
+                        await self._group._run(self._keep(commit, timeout))
                 raise
             await self._group._run(self._finish(commit, timeout))
 

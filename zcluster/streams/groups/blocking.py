@@ -70,7 +70,7 @@ class Batch(BaseBatch["Group"]):
         """Give a `with` block a transaction of the store that also commits this batch, when the block ends.
 
         Its writes are applied exactly once for these records. If the block raises an exception, nothing is written,
-        unless the block has called the transaction's `commit` itself.
+        unless the block has called the transaction's `commit` itself. A repeat of such a block writes nothing more.
 
         `through` is as for `commit`, and allows a transaction for each record inside a loop over the batch. If one
         fails with your own exception, a later one covers its record. After an outage, only its repeat is accepted.
@@ -86,6 +86,10 @@ class Batch(BaseBatch["Group"]):
             InvalidInput: The call is inside a loop over the batch, without `through`. The records then come again one
                 at a time. Or the record `through` is already committed.
         """
+        if self._is_repeat(through):
+            with self._repeating() as transaction:
+                yield transaction
+            return
         with self._transacting(timeout, through):
             if self._attempt is None:
                 commit = self._begin(through)
@@ -96,7 +100,7 @@ class Batch(BaseBatch["Group"]):
             except BaseException:
                 if commit.is_applied:
                     with suppress(Error):
-                        self._group._run(self._finish(commit, timeout))
+                        self._group._run(self._keep(commit, timeout))
                 raise
             self._group._run(self._finish(commit, timeout))
 

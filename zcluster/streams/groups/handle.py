@@ -146,6 +146,7 @@ class BaseBatch(Sequence[Record], Generic[G]):
         self._indexed = 0  # the records that were read by index or slice since that loop began
         self._unwritten: set[int] = set()  # the `through` of transactions that are open, refused or ended by an outage
         self._unanswered: Record | None = None  # the `through` of a commit that has failed
+        self._repeatable: int | None = None  # the last offset of an applied transaction whose block has then raised
         self._is_refused = False
         self._attempt: Attempt | None = None
 
@@ -306,6 +307,33 @@ class BaseBatch(Sequence[Record], Generic[G]):
         if through is ...:
             return attempt.begin(None)
         return attempt.begin(self._offset_of(through))
+
+    def _keep(self, commit: Commit, timeout: float) -> Steps[None]:
+        """Note a transaction that its block has applied before it raised. The consumer may then repeat the block."""
+        yield from self._finish(commit, timeout)
+        last = self._stored[-1].offset if commit.through is None else commit.through
+        if self._is_committed(last):
+            self._repeatable = last
+            self._delivery.is_excused = True
+
+    def _is_repeat(self, through: Through) -> bool:
+        """Return whether a transaction repeats the one that `_keep` has noted. Any other one ends that chance."""
+        if self._repeatable is None:
+            return False
+        if through is not ...:
+            last = self._offset_of(through)
+        else:  # inside a loop, it may be meant for the next record
+            last = self._stored[-1].offset if self._loop_around is None else None
+        if last != self._repeatable:
+            self._repeatable = None
+        return self._repeatable is not None
+
+    @contextmanager
+    def _repeating(self) -> Iterator[Any]:
+        """Provide a transaction that cannot apply, because its records have had their writes."""
+        yield self._member.begin_void(self._delivery)
+        self._repeatable = self._delivery.error = None
+        self._delivery.is_excused = False
 
     def _finish(self, commit: Commit, timeout: float) -> Steps[None]:
         """Send a transaction, unless it would commit records that a loop around it has not reached."""

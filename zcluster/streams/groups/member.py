@@ -117,6 +117,7 @@ class Delivery:
         is_split: The consumer commits record by record. Unless the batch is committed, it comes again in single
             records, and uses no attempt.
         is_rest: Earlier records of the batch are committed. Without an error, these come again at once.
+        is_excused: The latest transaction's block has raised after its commit, so an error does not concern the rest.
     """
 
     member: Member
@@ -135,6 +136,7 @@ class Delivery:
     met_outage: bool = False
     is_split: bool = False
     is_rest: bool = False
+    is_excused: bool = False
 
 
 class Commit(NamedTuple):
@@ -629,6 +631,7 @@ class Member:
             LeaseExpired: The member has lost the batch's partition.
         """
         self._check_outstanding(delivery)
+        delivery.is_excused = False
         position = position or delivery.target
         transaction = self._held.fenced([delivery.partition])
         receipt = self._held.put_position(transaction, delivery.partition, position)
@@ -639,6 +642,12 @@ class Member:
         self._check_outstanding(delivery)
         count = bisect_right(delivery.records, offset, key=attrgetter("offset"))
         return self.begin(delivery, delivery.partition.committed(count))._replace(through=offset)
+
+    def begin_void(self, delivery: Delivery) -> Any:
+        """Start a transaction that never applies. No position is empty."""
+        transaction = self._client.kv.transaction()
+        transaction.compare(self._keys.position(delivery.partition.number), b"")
+        return transaction
 
     def split(self, delivery: Delivery) -> None:
         """Hand out single records from now on, because the consumer treats a commit as that of one record."""
@@ -781,7 +790,7 @@ class Member:
             self._outstanding = None
             return
         partition = delivery.partition
-        if delivery.is_split or (delivery.is_rest and delivery.error is None):
+        if delivery.is_split or (delivery.is_rest and (delivery.error is None or delivery.is_excused)):
             self._outstanding = None
             return
         cause = cause_of(delivery.error, has_adapter=self.has_adapter)
