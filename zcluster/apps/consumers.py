@@ -52,6 +52,7 @@ def consumer(
     backoff: Duration | None = None,
     backoff_max: Duration | None = None,
     linger: Duration = 0,
+    linger_bytes: int | None = None,
     retry: Retry = "single",
 ) -> Callable[[F], F]:
     """Mark a function, or an `async def`, to be called with each batch of a consumer group. `zcluster deploy` runs it.
@@ -85,7 +86,8 @@ def consumer(
         group: the name under which the progress is stored.
         members: the number of processes. It cannot exceed `partitions`.
         timeout: the seconds, or the timedelta, after which a batch is interrupted and uses up an attempt.
-        partitions, attempts, dead_letters, batch_size, ttl, backoff, backoff_max, linger, retry: see `Stream.group`.
+        partitions, attempts, dead_letters, batch_size, ttl, backoff, backoff_max, linger, linger_bytes, retry: see
+            `Stream.group`.
 
     Raises:
         InvalidInput: A name or number is not valid, `members` exceeds `partitions`, or the function is a consumer
@@ -94,7 +96,8 @@ def consumer(
             argument.
     """
     pauses = checked_pause(backoff, "backoff"), checked_pause(backoff_max, "backoff_max")
-    options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses, checked_linger(linger), retry)
+    linger_s = checked_linger(linger)
+    options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses, linger_s, retry, linger_bytes)
     check_options(options, checked_name(stream))
     checked_name(group, "the name of a group")
     if checked_number(members, "members", 1) > (partitions or 1):

@@ -148,6 +148,7 @@ class AsyncStream(BaseStream):
         backoff: float | timedelta | None = None,
         backoff_max: float | timedelta | None = None,
         linger: float | timedelta = 0,
+        linger_bytes: int | None = None,
         retry: Retry = "single",
     ) -> AsyncGroup:
         """See Stream.group."""
@@ -156,7 +157,8 @@ class AsyncStream(BaseStream):
         from zcluster.streams.groups.member import Options
 
         pauses = checked_pause(backoff, "backoff"), checked_pause(backoff_max, "backoff_max")
-        options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses, checked_linger(linger), retry)
+        linger_s = checked_linger(linger)
+        options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses, linger_s, retry, linger_bytes)
         return AsyncGroup(self, name, options)
 
     async def groups(self) -> list[GroupInfo]:

@@ -183,6 +183,7 @@ class Stream(BaseStream):
         backoff: float | timedelta | None = None,
         backoff_max: float | timedelta | None = None,
         linger: float | timedelta = 0,
+        linger_bytes: int | None = None,
         retry: Retry = "single",
     ) -> Group:
         """Return a handle of a consumer group, which its first use creates. See docs/streams.md.
@@ -196,6 +197,8 @@ class Stream(BaseStream):
             backoff: The seconds before a failed batch comes again, by default 0.1. They double with each failure.
             backoff_max: The limit of that pause: by default 5 seconds, or 5 minutes if `backoff` is given.
             linger: The seconds for which a partition's first fetched record waits for its batch to reach `batch_size`.
+            linger_bytes: Roughly the memory that lingering records may take, beyond which batches come smaller. A
+                member may always hold four times its largest batch. None is no limit.
             retry: How the records of a failed batch come again: one at a time, or with "split" in halves. Only a half
                 that fails is split further. That uses no further attempt, and does not lengthen the pause.
         """
@@ -204,7 +207,8 @@ class Stream(BaseStream):
         from zcluster.streams.groups.member import Options
 
         pauses = checked_pause(backoff, "backoff"), checked_pause(backoff_max, "backoff_max")
-        options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses, checked_linger(linger), retry)
+        linger_s = checked_linger(linger)
+        options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses, linger_s, retry, linger_bytes)
         return Group(self, name, options)
 
     def groups(self) -> list[GroupInfo]:

@@ -13,7 +13,7 @@ import zcluster
 from tests.unit.groups import memory
 from tests.unit.groups.consuming import KEYS, WATCHDOG_S, Clock, offsets
 from zcluster.coordination.steps import run
-from zcluster.errors import InvalidInput
+from zcluster.errors import InvalidInput, WrongType
 from zcluster.streams.groups import member, partition
 from zcluster.streams.groups.member import Member, Options
 
@@ -152,12 +152,12 @@ def test_unknown_retry_is_refused(orders, retry):
 # -- memory -----------------------------------------------------------------------------------------------------------
 BUDGET_RECORDS = 200
 VALUE = bytes(3_000)
+LINGERING = {"linger": 600, "linger_bytes": BUDGET_RECORDS * len(VALUE)}
 
 
 @pytest.fixture
-def backlog(client, monkeypatch):
+def backlog(client):
     """A stream in pages of 20 records, of which the budget holds about BUDGET_RECORDS."""
-    monkeypatch.setattr(member, "READ_AHEAD_BYTES", BUDGET_RECORDS * len(VALUE))
     client.stream_backend.store.page_records = 20
     return client.stream("orders")
 
@@ -169,7 +169,7 @@ def held_records(group) -> int:
 def test_lingering_member_stays_within_its_budget_and_reads_the_backlog_once(client, backlog):
     backlog.append_all([VALUE] * 2_000)
     committed = []
-    with backlog.group("billing", partitions=16, batch_size=5_000, linger=600) as group:
+    with backlog.group("billing", partitions=16, batch_size=5_000, **LINGERING) as group:
         while len(committed) < 1_500:
             batch = group.next(WATCHDOG_S)
             fullest = max(len(held.pending) for held in group._member._held.partitions.values())
@@ -184,7 +184,7 @@ def test_lingering_member_stays_within_its_budget_and_reads_the_backlog_once(cli
 @pytest.mark.parametrize("error", [ConnectionError, zcluster.NoQuorum])
 def test_failed_batches_do_not_make_a_member_load_the_backlog(backlog, error):
     backlog.append_all([VALUE] * 2_000)
-    with backlog.group("billing", partitions=16, batch_size=50, linger=600) as group:
+    with backlog.group("billing", partitions=16, batch_size=50, **LINGERING) as group:
         for _ in range(100):
             with suppress(error), group.next(WATCHDOG_S).transaction():
                 raise error
@@ -193,7 +193,9 @@ def test_failed_batches_do_not_make_a_member_load_the_backlog(backlog, error):
 
 def test_partitions_that_are_stuck_do_not_end_the_lingering_of_others(backlog):
     backlog.append_all([(f"bad {number % 8}", VALUE) for number in range(4 * BUDGET_RECORDS)])
-    with backlog.group("billing", partitions=64, batch_size=5_000, linger=600, backoff=1e-9, backoff_max=1e-9) as group:
+    with backlog.group(
+        "billing", partitions=64, batch_size=5_000, backoff=1e-9, backoff_max=1e-9, **LINGERING
+    ) as group:
         for _ in range(100):
             with suppress(ValueError), group.next(0).transaction():
                 raise ValueError
@@ -207,10 +209,26 @@ def test_batch_may_be_larger_than_the_budget(backlog, partitions, full_batches):
     backlog.append_all([VALUE] * 300 * partitions)
     sizes = []
     deadline = time.monotonic() + WATCHDOG_S
-    with backlog.group("billing", partitions=partitions, batch_size=300, linger=600) as group:
+    with backlog.group("billing", partitions=partitions, batch_size=300, **LINGERING) as group:
         while sizes.count(300) < full_batches and group.lag():
             batch = group.next(WATCHDOG_S)
             assert time.monotonic() < deadline, "the member has waited for records that it could have had"
             sizes.append(len(batch))
             batch.commit()
     assert sizes.count(300) == full_batches
+
+
+def test_batches_are_full_however_large_unless_a_budget_is_set(backlog):
+    for _ in range(16):
+        backlog.append_all([bytes(250_000)] * 30)
+    with backlog.group("billing", partitions=16, batch_size=30, linger=600) as group:
+        for _ in range(16):
+            batch = group.next(WATCHDOG_S)
+            assert len(batch) == 30
+            batch.commit()
+
+
+@pytest.mark.parametrize("size", [0, -1, 1.5, "1M", True])
+def test_bad_budget_is_refused(orders, size):
+    with pytest.raises((InvalidInput, WrongType), match="linger_bytes"):
+        orders.group("billing", linger=1, linger_bytes=size)

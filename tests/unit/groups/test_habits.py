@@ -425,7 +425,7 @@ def test_deployed_consumer_lingers_past_its_idle_time(client, orders, monkeypatc
 
 
 def test_newer_options_travel_only_if_they_are_set():
-    for chosen, fields in (({}, 7), ({"linger": 2.5}, 8), ({"retry": "split"}, 9)):
+    for chosen, fields in (({}, 7), ({"linger": 2.5}, 8), ({"retry": "split"}, 10), ({"linger_bytes": 1}, 10)):
         options = member.Options(None, 3, None, 5, 10, **chosen)
         assert pickle.loads(pickle.dumps(options)) == options
         assert len(options.__reduce__()[1]) == fields

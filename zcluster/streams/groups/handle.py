@@ -51,6 +51,8 @@ def check_options(options: Options, stream: str) -> None:
         raise InvalidInput(f"a group has at most {PARTITIONS_MAX} partitions, not {options.partitions}")
     checked_number(options.attempts, "attempts", 1)
     checked_number(options.batch_size, "batch_size", 1)
+    if options.linger_bytes is not None:
+        checked_number(options.linger_bytes, "linger_bytes", 1)
     ttl_ms(options.ttl)
     if options.retry not in get_args(Retry):
         raise InvalidInput(f'retry must be "single" or "split", not {options.retry!r}; `attempts` limits the failures')

@@ -66,9 +66,8 @@ SLOW_S: Final = 1.0
 PROBE_S: Final = 1.0
 """A cluster that takes longer to answer after a failed batch counts as the cause of the failure."""
 ERROR_PAUSE_S_MAX: Final = 1.0
-READ_AHEAD_BYTES: Final = 64 << 20
 READ_AHEAD_BATCHES: Final = 4
-"""The budget of a member that lingers is those bytes, or this many times its fullest partition if that is more.
+"""The budget of a member that lingers is `linger_bytes`, or this many times its fullest partition if that is more.
 
 Beyond it, the other partitions hand out what they have. Holding them back instead would make each of them read the
 stream again. Nearly empty ones still linger, because partitions that are stuck may use up the budget for good.
@@ -88,14 +87,15 @@ class Options(NamedTuple):
     backoff_max: float | None = None
     linger: float = 0
     retry: Retry = "single"
+    linger_bytes: int | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Leave out unused options, so that a worker of a release without them can load a group or a consumer."""
-        if self.retry != "single":
+        if self.retry != "single" or self.linger_bytes is not None:
             return Options, tuple(self)
         if self.linger:
-            return Options, self[:-1]
-        return Options, self[:-2]
+            return Options, self[:-2]
+        return Options, self[:-3]
 
 
 @dataclass(eq=False)
@@ -384,10 +384,11 @@ class Member:
     def _check_budget(self) -> None:
         """While the fetched records are beyond the budget, let only the fullest and the nearly empty ones linger."""
         self._hurried = set()
-        if self._options.linger and self._held.partitions:
+        budget = self._options.linger_bytes
+        if budget is not None and self._options.linger and self._held.partitions:
             sizes = {number: held.pending_bytes() for number, held in self._held.partitions.items()}
-            if sum(sizes.values()) > max(READ_AHEAD_BYTES, READ_AHEAD_BATCHES * max(sizes.values())):
-                little = READ_AHEAD_BYTES / (READ_AHEAD_BATCHES * len(sizes))
+            if sum(sizes.values()) > max(budget, READ_AHEAD_BATCHES * max(sizes.values())):
+                little = budget / (READ_AHEAD_BATCHES * len(sizes))
                 self._hurried = {number for number, size in sizes.items() if size > little}
                 self._hurried.discard(max(sizes, key=sizes.__getitem__))
 
