@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Self
 
@@ -51,7 +52,9 @@ class AsyncRegistration:
     async def close(self) -> None:
         """Remove the entry at once. If the cluster is unreachable, it expires with its ttl. Idempotent."""
         if self._registration is not None:
-            await asyncio.shield(asyncio.to_thread(self._registration.close))  # it may be waiting for a thread
+            # It may have to wait for a thread. A task would not do, because a shutdown cancels all tasks.
+            closing = asyncio.get_running_loop().run_in_executor(None, copy_context().run, self._registration.close)
+            await asyncio.shield(closing)
 
     async def __aexit__(self, *error: object) -> None:
         await self.close()

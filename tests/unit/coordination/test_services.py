@@ -310,6 +310,21 @@ def test_registration_that_a_handler_interrupts_while_it_ends_earlier_ones_leave
     assert [client.at_close for client in clients] == [set()] * 3
 
 
+def test_async_close_that_has_begun_outlasts_the_cancellation_of_all_tasks() -> None:
+    store = Store()
+
+    async def shut_down() -> None:
+        registration = await AsyncRegistration(lambda: Registration(Client(store), "web", "x", 10, "a"))
+        closing = asyncio.create_task(registration.close())
+        await asyncio.sleep(0)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        await asyncio.wait([closing])
+
+    asyncio.run(shut_down())
+    assert store.data == store.leases == {}
+
+
 def test_async_close_that_is_cancelled_while_it_waits_for_a_thread_still_happens() -> None:
     store = Store()
 
