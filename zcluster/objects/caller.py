@@ -17,6 +17,7 @@ import copy
 import itertools
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from zcluster.client.log import LOGGER
@@ -123,21 +124,41 @@ class Caller:
 
     def write(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Append a call, and return its result or raise its exception."""
-        arguments = run_users_code(dump_arguments, method, args, kwargs)
+        return self._write(method, run_users_code(dump_arguments, method, args, kwargs)).result.take()
+
+    def _write(self, method: str, arguments: bytes) -> Outcome:
+        """Append a call, and return its outcome. After a power cut that has lost writes, a new copy takes over."""
         try:
             stream_id = self.open()
             call_id = next(self._ids)
             record, known = self._prepare(call_id, method, arguments)
         except Timeout as error:
             raise NoQuorum(f"the call of {method} was not made: {error}") from error
+        except Conflict:
+            if (caller := self.renewed()) is self:
+                raise
+            return caller._write(method, arguments)
         try:
             self._outcomes[call_id] = None
             offset, missed = self.storage.append(record, stream_id, known)
             outcome = self._await_outcome(stream_id, call_id, offset, [*missed, record])
+        except Unknown:
+            if (found := self._outcome_after_power_cut(call_id)) is None:
+                raise
+            return found
         finally:
             self._outcomes.pop(call_id, None)
         self._maybe_snapshot(outcome)
-        return outcome.result.take()
+        return outcome
+
+    def _outcome_after_power_cut(self, call_id: int) -> Outcome | None:
+        """Look for a call in a new copy, if the cluster has answered since it lost writes. The call may be one."""
+        if not self.storage.is_replaced or (caller := self.renewed()) is self:
+            return None
+        caller._outcomes[call_id] = None
+        with suppress(Error):
+            caller.catch_up()
+        return caller._outcomes[call_id]
 
     def _prepare(self, call_id: int, method: str, arguments: bytes) -> tuple[bytes, int]:
         """Return a call's record, and the copy's offset.

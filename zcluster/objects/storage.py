@@ -48,6 +48,7 @@ class Storage:
     Attributes:
         origin: A checksum of the id of the cluster that answered first. After a restore, or a power cut that has
             lost writes, the id differs. The same offsets may then have other records, so this storage refuses to work.
+        is_replaced: An answer has come since that id has changed.
     """
 
     def __init__(self, client: StreamClient, name: str, timeout: float) -> None:
@@ -59,7 +60,7 @@ class Storage:
         self._head_key = self._prefix + "head"
         self._backends: dict[int, StreamBackend] = {}
         self._history_id: str | None = None
-        self._is_replaced = False
+        self.is_replaced = False
         self.origin = 0
 
     @property
@@ -86,7 +87,7 @@ class Storage:
             self.origin = crc32(self._backend.cluster_id().encode())
             self._history_id = history_id
         elif history_id != self._history_id:
-            self._is_replaced = True
+            self.is_replaced = True
             raise Conflict(
                 f"the cluster was restored or replaced, or has lost writes, after this handle of object {self.name!r} "
                 "was made, so calls that it has seen may be gone; make a new handle"
@@ -102,7 +103,7 @@ class Storage:
                 backend.check_record_size(len(record))
             except TooLarge as error:
                 raise TooLarge(f"split this call of object {self.name!r} into several calls: {error}") from None
-        if self._is_replaced:
+        if self.is_replaced:
             self._check_cluster()
         try:
             appended = run(None, backend.append_after(self._stream, record, stream_id, known, self.timeout))

@@ -221,12 +221,48 @@ def test_old_handle_of_an_object_loads_a_new_copy_and_harms_no_other(cluster, cl
                 new.add(number)
         return append(*arguments)
 
-    with pytest.MonkeyPatch.context() as patched, pytest.raises(zcluster.Unknown, match="is stored"):
+    with pytest.MonkeyPatch.context() as patched:
         patched.setattr(client.stream_backend, "append_after", cut_and_append)
         busy.add("under way")  # it carries the checksum of a lost state
     tally.add("later")
     for handle in (tally, busy, Replicated(client, "tally", Tally)):
         assert handle.all() == ["kept", 0, 1, 2, "under way", "later"]
+
+
+def test_write_of_an_object_goes_on_through_a_loss_before_its_append(cluster, client, monkeypatch):
+    Replicated(client, "tally", Tally).add("kept")
+    tally = Replicated(client, "tally", Tally)
+    tally.all()
+    sync(cluster)
+    ask = client.kv.backend.ask
+
+    def cut_and_ask(*arguments):
+        monkeypatch.setattr(client.kv.backend, "ask", ask)
+        with loss(cluster):
+            pass
+        return ask(*arguments)
+
+    monkeypatch.setattr(client.kv.backend, "ask", cut_and_ask)
+    tally.add("under way")  # the first call of a method catches up
+    assert tally.all() == ["kept", "under way"]
+
+
+def test_call_of_an_object_that_is_itself_lost_is_unknown(cluster, client):
+    tally = Replicated(client, "tally", Tally)
+    tally.add("kept")
+    sync(cluster)
+    append = client.stream_backend.append_after
+
+    def append_and_cut(*arguments):
+        appended = yield from append(*arguments)
+        with loss(cluster) as other:
+            Replicated(other, "tally", Tally).add("new")
+        return appended
+
+    with pytest.MonkeyPatch.context() as patched, pytest.raises(zcluster.Unknown):
+        patched.setattr(client.stream_backend, "append_after", append_and_cut)
+        tally.add("lost")
+    assert tally.all() == ["kept", "new"]
 
 
 def test_read_of_an_object_goes_on_through_a_loss_but_revives_no_deleted_object(cluster, client, monkeypatch):
