@@ -134,6 +134,8 @@ def _has_started(access: Access, name: str, compare_until: float) -> bool:
             return False
         if reply.diverged_at is not None:
             return monotonic() >= compare_until
+        if reply.faults:  # it may not hear the leader, and the wait would use up the time of the fault
+            return True
         return _follows(reply) or _outlasts_first_heartbeats(access, name)
     if process.state == "down":
         raise Conflict(f"{name} does not run, because its node is down; start it: {command} start {process.node}")

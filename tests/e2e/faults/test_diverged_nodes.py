@@ -102,6 +102,7 @@ def test_start_waits_for_no_leader_that_is_missing_or_out_of_reach(private_home,
         assert cluster.ask_status(["n3"]).nodes["n3"].leader
     z("partition", "n3")
     until(lambda: not cluster.ask_status(["n3"]).nodes["n3"].leader and cluster.leader_name())
+    monkeypatch.setattr(readiness, "_outlasts_first_heartbeats", lambda *_: pytest.fail("it waits for a cut link"))
     assert "running: n3" in z("start", "n3").stderr
     cluster.down(purge=True)
 
