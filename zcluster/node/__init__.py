@@ -37,7 +37,7 @@
     first_revision      the revision at which a restored or recovered cluster begins
 
 These measures keep a replica responsive and its memory use small:
-  * During a sync of over 15 ms a watchdog thread runs the loop, so a stalled disk never stops heartbeats.
+  * During a sync of over 15 ms a watchdog thread runs the loop, so a stalled log sync does not stop heartbeats.
   * Only the end of the log is in memory, about 8 MiB. A thread reads older entries back (`storage.log_reader`), and a
     follower that needs trimmed entries gets a checkpoint. While a leader sends a checkpoint, it keeps up to 512 MiB of
     the log that follows the checkpoint, so that the receiver can catch up under load.

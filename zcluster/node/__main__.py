@@ -42,7 +42,7 @@ from zcluster.transport.limits import raise_open_files
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import exit_with_owner, start_ticks
 
-SWITCH_INTERVAL_S = 0.0001  # the log writer's thread must get the GIL back at once
+SWITCH_INTERVAL_S = 0.0001  # a thread that returns from a disk operation must get the GIL back at once
 
 
 def main(arguments: list[str]) -> int:
@@ -61,7 +61,7 @@ def main(arguments: list[str]) -> int:
         if lacks_memory(error):
             memory_exit.exit()
         full = is_full(error)
-        text = f"{DISK_FULL if full else type(error).__name__}: {error}"  # see `status.Failure`
+        text = f"{DISK_FULL if full else type(error).__name__}: {error}"  # see `base.problems.Failure`
         log(node, text)
         if not full and not isinstance(error, StorageError):
             raise
@@ -73,8 +73,8 @@ def main(arguments: list[str]) -> int:
             return EXIT_CANNOT_WRITE
         if isinstance(error, Diverged):
             return EXIT_DATA_REFUSED
-        # Refused data raise a subclass of StorageError. A plain StorageError, or any StorageError while serving, means
-        # that a disk operation has failed.
+        # Refused data raise a subclass of StorageError. A plain StorageError, or any other StorageError while serving,
+        # means that a disk operation has failed.
         return EXIT_DISK_FAILED if serving or type(error) is StorageError else EXIT_DATA_REFUSED
     return 0
 
@@ -86,7 +86,8 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
         StorageError: The data directory is unusable or refused, or the disk has failed.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # A thread allocates the values of a received checkpoint, and the loop's thread later replaces them.
+    # A helper thread allocates the values of a received checkpoint, and the loop's thread frees them as their keys are
+    # overwritten. If each thread had its own malloc arena, the loop's thread could not reuse the freed memory.
     platform.share_heap()
     raise_open_files()
     exit_with_owner()

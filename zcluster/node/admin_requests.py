@@ -1,6 +1,7 @@
 """Answers hellos, and the requests of operators: checkpoints, digests, handovers and changes of the members. Pure.
 
-A request to change the members names the configuration that it starts from, so it is safe to repeat.
+A request to change the members is safe to repeat. If it names the configuration that it starts from, a delayed copy
+of it cannot undo a later change.
 """
 
 from __future__ import annotations

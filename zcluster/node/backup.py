@@ -11,8 +11,8 @@ seeds a new cluster from a backup. A *forced recovery* seeds a new cluster from 
 uncommitted entries. In both cases the new directory appears through one atomic rename.
 
 The new cluster is distinct from the old one: the old clients' sessions end, and the new log starts in FIRST_EPOCH. A
-running replica does none of this work. The caller (`admin.backups.backup`) decides which node to ask, when, and how
-to handle a refusal.
+running replica only answers the barrier and writes the checkpoint. The caller (`admin.backups.backup`) decides which
+node to ask, when, and how to handle a refusal.
 """
 
 from __future__ import annotations

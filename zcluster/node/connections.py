@@ -241,7 +241,7 @@ class SnapshotSender:
         self._sending: dict[ReplicaId, _Sending] = {}
 
     def start(self, to: ReplicaId, endpoint: str, envelope: Envelope, term: int, meta: SnapshotMeta, now: int) -> bool:
-        """Start or restart a transfer. Return False if the checkpoint is gone or the peer is unreachable."""
+        """Start or restart a transfer. Return False if the checkpoint cannot be read or `is_cut(to)` is true."""
         self.stop(to)
         if self._is_cut(to):
             return False

@@ -26,7 +26,7 @@ def unnamed(replica: ReplicaId) -> str | None:
 
 
 class Effects:
-    """The actions that the loop must carry out, in this order.
+    """The actions that the loop must carry out, in this order. Without `writes`, replies precede messages.
 
     Args:
         name_of: Supplies the names of nodes for error messages.

@@ -16,11 +16,13 @@ EPOCH_MS: Final = 1_735_689_600_000
 REVISIONS_PER_MS: Final = 4_000
 """Several times the fastest cluster's rate. Until 2096, revisions stay below 2**53, so JSON readers keep them exact."""
 JUMP: Final = 1 << 40
-"""The jump that is used if the clock is wrong. It equals four months of 100,000 changes a second."""
+"""The jump if the clock gives no revision above the last known one: four months of 100,000 changes a second."""
 
 
 def first_revision(last_known: int, now_ms: int) -> int:
     """Return a revision above all revisions of the old cluster. `last_known` is the last revision in its data.
+
+    If the wall clock has been set back, the result is only certain to exceed `last_known`.
 
     >>> first_revision(7, EPOCH_MS + 86_400_000), first_revision(7, 0) - JUMP
     (345600000000, 7)

@@ -8,7 +8,8 @@ alternating groups, and each group would pay that cost. So the leader delays fra
 * An entry has just answered writers that sent their previous write promptly. Frames wait for the next writes of these
   writers, at most as long as that entry took, plus a short time per writer.
 
-A single writer never waits, and no frame waits for a client that reads or sleeps between its writes.
+A single writer that awaits each answer before its next write is never delayed. No frame waits for a client that
+always reads or sleeps between its writes.
 
 Safety does not depend on these rules, because a delayed frame is equivalent to a frame that is still in transit.
 """

@@ -7,6 +7,7 @@ and `files_fail` when owned files cannot be written. The reasons for a transfer 
                    recent sync, while the other replicas commit without this one (the commit index is past the last
                    entry that is durable here)
     lagging loop   three iterations within ten seconds each took half an election timeout or more
+    failing files  owned files cannot be written, and so many are waiting that the replica refuses writes
     suspicion      a voter is suspect until the next term, so the cluster might not survive the loss of another voter
     preference     another replica is the preferred leader, responds, and has kept up with the log for a while
 
@@ -14,7 +15,7 @@ A stuck disk that stops all replicas is no reason to hand over: nothing commits 
 is a slow disk that all replicas share, because the replicas then alternate in being the slowest. If a loop hangs for a
 whole election timeout, the followers elect a new leader; this policy handles repeated shorter hangs. A preferred leader
 that has stepped down because of its disk or its loop would soon get the leadership back, and lose it again. So this
-replica doubles its waiting time after each handover to the preferred leader.
+replica doubles its waiting time after each handover to the preferred leader, up to STEADY_MAX.
 
 Consensus performs the transfer itself, and `loop` measures the delays.
 """

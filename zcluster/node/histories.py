@@ -10,7 +10,7 @@ The replica reacts to a divergence in these steps:
    It also writes a checkpoint, so that a crash does not make it forget what it has applied.
 2. If a quorum continues to follow that peer, the replica stores a `Divergence` and stops.
 3. After a restart the replica is *quarantined*: it ignores each process until a claim from that process matches.
-4. Once the replica has a leader again, it removes the `Divergence`.
+4. Once the replica has a leader again and has applied its history again, it removes the `Divergence`.
 
 Nothing is repaired automatically, because either history may hold the writes that the user wants to keep.
 

@@ -44,7 +44,7 @@ def _has_headroom() -> bool:
 class MemoryExit:
     """Ends the process after a failed allocation. Create it early, while there is memory for its message.
 
-    `status.Failure` describes the content of `error_file`.
+    `base.problems.Failure` describes the content of `error_file`.
     """
 
     def __init__(self, error_file: Path) -> None:

@@ -365,6 +365,7 @@ def describe_log(replica: Replica, completion: Completion, count: int) -> dict[s
         * "first" and "last" are the first and the last index that the log holds.
         * "durable" is the last index that is on disk.
         * "runs" describes the last `count` entries as [[first, last, term or ballot], ...], without empty slots.
+          It covers at most LOG_MAX entries.
     """
     core = replica.core
     if not isinstance(core, Core):

@@ -4,10 +4,11 @@
     IncomingTransfer   take(...) -> MORE or REFUSED as the reply, or None once all bytes have arrived
                        -> gather(...): the files that the checkpoint names are fetched -> finish() -> `Installed`
 
-At most WINDOW pieces are unanswered. A piece is refused if it does not continue the transfer in progress, because its
-sender, incarnation, checkpoint or offset differs. The whole file is verified by its own checksums before it is used.
-Pieces are raw bytes of the checkpoint file, so the received file needs no conversion. A refusal gives no reason, so
-after any failed transfer the sender checks its own file (`snapshots.Checkpoints`).
+At most WINDOW pieces are unanswered. A piece at offset 0 may start a new transfer. Any other piece is refused if it
+does not continue the transfer in progress, because its sender, incarnation, checkpoint or offset differs. The whole
+file is verified by its own checksums before it is used. Pieces are raw bytes of the checkpoint file, so the received
+file needs no conversion. A refusal gives no reason, so after any failed transfer the sender checks its own file
+(`snapshots.Checkpoints`).
 
 In Paxos, several replicas may repeatedly offer their checkpoints at the same time. Only the leader may displace a
 sender whose pieces are still arriving. Otherwise the senders would abort each other's transfers forever.

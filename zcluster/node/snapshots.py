@@ -31,7 +31,10 @@ Without pauses, a checkpoint doubles the 99th percentile of write latency.
 """
 SPREAD_PER_BYTE: Final[Nanoseconds] = 150
 SPREAD_LEAD: Final = 3
-"""A checkpoint that no client waits for is throttled to 7 MB a second, or to this multiple of the log's growth."""
+"""A checkpoint that no client waits for is throttled to 7 MB a second, or to this multiple of the log's growth.
+
+The faster of the two rates applies.
+"""
 LOG_PER_CHECKPOINT: Final = 4
 """A checkpoint skips its pauses while the log has grown by more than this multiple of the checkpoint's size so far.
 
@@ -61,7 +64,7 @@ class CheckpointPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         checkpoint_bytes: A checkpoint is due after this many bytes of applied entries, or after the size of the last
-            checkpoint if that is larger.
+            checkpoint if that is larger. Soon after a checkpoint, more bytes are needed (see BUSY_FACTOR).
         checkpoint_interval: A checkpoint is also due this long after the last checkpoint. 0 turns this timer off.
         recovered_bytes: The size of the checkpoint that this incarnation started from.
     """
@@ -326,9 +329,9 @@ class Digests:
 class SnapshotPump:
     """Writes a checkpoint or computes a digest from a frozen state, in slices between loop iterations.
 
-    Each slice is followed by a pause of REST times its duration. The replica has only one frozen state at a time, so a
-    checkpoint and a digest never run together. `due` is the time of the next slice, or NEVER while the pump is idle or
-    waits for the writing thread.
+    A slice is normally followed by a pause of REST times its duration (for exceptions, see `pump`, SPREAD_LEAD and
+    LOG_PER_CHECKPOINT). The replica has only one frozen state at a time, so a checkpoint and a digest never run
+    together. `due` is the time of the next slice, or NEVER while the pump is idle or waits for the writing thread.
 
     Args:
         begin: Creates the thread that writes a checkpoint's file. That thread wakes the loop.
@@ -371,7 +374,7 @@ class SnapshotPump:
         self.due = 0
 
     def pump(self, *, hurry: bool = False, spread: bool = False) -> bool:
-        """Do one slice if it is due. `hurry` skips the pauses; `spread` says that no client waits for the checkpoint.
+        """Do one slice if it is due. `hurry` skips a checkpoint's pauses; `spread` throttles the checkpoint.
 
         Return True if the loop must not sleep, because more work is due or a result may have to be sent.
         """

@@ -1,8 +1,8 @@
 """Records a replica's messages and syncs as *notes* while `zcluster messages` runs (`system.message_notes`).
 
-The tap only observes, and never waits or raises. Apart from `look`, the server calls the tap only while `is_on` is
-true. The sender notes a message just before sending it, and the receiver notes it when its loop gets it. So injected
-faults take effect between the two notes.
+The tap only observes, and never waits or raises. Apart from `look` and `look_soon`, the server calls the tap only
+while `is_on` is true. The sender notes a message just before sending it, and the receiver notes it when its loop gets
+it. So injected faults take effect between the two notes.
 
 The tap runs in the event loop's thread, except that the log's helper thread reports its own syncs.
 """
@@ -36,7 +36,7 @@ REQUESTS: Final = {
     wire.WATCH_PREVIOUS: "Watch",
     wire.FETCH: "Fetch",
 }
-"""The kinds of request that are recorded. The other kinds only greet or inspect a node."""
+"""The kinds of request that are recorded. Others, such as HELLO, STATUS, UNWATCH and FAULTS, are left out."""
 REPLIES: Final = {wire.RESULT: "Result", wire.NOT_LEADER: "NotLeader", wire.BUSY: "Busy", wire.FAILED: "Failed"}
 REGISTRATION_BYTES_MAX: Final = 32
 

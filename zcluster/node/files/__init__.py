@@ -10,7 +10,8 @@ with a copy from any peer. A state or a checkpoint *names* the files that it ref
 
 Rules:
 1. A checkpoint is written only when the files that it names are durable (`Replica`), and a received checkpoint is
-   installed only when its files have been fetched. Files created after the checkpoint are recreated from the log.
+   installed only when its files have been fetched. As an exception, a file is left to a later repair if a peer's copy
+   is damaged and no other peer sends it. Files created after the checkpoint are recreated from the log.
 2. A file is deleted only when no state, checkpoint, transfer or backup names it.
 3. A missing or damaged file is never treated as empty. Its readers wait for the repair, or get an error.
 

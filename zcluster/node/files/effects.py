@@ -16,7 +16,7 @@ UNWRITTEN_BYTES_MAX: Final = 32 << 20
 """While more than this many bytes wait to be written, the replica applies no entries and refuses writes.
 
 Above half of this limit, a leader delays new writes, and a follower leaves committed entries unapplied in its log.
-Because of this backpressure, clients are refused only if the disk fails, or if the entries that were already in flight
+Because of this backpressure, the limit is reached only if the disk fails, or if the entries that were already in flight
 are large.
 """
 

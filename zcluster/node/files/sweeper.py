@@ -1,8 +1,8 @@
 """Delete the files that nothing refers to, and request new checkpoints if only old ones keep a file. Pure.
 
-A node keeps two checkpoints, so a dropped file can be deleted only after two more checkpoints have been written. A
-*sweep* is one pass that deletes unused files. Sweeps are repeated until no unused file is left, so an idle node has no
-timer.
+A node keeps two checkpoints. So if the newest checkpoint refers to a dropped file, the file can be deleted only after
+two more checkpoints have been written. A *sweep* is one pass that deletes unused files. Sweeps are repeated only until
+no unused file is left, so an idle node does not wake up to sweep.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@
     KEEP_ALIVE   --read barrier--> RESULT [true]: a fresh ttl from this answer on; [false]: the lease has ended
     expired      --OP_EXPIRE in a log entry--> applied: the lease and its keys are deleted
 
-Holding a lease costs no write. Changes of leader can make a lease last longer, never shorter.
+A keep-alive costs no write, unless its lease is idle (see below). Changes of leader can make a lease last longer, never
+shorter.
 
 **No lease ends before its client expects it.** The client counts the ttl from its request, and the leader counts it
 from its answer. The read barrier shows that no other leader had been elected when the request arrived, and a later
@@ -13,10 +14,11 @@ leader starts with a fresh ttl. A leader that was suspended for a second may hav
 leases a fresh ttl. A lease whose expiry is in flight cannot be kept alive: its client gets BUSY, retries, and learns
 the outcome.
 
-**An expiry is proposed only once the whole log before it is committed**, and client writes wait until then. The reason
-is that Paxos could otherwise choose a stale expiry. A value that only its own proposer has accepted may be chosen much
-later by a third proposer, unless the second proposer has decided that slot. Before the second proposer answers any
-request, it is only certain to have decided the first open slot. So an expiry must be in that slot.
+**An expiry is proposed only once the whole log before it is committed**, and client writes wait until then. Otherwise
+Paxos could choose a stale expiry. Suppose that only leader A has accepted its own expiry, and that its successor B then
+renews the lease. A later leader can still find the expiry and have it chosen, unless B has decided that slot. Before B
+answers a keep-alive, it has decided the first slot after A's committed log, but possibly no later slot. So the expiry
+must be in that first slot.
 
 **Time that one leader has counted carries over to the next** (from cluster version 4). Keys with a ttl get a deadline
 on the replicated ttl clock (`node.kv.ttl_clock`). An active lease cannot have such a deadline, since keep-alives are
@@ -49,7 +51,7 @@ ENDED_MAX: Final = 500
 KEYS_MAX: Final = 10_000
 """No further leases are added to an expiry entry once it deletes this many keys."""
 LOOKED_AT_MAX: Final = 10_000
-"""The maximum number of leases that one iteration examines, to count them, end them or move them to a later list."""
+"""The maximum number of items that one iteration takes from the due lists, and likewise from the uncounted keys."""
 IDLE_AFTER: Final[Nanoseconds] = 1_000 * MS
 IDLE_MAX: Final = 5_000
 """The maximum number of leases that one entry marks as idle."""

@@ -1,11 +1,11 @@
-"""The changes that the store's history has just evicted, which each replica keeps in memory for a minute. Pure.
+"""The changes that the store's history has just evicted, which each replica keeps in memory for a while. Pure.
 
     history --evicted--> blocks, without their large values --> keys alone, packed --> forgotten
 
 Large values or a burst of deletions can replace the whole history within milliseconds, which is less time than watchers
 need to find a new leader. For most watchers, the retained keys prove that they have missed no change. The other
 watchers are served from the retained small values, and from the values that the store still has. The trail is neither
-replicated nor written to disk.
+replicated nor written to disk. Its size is bounded, and it is emptied after a minute without evictions.
 """
 
 from __future__ import annotations

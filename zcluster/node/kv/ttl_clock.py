@@ -21,7 +21,7 @@ from zcluster.machines.kv.leases import Leases
 INTERVAL_MIN: Final[Nanoseconds] = 250 * MS
 INTERVAL_MAX: Final[Nanoseconds] = 30_000 * MS
 AGE_SHARE: Final = 20
-"""The interval between ticks grows to the age of the newest ttl, divided by this number.
+"""The interval between ticks grows to the age of the newest ttl, divided by this number, up to INTERVAL_MAX.
 
 The age is counted from the start of the leadership if that is later. So an idle cluster writes rarely, and a crash
 still loses only a small part of the time counted for any ttl.

@@ -13,7 +13,7 @@ and the client's next request starts from `up to`. If an answer is lost, the cli
 answer depends on what this server remembers of a client, so any leader can give the next answer. Only committed changes
 are reported. A deposed leader redirects all waiting watches to the new leader.
 
-**Changes of other keys do not affect a watch.** A watch stays open on the leader between its requests, and the feed of
+**Changes of other keys do not wake a watch.** A watch stays open on the leader between its requests, and the feed of
 its prefix (`node.kv.feeds`) collects its changes. The leader advances the revisions of idle watches with one PROGRESS
 message per client. This keeps the revisions recent enough for the next leader, which fills the feeds from the history
 and its trail (`node.kv.trail`).

@@ -61,7 +61,7 @@ class Readers(msgspec.Struct, frozen=True):
 
 
 class Fetches(LeaderDuty[Streams]):
-    """Answers FETCH requests. At most `parked_max` wait at a time."""
+    """Answers FETCH requests. While `parked_max` are parked, further requests that may wait are refused."""
 
     stage = Stage.LAST
     request_kinds = (wire.FETCH,)
