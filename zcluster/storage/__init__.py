@@ -1,11 +1,12 @@
 """What a replica keeps on disk: a write-ahead log with group commit, checkpoints, and recovery from both.
 
-This package makes batches of writes durable quickly and in order, and acknowledges a batch only once it is durable.
-After any crash, recovery returns everything that was acknowledged, or reports that it cannot. The package implements no
-consensus protocol, and knows nothing of leaders, quorums or commands. An `epoch` is the number by which the consensus
-engine orders its entries: a term or a ballot. The package never repairs data by itself, and never drops data silently.
+This package makes batches of writes durable quickly and in order. In the durability mode `fsync`, it acknowledges a
+batch only once the batch is synced. In every mode, recovery after a crash returns everything that was acknowledged, or
+reports that something may be missing. The package implements no consensus protocol, and knows nothing of commands. An
+`epoch` is the number by which the consensus engine orders its entries: a term or a ballot. The package never
+reconstructs lost entries by itself, and never drops acknowledged data silently.
 
-    disk             the only interface to the operating system: `Disk` (protocol), `PosixDisk`
+    disk             the only interface to the file system: `Disk` (protocol), `PosixDisk`
     record           the bytes of the log: frames, records, the sync watermark; the torn-tail rule
     wal              segment files: append, sync, roll, recycle, trim, read
     policy           what to write, when to sync, what to acknowledge (pure)
@@ -29,10 +30,10 @@ engine orders its entries: a term or a ballot. The package never repairs data by
 
 A node's directory, `data/<node>/`, holds `identity.json`, `wal/`, `checkpoints/` and `files/`.
 
-The log consists of preallocated, recycled segments. A bad record at the very end of the log is a *torn tail*, which
-recovery truncates. A bad record anywhere else is *damage*. Recovery sets damaged files aside, and the node neither
-votes nor campaigns until a leader has verified its log. If a checkpoint covers the damaged part, recovery skips that
-part.
+The log consists of preallocated, recycled segments. A bad record in the unsynced end of the log begins a *torn tail*,
+which recovery truncates. A bad record that is known to have been synced is *damage*. Recovery sets damaged files aside,
+and the node neither votes nor campaigns until a leader has verified its log (`witness` has the exception for copied
+clusters). If a checkpoint covers the damaged part, recovery skips that part.
 
 The writer syncs in the event loop's thread. With buffered writes, a helper thread makes every sync; `policy` describes
 the durability modes.
@@ -52,11 +53,12 @@ Invariants.
 2. In every mode, these are synced before they are acknowledged: the hard state, the incarnation, the repair flag,
    installed snapshots, and entries that do not come from clients (such as membership changes).
 3. The hard state never regresses. Every frame carries a copy of it, and so does the watermark. Recovery uses the newest
-   readable copy.
+   readable copy, but ignores the frames in a torn tail.
 4. After a failed write or sync nothing is written, synced or acknowledged any more.
 5. The state that recovery returns is durable, and a second recovery returns the same state.
-6. Synced bytes that cannot be read are damage, which is reported and set aside. Damage is never mistaken for a torn
-   tail, and a torn tail is never mistaken for damage.
+6. Synced bytes that cannot be read are damage, which is reported and set aside. A torn tail is never mistaken for
+   damage. Damage is mistaken for a torn tail only if neither a later frame nor the watermark proves the sync, as when a
+   power cut has left the watermark stale.
 7. The log is kept back to the older of two checkpoints; a gap between a checkpoint and the log is damage.
 8. As long as the witness survives, an older copy of a replica's files is never mistaken for the current files.
 

@@ -6,8 +6,8 @@
 The crc covers the bytes before it and the manifest. The manifest gives the size and the BLAKE2b digest of the
 checkpoint. The checkpoint lists the size and the CRC-32 of each file that a service owns (format 2), in the order in
 which the files follow. Nothing follows the last file. So a backup that was truncated, modified or concatenated with
-another backup is never accepted as intact. Integers are little endian. A backup is written under a temporary name in
-the target's directory, read back, synced, and then given its final name.
+another backup is never accepted as intact. Integers are little endian. Unless it goes to a pipe, a backup is written
+under a temporary name in the target's directory, read back, synced, and then given its final name.
 
 Not here: the meaning of the checkpoint's content (`machines`), and taking or restoring a backup (`admin`).
 """

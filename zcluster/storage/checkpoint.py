@@ -582,7 +582,8 @@ class BackgroundCheckpoint:
     def abort(self) -> None:
         """Cancel the checkpoint, and wait until the thread has removed the temporary file and exited.
 
-        `result` raises from then on. If the thread is already completing the file, the checkpoint is not cancelled.
+        If the thread is already completing the file, the checkpoint is not cancelled. Otherwise `result` raises from
+        then on.
         """
         self._aborted = True
         if not self._ended:

@@ -172,7 +172,7 @@ class FileDirectory:
         return [OwnedFile(m[1], int(m[2]), int(m[3], 16)) for m in map(_NAME.fullmatch, names) if m]
 
     def sweep(self, in_use: Collection[OwnedFile], checkpoints: Path) -> Swept:
-        """Delete the files that are not `in_use`, and that no checkpoint and no backup names."""
+        """Delete temporary files, and the files that are not `in_use` and that no checkpoint and no backup names."""
         if not self.exists():
             return Swept(0, 0)
         with self._translating("clean up"):
@@ -190,7 +190,7 @@ class FileDirectory:
 
     @contextmanager
     def hold(self, files: Sequence[OwnedFile], token: str) -> Iterator[Callable[[], bool]]:
-        """Keep the node, which may be another process, from deleting `files`. The hold ends with this process.
+        """Keep the node, which may be another process, from deleting `files` until the block or this process ends.
 
         Yield a function that says whether the hold is in force. The hold protects a file only if a checkpoint still
         named that file at some moment while the hold was in force.

@@ -4,7 +4,7 @@
     fsync         after the sync            after every write
     interval:MS   after write(2)            at most MS ms after the first unsynced write; writes wait for the sync
     buffered:MS   after write(2)            as often, in the background; writes wait if the sync is `LAG_MAX` late
-    none          after write(2)            when a segment is full, before trimming, at a clean stop
+    none          after write(2)            when a segment is full, after a zero fill, before trimming, at a clean stop
 
     In every mode, a batch is synced before it is acknowledged if it has a hard state, an incarnation, a repair flag, an
     installed snapshot or an entry that does not come from a client. That sync also covers all earlier batches.

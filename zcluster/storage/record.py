@@ -1,6 +1,6 @@
 """The bytes of the log: frames, records and the sync watermark; and the rule that tells a torn tail from damage.
 
-A *frame* is the data that one write puts into a segment: all the batches that were queued, under one checksum. So a
+A *frame* is the data that one write puts into a segment: a group of queued batches, under one checksum. So a
 frame is recovered either completely or not at all. Each frame repeats the whole hard state in its header, at the cost
 of a few bytes per write. The newest readable frame therefore gives the term and the vote, whatever damage there is
 elsewhere.
@@ -32,9 +32,9 @@ The payload is a sequence of records, each with a header of 24 bytes:
 
 **The torn-tail rule.** Reading stops at the first offset where no valid frame begins. If a valid frame header further
 on has a `synced` above that offset, then synced bytes have been lost, which is *damage*. If there is no such header,
-no replica or client was ever promised that the missing bytes were durable. These bytes are a *torn tail*, which
-recovery truncates. In the weak durability modes (all but `fsync`), several frames may be unsynced at once, and any
-subset of them may survive a power cut. The rule holds in those modes too.
+and the sync watermark does not cover the missing bytes either, they count as never synced. These bytes are a *torn
+tail*, which recovery truncates. In the weak durability modes (all but `fsync`), several frames may be unsynced at once,
+and any subset of them may survive a power cut. The rule holds in those modes too.
 
 **The sync watermark** extends this rule to the cases in which no later frame can give evidence: damage to the last
 frame, and the loss of the whole newest segment. It is a single record in a file of its own, `wal/proof`:
@@ -46,9 +46,9 @@ frame, and the loss of the whole newest segment. It is a single record in a file
     end   everything in this segment below it was synced before this record was written
 
 The watermark is overwritten in place. Its 63 bytes lie in one sector, so a crash leaves either the old or the new
-record. It is rewritten after each sync of the log, but is itself synced only when the hard state has changed. So each
-hard state is durable in two places. After a crash, the watermark may be behind the log, but never ahead of it. A stale
-watermark proves less, but is still true.
+record. It is rewritten after each sync of the log, but is itself synced only when the hard state has changed or
+recovery renews it. So each hard state is durable in two places. After a crash, the watermark may be behind the log. It
+is ahead of the log only after damage (see also `salvage`). A stale watermark proves less, but is still true.
 
 Pure: bytes in, bytes out; no disk, no clock.
 """

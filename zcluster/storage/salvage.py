@@ -12,10 +12,11 @@ An unreadable frame may have held any entries. To prove that nothing is lost, th
 indices in the frames before it. The run must also contain every index between the checkpoint and that bound. Each of
 these gives a bound:
 
-* a segment's floor, and the CHOSEN and CLEAN_STOP records (`record`);
+* a segment's floor, and the TRUNCATE, CHOSEN and CLEAN_STOP records (`record`);
 * any entry, if the log has no holes, as in Raft or on a Paxos replica that is the only voter.
 
-If this proof or the last START record is missing, the run is still kept, but the replica starts in repair mode.
+If this proof or the last START record is missing, the run is still kept, but the replica starts in repair mode. A sole
+voter does not need that START record.
 """
 
 from __future__ import annotations

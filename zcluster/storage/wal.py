@@ -582,7 +582,10 @@ class Wal:
         self._attempt("sync", self.directory, self.disk.fsync_directory, self.directory)
 
     def _write_watermark(self, watermark: SyncWatermark) -> None:
-        """Write to the watermark's files how far the log is synced. Sync them only if the hard state has changed."""
+        """Write to the watermark's files how far the log is synced.
+
+        The files are synced only if the hard state has changed, or if no previous watermark is known.
+        """
         before = self._watermark
         if watermark == before:
             return

@@ -23,9 +23,10 @@ or damaged proves less, but never leads to a false conclusion.
 
 **A witness that was itself copied** may be ahead of the log or behind it, because a running cluster is copied file by
 file. Such witnesses cannot prove that any replica's log is complete. So a replica does not wait for a repair just
-because it is behind its witness. Instead, each replica without a clean stop starts as suspect. This is also safe if the
-witness only appears to be copied, as after a remount that changes inode numbers, because a suspect's vote counts only
-in an election in which every voter takes part.
+because it is behind its witness. Instead, if all voters were copied, each replica without a clean stop starts as
+suspect. A damaged replica does so only if an election quorum of its peers reports no damage. Starting as suspect is
+also safe if the witness only appears to be copied, as after a remount that changes inode numbers, because a suspect's
+vote counts only in an election in which every voter takes part.
 
 Only the inode number shows that a witness was copied. A file's times prove nothing, because containers change the owner
 or mode of every file at each start.

@@ -56,7 +56,7 @@ class LogWriter(Protocol):
     """The interface through which a node writes its log. `Writer` and `InlineWriter` implement it."""
 
     def submit(self, batch: WriteBatch) -> None:
-        """Queue one batch; never blocks.
+        """Queue one batch. `Writer` never blocks here, but `InlineWriter` may write the batch at once.
 
         Raises:
             StorageError: An earlier write or sync has failed.
@@ -298,9 +298,9 @@ class Writer:
     """The log writer of a node.
 
     The event loop calls `pump` at the end of an iteration. `pump` writes and syncs the submitted batches in the calling
-    thread, because a handoff to another thread and back costs half as much as a sync. A helper thread does the work
-    that no write waits for: zero-filling ahead, and trimming. While the helper holds the log's lock, `pump` returns at
-    once, and the helper writes the batches that are submitted meanwhile. So `pump` never waits for anything but its own
+    thread, because a handoff to another thread and back costs half as much as a sync. A helper thread does the
+    background work: zero-filling ahead, and trimming. While the helper holds the log's lock, `pump` returns at once,
+    and the helper writes the batches that are submitted meanwhile. So `pump` never waits for anything but its own
     write and sync. In mode `buffered`, the helper makes all syncs and `pump` makes all writes, concurrently.
 
     Args:

@@ -9,8 +9,8 @@
            └─ jobs.1    a job runner        always restarted too; one for each deployment
 
 If the supervisor is killed, the next supervisor adopts its children. When the owner of a private cluster exits, the
-supervisor leaves no process or file behind. A new supervisor forks its first children (`system.forking`), and starts
-all later children with `python -m`. What the children do is described in `node`, `tasks` and `jobs`.
+supervisor leaves no process or file behind. A new supervisor forks its first children where it can (`system.forking`),
+and starts all others with `python -m`. What the children do is described in `node`, `tasks` and `jobs`.
 
     main         one loop over pidfds, the control socket and timers
     handlers     what each request does

@@ -4,7 +4,7 @@
 
 The archive is complete only if an archiver was told to finish after the replicas began to refuse writes, and then
 exited with 0. If the archiver is already dead, or exits in any other way, the supervisor starts a new archiver that
-only finishes the archive.
+only finishes the archive. It gives up after `ATTEMPTS_MAX` attempts, or when the time limit has passed.
 """
 
 from __future__ import annotations

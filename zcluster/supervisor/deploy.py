@@ -75,7 +75,7 @@ class Deployer:
         self._candidate = Candidate(client, child, deployment, timeout_s)
 
     def undeploy(self, client: bytes, modules: list[str]) -> None:
-        """Remove the deployments of these modules, and stop their job runners.
+        """Remove the deployments of these modules, and tell their job runners to retire.
 
         Raises:
             InvalidInput: A module is not deployed.

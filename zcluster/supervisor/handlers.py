@@ -210,7 +210,8 @@ class RequestHandlers:
     def stop(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
         """Send SIGTERM to the named processes, and SIGKILL after `timeout_s`. Reply once they have exited.
 
-        A node then stays down until `start`. Any other process, such as a single worker, is restarted at once.
+        Workers, job runners and the gateway also get the deployments' extra grace period before SIGKILL. A stopped node
+        stays down until `start`. Any other process, such as a single worker, is restarted at once.
         """
         children = self.fleet.resolve(targets)
         kill_at = time.monotonic_ns() + int(timeout_s * SECOND)

@@ -7,7 +7,8 @@ checks that the cluster's directory still exists.
 
 `handlers` carries out the requests. Other events have these effects:
 
-    SIGTERM                              the supervisor stops all children cleanly
+    SIGTERM                              the supervisor stops all children cleanly, or with SIGKILL if the cluster is
+                                         ephemeral and has no archive
     SIGKILL                              the children keep running, and the next supervisor adopts them
     the owner dies                       all children get SIGKILL, and every file of an ephemeral cluster is removed
     the directory or `lock` is removed   all children get SIGKILL
@@ -103,8 +104,8 @@ class Supervisor:
     def open_control(self) -> None:
         """Bind the control socket, and create the objects that handle its requests.
 
-        Adopted processes whose sockets or Python have been removed are then replaced. For a new cluster, this also
-        opens the connections that `check_creation` uses.
+        Adopted processes whose sockets have been removed are then replaced, and so are adopted workers whose Python has
+        been removed. For a new cluster, this also opens the connections that `check_creation` uses.
 
         Raises:
             InvalidInput: The socket directory belongs to another user.

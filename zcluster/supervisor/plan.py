@@ -17,9 +17,10 @@ The order of the changes:
     raise the majority to 3 of 4.
   * A disk is erased only after its replica has ceased to be a member. So if no majority can commit the removal, no data
     is lost.
-  * Living members are removed when no node is ready to join.
-  * A change that the leader has refused is retried after the other changes. So a learner that hangs or is partitioned
-    delays neither the promotion of learners that have caught up, nor the removal of other nodes.
+  * Living members are removed when no node is ready to join, or when the leader has postponed all promotions.
+  * If the leader has postponed a promotion or the removal of a living member, that change is retried after the others.
+    So a learner that hangs or is partitioned delays neither the promotion of learners that have caught up, nor the
+    removal of other nodes.
 
 `reconcile` carries out the steps, and `consensus.leader` decides whether a learner has caught up.
 """

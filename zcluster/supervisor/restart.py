@@ -57,7 +57,10 @@ OOM_PAUSES_MS: Final = (1_000, 3_000, 10_000)
 OOM_FORGOTTEN_MS: Final = 300_000
 """Once a replica has lived this long, its count of OOM kills is reset, and OOM_PAUSES_MS applies from the start."""
 IMPORT_AGAIN_MS: Final = 5_000
-"""The delay before restarting a job runner that could not import its modules, or could not be started."""
+"""The delay before restarting a job runner or the gateway after it has reported an error, such as a failed import.
+
+It also applies to a job runner whose Python is missing.
+"""
 
 
 class Evidence(NamedTuple):
