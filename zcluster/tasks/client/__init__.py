@@ -17,8 +17,8 @@ Actors and the adapters also use the second group:
 
     backend               the interface between facades and backends
     inputs                waiting for the futures among a call's arguments
-    task_future           `TaskFuture`, the base of all futures
     completion            `wait` and `as_completed`
+    task_future           `TaskFuture`, the base of all futures
 
 The other modules are `signatures` (the types of `map`), `progress` (progress bars), `printing` (the output of tasks),
 `retirement` (the graceful shutdown of runners), `importing` (the start of runners for `import_script`),

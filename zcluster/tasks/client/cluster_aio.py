@@ -1,7 +1,7 @@
 """The cluster backend for coroutines.
 
-All calls made in one iteration of an event loop are sent in one frame. All results that the connection receives
-together reach the loop in one wake-up.
+The calls made in one iteration of an event loop are buffered and flushed together, except inside a task, where each
+call is flushed at once. All results that the connection receives together reach the loop in one wake-up.
 """
 
 from __future__ import annotations

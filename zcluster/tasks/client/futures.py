@@ -43,7 +43,8 @@ class ClusterFuture(TaskFuture[T]):
     """Keeps the backend, and so its connection, alive as long as the future."""
     arguments: Any
     """The call's function and arguments. As in `concurrent.futures`, they are kept alive until the task ends, because
-    they may own a socket, a file or a proxy."""
+    they may own a socket, a file or a proxy. A call that has `buffers` does not keep them, so that large data is not
+    held twice."""
     on_reclaimed: Callable[[Any], None] | None = None
 
     _keeps_original = True
@@ -149,7 +150,8 @@ class ClusterFuture(TaskFuture[T]):
 def cancel_calls(link: RouterConnection, calls: Iterable[Call], running: bool = False) -> None:
     """Cancel the calls that have not started, or with `running` all of them.
 
-    The callbacks of calls that had not started run in this thread, before the function returns.
+    The callbacks of the calls that are taken back before this function returns run in this thread. In an event loop
+    the function does not wait for the router, so a call that the router has is taken back only later.
     """
     if link.channel.postpones(cancel_calls, link, calls, running):
         return

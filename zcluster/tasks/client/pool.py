@@ -57,7 +57,7 @@ class TaskFacade(Generic[B]):
         return handle
 
     def close(self) -> None:
-        """Disconnect. Idempotent.
+        """Disconnect. Idempotent. On a view returned by `options`, this only makes the view refuse new tasks.
 
         Unfinished futures fail with Closed. If no future is unfinished, the call waits briefly for the runners'
         clean-up.
@@ -102,7 +102,8 @@ class TaskPool(TaskFacade[TaskBackend]):
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]:
         """Run `function(*args, **kwargs)` on a worker, at least once. Blocks while the router's queue is full.
 
-        A future among the arguments is replaced by its result, and the task starts when that future is done.
+        A future among the arguments is replaced by its result, and the task starts when that future is done. If that
+        future fails or is cancelled, the task does not run, and ends in the same way.
 
         The keyword `rerun=False` is not passed to the function. With it, a task whose worker dies fails with WorkerDied
         instead of running again.

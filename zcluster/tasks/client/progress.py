@@ -1,4 +1,4 @@
-"""Progress bars, drawn on standard error or in a notebook. Nothing is drawn if standard error is not a terminal."""
+"""Progress bars, drawn in a notebook, or else on standard error if that is a terminal."""
 
 from __future__ import annotations
 

@@ -135,7 +135,7 @@ class RouterSession:
                 self._sender.direct_flag = p.DIRECT
 
     def open_files(self) -> None:
-        """Create the directory for shared files, unless the router cannot see this process.
+        """Create the directory for shared files, if the transport is ipc and the router can see this process.
 
         A router in another PID namespace would take the client for dead, and remove its files.
         """

@@ -51,7 +51,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
     `result` raises the task's own exception, or WorkerDied, TaskTimeout, CancelledError or Closed.
 
     If the future is passed as an argument to another task, that task starts when the future is done, and receives its
-    result.
+    result. If the future fails or is cancelled, that task does not run, and ends in the same way.
     """
 
     _INTERNAL = (
@@ -162,7 +162,8 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         other programs' tasks overtake them after about a second.
 
         Args:
-            running: also stop the task if it is running. Other tasks are not affected.
+            running: also stop the task if it is running. No other task is interrupted. But on a cluster this ends the
+                task's process, so any state that earlier tasks have left in that process is lost.
 
         Raises:
             NotSupported: The backend is Dask or Ray, and cannot cancel in this way.
@@ -179,8 +180,9 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         """Call `fn(future)` when the future finishes, or at once if it is already done.
 
         On a cluster, the callbacks of a connection's futures run on one dedicated thread, in the order in which the
-        futures finish. `result`, `exception`, and a client's `wait` and `as_completed` wait for quick callbacks before
-        they return, so that a progress counter that the callbacks update is up to date:
+        futures finish. But if a task is cancelled before its start, its callbacks normally run in the
+        thread that cancels it. `result`, `exception`, and a client's `wait` and `as_completed` wait for quick callbacks
+        before they return, so that a progress counter that the callbacks update is up to date:
 
         * Such a call waits at most 50 ms, and not at all for a callback that has run longer than that.
         * No call waits while callbacks take more than 5% of the time, not counting the first 0.5 ms of each.

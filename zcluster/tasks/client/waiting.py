@@ -21,7 +21,8 @@ from zcluster.tasks.client.inputs import Dependencies
 from zcluster.tasks.shared_files import LENT_BYTES_MAX, InFile, Lent
 
 WAITING_BYTES_MAX: Final = LENT_BYTES_MAX
-"""Once the waiting calls hold this many bytes, submitting another call with inputs blocks."""
+"""Once the waiting calls hold this many bytes, submitting another call with inputs blocks, unless a waiting call has a
+foreign input (see `WaitingCalls.must_hold_back`)."""
 CALL_BYTES: Final = 1024
 """The memory that a waiting call takes besides its arguments."""
 

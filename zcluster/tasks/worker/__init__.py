@@ -11,9 +11,9 @@ decode functions and arguments (`shipping` does, inside the runner).
 
 A worker cannot run user code itself, because that code may fork, and ZeroMQ's threads do not survive a fork. So user
 code runs in a runner, at the price of one more hop. A runner can fork, and it can be killed without harming other
-programs. Runners are forked from a process without threads. In fork mode, that process is the fork server, a copy of
-the program; if the fork server dies, the executor's tasks fail. With `import_script=True`, the standard library starts
-the runners as children of the program.
+programs. Runners are forked from a process that has no threads that they would need (`fork_safety`). In fork mode, that
+process is the fork server, a copy of the program; if the fork server dies, the executor's tasks fail. With
+`import_script=True`, the standard library starts the runners as children of the program.
 
 Read in this order:
 

@@ -1,9 +1,9 @@
 """Running a nested task that no worker has started, on behalf of the task that waits for it (see `client.futures`).
 
 Most nested tasks run in the waiting process itself. There are three exceptions: a task with a timeout must be killable,
-a task with an initializer needs a process of its own, and an actor's process runs no tasks. In these cases the waiting
-process acts as a worker: it asks the node's zygote for an extra runner, gives that runner the one task, and then ends
-the runner. If the waiting process dies, the extra runner is killed too.
+a task whose initializer has not run in the waiting process needs a process of its own, and an actor's process runs no
+tasks. In these cases the waiting process acts as a worker: it asks the node's zygote for an extra runner, gives that
+runner the one task, and then ends the runner. If the waiting process dies, the extra runner is killed too.
 """
 
 from __future__ import annotations

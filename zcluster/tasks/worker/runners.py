@@ -32,7 +32,8 @@ RUNNERS_MAX: Final = 32
 """With this many runners, a worker ends the least recently used idle runner before it starts another. A runner that an
 executor has set up (`RunnerProcess.keep`) is never ended for this reason, so the limit can be exceeded."""
 FAILED_STARTS_MAX: Final = 5
-"""The waiting tasks, or an actor, are given up after this many consecutive runners exit before starting any work."""
+"""After this many consecutive runners exit before starting any work, the worker reports their tasks, or their actor, as
+DIED. The router then decides whether the tasks run again."""
 SHARED_KEPT_NS: Final = 60_000 * MS
 """How long the runner of a shared program (`protocol.SHARED`) is kept after its last client has gone."""
 LEAVE_NS: Final = 2_000 * MS
@@ -187,7 +188,7 @@ class Runners:
             self.start(program)
 
     def start(self, program: p.Definition) -> None:
-        """Start a runner, which can be given tasks at once. If the start fails, give up the waiting tasks."""
+        """Start a runner, which can be given tasks at once. If that fails, hand back or `refuse` the waiting tasks."""
         idle = [runner for runner in self.active.values() if runner.pid and not (runner.keep or self._is_busy(runner))]
         while len(self.active) >= RUNNERS_MAX and idle:
             self.dismiss(idle.pop(0))
@@ -255,7 +256,10 @@ class Runners:
 
     # -- ending -------------------------------------------------------------------------------------------------------
     def forget(self, keys: list[bytes]) -> None:
-        """Make the runners drop definitions and contexts, and end the runners of the programs among `keys`."""
+        """Make the runners drop definitions and contexts, and end the runners of the programs among `keys`.
+
+        The runner of a shared program is ended only after SHARED_KEPT_NS without a task.
+        """
         self.custody.forget(keys)
         for key in keys:
             runner = self.active.get(key)
@@ -283,7 +287,10 @@ class Runners:
         runner.leave(join_threads)
 
     def retire(self, client: int, program: bytes, join_threads: bool) -> None:
-        """End the runner of a client's program, and notify the client of the runner's exit (`client.retirement`)."""
+        """End the runner of a client's program, and notify the client of the runner's exit (`client.retirement`).
+
+        A runner that holds another client's task keeps running, and the client does not have to wait for it.
+        """
         runner = self.active.get(program)
         # The client's own tasks may still be GIVEN merely because the worker has not read their results. A task of
         # another client may run for a long time, so the runner is not dismissed while it holds one.

@@ -2,8 +2,8 @@
 
     ordered --> preparing --> waiting --the server passes a request on--> an ordinary runner
 
-A request that arrives during the preparation waits until the spare is ready. If no spare is left, the server forks a
-runner as usual.
+A request that arrives during the preparation waits until the spare is ready. If no spare with the request's purpose is
+left, the server forks a runner as usual.
 """
 
 from __future__ import annotations
