@@ -47,7 +47,7 @@ from zcluster.release.starting import same_release
 IMPORT_S: Final = 30
 MESSAGE_BYTES_MAX: Final = 1 << 20
 TEXT_MAX: Final = 200
-"""Function names and error messages are truncated to this many characters."""
+"""Function names, and the messages of a policy's own exceptions, are truncated to this many characters."""
 _is_policy_process = False
 _PACKAGE_ROOT: Final = os.path.abspath(__file__).rsplit(os.sep, 3)[0]
 _MAIN: Final = f"import sys; sys.path.append({_PACKAGE_ROOT!r}); from {__name__} import main; main(*sys.argv[1:])"

@@ -4,9 +4,9 @@
                          ^ <----DONE------' <--------'
                          '----------UPDATE--------------------------> client       the same, milliseconds later
 
-A direct result is only an early copy. The router works as if the copy did not exist, and sends the result again,
-batched with others. So no guarantee depends on the copy. A client asks for direct results (`protocol.DIRECT`) while it
-has so few tasks in flight that a caller is probably waiting for each one.
+Except on a loan (`client.loan`), a direct result is only an early copy. The router sends the result again a little
+later, batched with others. So no guarantee depends on the copy. A client asks for direct results (`protocol.DIRECT`)
+while it has so few tasks in flight that a caller is probably waiting for each one.
 
 The client receives datagrams on a socket named after its id, in the cluster's socket directory. Clusters that use tcp,
 or another balancing policy than `auto`, have no direct results. An `Answers` object belongs to one thread.

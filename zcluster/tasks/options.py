@@ -41,7 +41,8 @@ class TaskOption(NamedTuple):
         default: the value of tasks that do not set the option, as a user would write it.
         field: the field of `Options` that carries the value. If this is empty, `Options.extra` carries the value under
             the option's name.
-        backends: the backends that support the option. The others raise NotSupported.
+        backends: the backends that support the option. The others raise NotSupported, unless the value only switches
+            the option off, as `timeout=0` does.
         alternatives: for a backend that lacks the option, the reason and what to do instead.
         not_for_actors: the reason why actors refuse the option. If this is empty and the option travels in `extra`, it
             is passed on to the calls of actors.

@@ -53,7 +53,8 @@ class GetAccounts(msgspec.Struct, frozen=True, tag=True):
 class GetTimeline(msgspec.Struct, frozen=True, tag=True):
     """Ask for the timeline's bars numbered `after` or higher, or for all bars if `after` is 0.
 
-    The router records the timeline only while these queries keep coming.
+    The answer is limited to the newest `Timeline.ANSWER_MAX` bars. The router records the timeline only while these
+    queries keep coming.
 
     Answer: {"timeline": {
         "now", "since": monotonic nanoseconds, "next": the number of the next bar,
@@ -95,7 +96,8 @@ _decode: Final = msgspec.msgpack.Decoder(list[Query]).decode
 def ask_router(send: Send, *queries: Query) -> dict[str, Any] | None:
     """Return the router's status with the answers to `queries`, or None if the router does not answer.
 
-    A router that is too old to know a query leaves out that query's fields.
+    A router of protocol 4 or earlier leaves out the fields of a query that it does not know. A later router does not
+    answer a request with an unknown query.
     """
     status = _request(send, wire.STATUS, b"")
     if status is None:

@@ -121,7 +121,10 @@ class Revoker:
         return self._ticket
 
     def revoke(self) -> list[p.TaskId]:
-        """Revoke and return the tasks that the worker has not read. The caller must send them as `Work.revoked`."""
+        """Revoke and return the tasks that the worker has not read. The caller must send them as `Work.revoked`.
+
+        A loaned task that the runner may have begun is not revoked.
+        """
         self._forget_up_to(self._gates.work.close(self._ticket))
         revoked = []
         while self._unread:

@@ -14,8 +14,8 @@
 The worker's name follows these 88 bytes. Earlier releases did not write it; a reader then takes it from the file's
 name.
 
-The runner records each task as it starts it, and counts the loaned tasks. The worker writes the other fields, and
-clears the task once the runner has finished all the tasks that it was given.
+The runner records each task as it starts it, and counts the loaned tasks. The supervisor sets `intent`. The worker
+writes the other fields, and clears the task once the runner has finished all the tasks that it was given.
 
 The task's fields form a `SharedRecord` (a seqlock) whose stamp is `began`. They are written only between tasks, so no
 task runs while a write is unfinished. All other fields are independent words. Processes of earlier releases use the

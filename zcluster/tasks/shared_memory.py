@@ -4,9 +4,9 @@
     `SharedRecord`   several words that are read and written together (a seqlock)
     `Gate`           a revocation flag: two words that decide whether a process may begin a piece of work
 
-Each word or record has one writer at a time, which may stop or die at any point. The only reordering on x86 is that a
-load may overtake an earlier store, so on x86 only a `Gate` needs memory fences. Arm may reorder all accesses, so on Arm
-a `SharedRecord` needs fences too.
+Each word or record has one writer at a time, except for the totals of loaned tasks (`running`), which tolerate a race.
+A writer may stop or die at any point. The only reordering on x86 is that a load may overtake an earlier store, so on
+x86 only a `Gate` needs memory fences. Arm may reorder all accesses, so on Arm a `SharedRecord` needs fences too.
 
 Two other kinds of file are shared, and neither needs a `SharedRecord`. The gauge of a service's replica consists of
 independent words. In the change table (`cached_reads`), the slots are independent words too, and the cells have a

@@ -85,7 +85,7 @@ class ActorFiles:
 
     # -- records ------------------------------------------------------------------------------------------------------
     def read(self, actor_id: str) -> ActorRecord | None:
-        """Return an actor's record, or None if there is none.
+        """Return an actor's record, or None if there is none or it is damaged.
 
         Raises:
             OSError: The record exists, but cannot be read.

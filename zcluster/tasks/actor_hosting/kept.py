@@ -4,8 +4,8 @@
            ID.json     `Kept`, the latest record
 
 Stopping the cluster empties run/, but not this directory. The router changes and syncs the record here before it writes
-the record in run/, which is the one that callers wait for. So an actor that has ended never comes back, and no
-incarnation number is used twice.
+the record in run/, which is the one that callers wait for. So an actor that has ended never comes back, unless it is
+dormant (see `records`), and no incarnation number is used twice.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class KeptActors:
             return None
 
     def update(self, record: ActorRecord) -> None:
-        """Store the record of an actor that is to be kept, or remove the actor's files if it has ended.
+        """Store the record of a kept actor, or remove the actor's files if it has ended and is not dormant.
 
         Raises:
             OSError: The record or the recipe cannot be written.

@@ -1,4 +1,4 @@
-"""Stores kept actors on a separate thread, so that a stalled disk does not delay the router's tasks."""
+"""Stores kept actors on a separate thread, so that the router can continue with its tasks during a slow write."""
 
 from __future__ import annotations
 

@@ -38,10 +38,10 @@ STEADY_NS: Final = 10 * SECOND
 
 
 class Registry:
-    """All actors that are not DEAD, starting with the `records` that an earlier router has left.
+    """All actors that are dormant or not DEAD, starting with the `records` that an earlier router has left.
 
     Attributes:
-        records: the actors' records, by id.
+        records: the records of the actors that are not DEAD, by id.
         changed: the updated records, including DEAD ones, by id. The caller stores them and removes them from here.
         outdated: the workers whose `placements` have changed. The caller sends HOST to them and removes them from here.
     """
@@ -136,7 +136,10 @@ class Registry:
             self._place_again(record, due, state=a.RESTARTING, cause=report.cause, deaths=record.deaths + 1)
 
     def _next_backoff(self, actor_id: str, now: Nanoseconds) -> Nanoseconds:
-        """Return and remember the pause before a restart. It doubles, unless the incarnation has lasted STEADY_NS."""
+        """Return and remember the pause before a restart.
+
+        The pause doubles up to BACKOFF_NS_MAX, and is reset if the incarnation has lasted STEADY_NS.
+        """
         was_steady = now - self._placed_at.get(actor_id, now) >= STEADY_NS
         previous_ns = 0 if was_steady else self._backoff_ns.get(actor_id, 0)
         backoff_ns = self._backoff_ns[actor_id] = min(max(BACKOFF_NS, 2 * previous_ns), BACKOFF_NS_MAX)
@@ -179,7 +182,7 @@ class Registry:
         self._update(record, incarnation=record.incarnation + 1, worker="", worker_process=None, pid=0, **changes)
 
     def _bury(self, record: ActorRecord, cause: str, exception: bytes = b"", *, dormant: bool = False) -> None:
-        """Record the actor as DEAD in `changed`, and drop it from the registry."""
+        """Record the actor as DEAD in `changed`, and drop it from `records`. A dormant actor is remembered."""
         dead = self._update(
             record, state=a.DEAD, cause=cause, exception=exception, worker_process=None, pid=0, dormant=dormant
         )

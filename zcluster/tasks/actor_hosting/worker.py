@@ -187,7 +187,10 @@ class Actors:
         return f"the actor {incarnation.report.id}"
 
     def _on_exit(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
-        """Release a runner that has exited, and set the final report. If the runner never started, try again."""
+        """Release a runner that has exited, and set the final report.
+
+        If the runner never started, and no system limit is the cause, try again, up to FAILED_STARTS_MAX starts in all.
+        """
         self._release(incarnation)
         if incarnation.last_report is not None:
             incarnation.report = msgspec.structs.replace(incarnation.last_report, pid=runner.pid)

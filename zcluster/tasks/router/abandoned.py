@@ -2,8 +2,8 @@
 
 The only way to end a run is to end its runner, which all clients of a program share. A runner that has also served
 another client may hold state of that client, so the program is notified of the loss. With the setting
-`abandoned_tasks = "spare"`, such a runner is ended only when another task needs its worker. That setting is not the
-default, because the abandoned run keeps its locks and its child processes.
+`abandoned_tasks = "spare"`, such a runner is ended only when its worker is needed for another task or is leaving. That
+setting is not the default, because the abandoned run keeps its locks and its child processes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class AbandonedRuns:
     """The tasks that workers held when the tasks' clients went away. Call `check` at the time `check_at`."""
 
     GRACE_NS: Final = 2_000 * MS
-    """Every abandoned task may continue for this long."""
+    """An abandoned task that has started may continue for at least this long."""
     CHECK_NS: Final = 100 * MS
 
     def __init__(self, clients: Mapping[int, Client], out: ActionBuffer, spares_runners: bool) -> None:

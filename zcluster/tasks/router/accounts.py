@@ -39,7 +39,7 @@ class FunctionStats:
             del self._names[next(iter(self._names))]
 
     def name_of(self, function: bytes) -> str:
-        """Return a function's display name, or an empty string if only an earlier router knew it."""
+        """Return a function's display name, or an empty string if this router never knew it or has forgotten it."""
         return self._names.get(function, "")
 
     def add(self, function: bytes, *durations: Nanoseconds) -> None:
@@ -57,7 +57,9 @@ class FunctionStats:
         totals[1] += duration
 
     def functions(self, running: Mapping[str, Nanoseconds]) -> list[dict[str, Any]]:
-        """List the functions by total time, descending. `running` holds the elapsed time of their current runs.
+        """List the LISTED_MAX functions with the most total time, in descending order.
+
+        `running` holds the elapsed time of the functions' current runs.
 
         The listed totals never decrease. The internal ones can, because a loaned task that is registered late is first
         subtracted and then counted again.

@@ -1,7 +1,8 @@
 """The router's side of cancelling a task. Pure.
 
-A queued task is cancelled at once. For any other task, the request stays in `TaskRecord.cancel` until the task has left
-its worker (`complete`), has turned out to be running (`decline`), or has a result (`ActionBuffer.finish`).
+A queued task is cancelled at once. A request that cannot be answered at once stays in `TaskRecord.cancel` until the
+task has left its worker (`complete`), has turned out to be running (`decline`), or has a result
+(`ActionBuffer.finish`).
 
 A client that cancels many tasks one by one asks the router to pause its other tasks; see `client.cancellation`.
 """

@@ -23,7 +23,10 @@ class DefinitionCache:
         return key in self._users
 
     def name(self, task: TaskRecord) -> str | None:
-        """Return a task's display name, or None if its client has gone or an earlier router assigned it."""
+        """Return a task's display name, or None if it has no option `name` and its function is not cached.
+
+        The function may be missing if the task's client has gone, or if an earlier router assigned the task.
+        """
         if task.context is not None and task.context.options.name:
             return task.context.options.name
         function = self.definitions.get(task.function)

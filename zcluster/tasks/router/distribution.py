@@ -1,7 +1,8 @@
 """When workers are told of a program, and when they forget definitions. Pure.
 
-A definition is sent to a worker once, with the first task that needs it (`DefinitionCache.send_missing`). The worker
-keeps it as long as a client relies on it.
+A definition is sent to a worker once per connection, with the first task that needs it
+(`DefinitionCache.send_missing`). A program's definition may be sent earlier. The worker keeps a definition as long as a
+client relies on it.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ class Divider:
     """The number of parts that are sized by the measured speed of the calls, when no worker is idle.
 
     One last part gets all the remaining calls, because those may be quick again. Each time that this last part overruns
-    too, the number of parts doubles.
+    too, the number of parts doubles, up to PARTS_MAX.
     """
     PARTS_MAX: Final = 256
 

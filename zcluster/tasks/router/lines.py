@@ -8,8 +8,9 @@ The oldest waiting task is overtaken only while some worker holds earlier tasks 
 for earlier tasks never occupy all workers, which would deadlock. This relies on each worker holding its tasks in order
 of arrival, which `Queue` ensures.
 
-A queue with no more tasks than there are workers is never overtaken, because its tasks may have to run at the same
-time, as at a barrier. Otherwise two such groups of tasks could each hold some of the workers, and deadlock.
+A queue with no more tasks than there are workers is not overtaken by a queue of the same priority, because its tasks
+may have to run at the same time, as at a barrier. Otherwise two such groups of tasks could each hold some of the
+workers, and deadlock.
 """
 
 from __future__ import annotations

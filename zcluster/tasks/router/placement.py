@@ -3,13 +3,14 @@
 A worker normally holds one task. Tasks that have been measured to be short (`Durations`) are prefetched: a worker may
 hold several of them, up to PREFETCH_NS of expected work. A `policy` chooses among the idle workers or, if none is idle,
 among the workers that may prefetch more. Any built-in policy other than `auto` makes this choice for every task, or for
-every batch while several programs compete.
+every batch while several programs compete. Under all built-in policies, short IN_ORDER calls are prefetched round-robin
+instead (`Queue._deal`).
 
 The policy `auto` takes four shortcuts. It prefers an idle worker that already has a runner for the program. It assigns
 short tasks in batches. It lets runners answer clients directly (`tasks.direct`). And it lends workers to clients as a
 fast path (`loans`); a lent worker is chosen last among the idle ones.
 
-A `Chooser` replaces all of this. Its choice is final: no task is prefetched, recalled, split, or sent under a loan.
+A `Chooser` replaces all of this. No task is then prefetched, recalled for being stuck, split, or sent under a loan.
 """
 
 from __future__ import annotations

@@ -28,8 +28,8 @@ class Queue:
     """Holds the QUEUED and BACKOFF tasks, and assigns them in the order that `FairQueue` gives.
 
     A worker gets several short tasks at once only while the queue is long, so that the last tasks do not all end up on
-    one worker. Tasks that are stuck behind an unexpectedly long task are recalled, so that they can go to another
-    worker, or yield to other programs.
+    one worker. The tasks of a flooding client (FLOOD) are an exception. Tasks that are stuck behind an unexpectedly
+    long task are recalled, so that they can go to another worker, or yield to other programs.
 
     Removal is lazy: a task that ends while it is here stays in its queue or in the heap as a stale entry, and is
     skipped later.
@@ -38,7 +38,8 @@ class Queue:
         queued: number of QUEUED tasks.
         in_backoff: number of BACKOFF tasks.
         recall_at: when `hand_out` must check for stuck tasks again.
-        check_worker: called with each chosen worker before it gets tasks. The callback may mark the worker as `silent`.
+        check_worker: called with each worker from `_choose_worker` before it gets tasks. The callback may mark the
+            worker as `silent`.
         paused: for each client that has paused its program's tasks, the time when the pause began. While a paused task
             is the next to be assigned, all other tasks wait too, so that the order does not change.
     """
@@ -48,7 +49,10 @@ class Queue:
     DROPPED_MAX: Final = 1000
     BURST: Final = 16
     FLOOD: Final = 1024
-    """A client counts as flooding once it has submitted this many tasks in messages of at least BURST tasks each."""
+    """A client counts as flooding once it has submitted this many tasks in messages of at least BURST tasks each.
+
+    Each smaller message halves the client's count.
+    """
 
     def __init__(
         self,
@@ -223,7 +227,10 @@ class Queue:
         return self.queued // (2 * len(self._workers))
 
     def _choose_worker(self, task: TaskRecord, expected_ns: Nanoseconds, overtakes: bool) -> WorkerRecord | None:
-        """Return the worker for a task, or None. A busy worker takes only short tasks, and only in order of arrival."""
+        """Return the worker for a task, or None.
+
+        Under a built-in policy, a busy worker takes only short tasks, and only in order of arrival.
+        """
         placement = self._placement
         if placement.chooser is not None:
             return placement.chooser.choose(task, expected_ns)
@@ -385,7 +392,8 @@ class Grants:
     `Client.granted` and `Client.submitted` count from the client's HELLO and only grow.
 
     Args:
-        queue_max: the upper bound on the sum of the waiting tasks and the unused credit of all clients.
+        queue_max: the limit on the sum of the waiting tasks and the unused credit of all clients. The sum can exceed
+            it, because a requeued or resubmitted task needs no credit, and because of the minimum credit in `grant`.
     """
 
     GRANT_MAX: Final = 4096

@@ -3,7 +3,8 @@
     a client resubmits a task    a worker has reported it    the task is adopted from `reported`
                                  a worker has finished it    the client gets the `Orphan` result
                                  neither, so far             `awaiting_reports`, until every expected worker has
-                                                             reported or died
+                                                             reported or died, or REPORT_WAIT_NS has passed
+                                                             (see `RouterRecovery.expect`)
     a worker reports a task      the client came first       the task leaves `awaiting_reports`
                                  the client has not come     `reported`; its result and output are kept, within bounds
 

@@ -6,7 +6,7 @@ otherwise fail.
     another worker may be able to run it     the task is queued again. The refusing worker *rests*: it gets no tasks
                                              for REST_NS, since it would otherwise get the same task back
     all workers have refused its program     the task pauses, while the workers serve other programs. If the refusals
-                                             continue after the last pause, the task fails
+                                             continue after the last pause, the task uses a retry or fails
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
     the two sockets --each message--> Tap <--the actions of each iteration-- the loop
 
 The tap only observes, and the dispatcher knows nothing of recordings. So when a task leaves its worker unfinished, the
-tap infers that it has returned to the queue. While there is no recording, neither the sockets nor the loop call the
-tap.
+tap infers that it has returned to the queue. While there is no recording, the tap is called only to check for new
+recordings (`Tap.look`).
 """
 
 from __future__ import annotations

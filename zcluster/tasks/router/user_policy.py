@@ -7,7 +7,7 @@ that goes to a busy worker waits there. So while all workers are busy, tasks sta
     it hangs, dies, or cannot be imported        FALLBACK_BALANCE places all tasks until the router is restarted
 
 The router's status shows both kinds of failure. The events and the log get the first failure, and then at most one per
-REPORT_NS.
+REPORT_NS. A failure that ends the policy is always reported.
 """
 
 from __future__ import annotations
