@@ -16,8 +16,9 @@
     lookup              the nodes' addresses, from the cluster's description
     log                 the client's logger
 
-Only `kv/` knows the store's calls; the other modules serve any replicated service and never import `kv/`. `aio`,
-`lease`, `pipeline`, `transaction` and `watch` are aliases for released import paths.
+The store's calls are in `kv/`. The other modules in this list serve any replicated service and never import `kv/`,
+although they have special cases for the store's scans and transactions. `aio`, `lease`, `pipeline`, `transaction` and
+`watch` are aliases for released import paths.
 
 Tasks are in `zcluster.tasks`, and finding a cluster is in `zcluster.api`.
 """

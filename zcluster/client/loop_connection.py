@@ -258,7 +258,7 @@ class LoopConnection(Connection):
 
 
 async def _close_with_loop(connection: weakref.ref[LoopConnection]) -> AsyncGenerator[None, None]:
-    """Close a connection when its loop ends. This works because a loop closes its async generators at shutdown."""
+    """Close a connection when its loop shuts down its async generators, as it does at the end of `asyncio.run`."""
     try:
         yield
     finally:

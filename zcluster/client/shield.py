@@ -22,9 +22,10 @@ that was deferred after that point would wait until the next client call. So bef
 sets its local variable `_has_ended`, which stops further deferrals.
 
 Why `_signal` is patched. Checking for new handlers at each call would cost a tenth of a task's round trip. Instead, the
-first shielded call wraps each Python handler in a `_Deferring`, and replaces `signal` and `getsignal` in the module
-`_signal`. From then on `signal.signal` wraps a new handler, and both functions return the program's unwrapped handlers.
-Closing the last client undoes this, until the next shielded call.
+main thread's first shielded call wraps each Python handler in a `_Deferring`, and replaces `signal` and `getsignal` in
+the module `_signal`. From then on `signal.signal` wraps a new handler, and both functions return the program's
+unwrapped handlers. Closing the last client on the main thread normally undoes this (see `_uninstall`), until the next
+shielded call.
 
 A finalizer, and an exception that another thread sends, cannot be deferred. `Channel` deals with both.
 
@@ -157,7 +158,10 @@ os.register_at_fork(after_in_child=_deferred.clear)
 
 # -- marking code -----------------------------------------------------------------------------------------------------
 def shielded(function: F) -> F:
-    """Defer signal handlers while `function` runs. The function may block only in `interruptible` or `Channel.wait`."""
+    """Defer signal handlers while `function` runs.
+
+    The function may block for long only in `interruptible`, `sleep_until_signal` or `Channel.wait`.
+    """
 
     @functools.wraps(function)
     def shield(*args: Any, **kwargs: Any) -> Any:

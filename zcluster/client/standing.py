@@ -34,7 +34,7 @@ LEADER_CHECK_NS: Final = 2_000 * MS
 The check is needed because the announcement of a new leader can be lost.
 """
 LEADER_TRUST_NS: Final = 2 * LEADER_CHECK_NS
-"""An answered keep-alive postpones the periodic check for a new leader by this long.
+"""An answered keep-alive postpones the periodic check for a new leader until this long after the answer.
 
 This is longer than the renewal interval of a lease with a ttl of 10 seconds.
 """
@@ -147,7 +147,8 @@ class StandingRequests:
         next_at: The time at which the session must next call `due`.
         notices: (receiver, value) pairs that the session's driver takes and delivers.
         dirty: Sources that need `clean_up`. Appending is thread-safe, so the callback of a weak reference may do it.
-        leader_announced: A node has named a leader since the last periodic check.
+        leader_announced: Since the last periodic check, a node has reported who leads (possibly nobody), or the leader
+            has answered a keep-alive.
     """
 
     __slots__ = (

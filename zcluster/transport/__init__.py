@@ -13,14 +13,15 @@
 
 This package does not interpret messages: consensus supplies its decoder, and the bodies of client requests are opaque.
 
-Replicas talk to each other over ZeroMQ alone, in PUSH -> PULL pairs, because their messages need no routing. A message
-to a full or missing connection is dropped at once: consensus tolerates loss, and blocking would be worse. Clients use
-DEALER -> ROUTER, because replies must be routed back to them. Each process has one event loop, which owns all its
-sockets.
+Replicas talk to each other over ZeroMQ alone. Their consensus messages use PUSH -> PULL pairs, because those messages
+need no routing. A message to a full or missing connection is dropped at once: consensus tolerates loss, and blocking
+would be worse. Checkpoints and files travel over separate sockets (see `node.connections`). Clients use
+DEALER -> ROUTER, because replies must be routed back to them. A replica's event loop owns its sockets for peers and
+clients.
 
-Unless the cluster uses tcp, clients also have two fast paths for messages of up to 60 KiB. A blocking caller gets a
-*lane*, a Unix socket of its own, for a call's first attempt. A client has at most 16 lanes, and a node 512. Other busy
-callers, such as coroutines, send Unix datagrams.
+Unless the cluster uses tcp, clients also have two fast paths for requests of up to 60 KiB. A blocking caller gets a
+*lane*, a Unix socket of its own, for a call's first attempt. A client's connection has at most 16 lanes, and a node at
+most 512. Portable mode has no lanes. Other busy callers, such as coroutines, send Unix datagrams.
 
 The replicas inject network faults themselves. Both ends of a link enforce a partition, so the partition holds even if
 one end is frozen. Clients can still reach both sides of a partition, which is the harder case for consistency.

@@ -35,7 +35,7 @@ DATAGRAM_BYTES_MAX: Final = 64 << 10
 LARGE_BYTES_MAX: Final = 257 << 10
 """A `DatagramReceiver` takes datagrams of up to DATAGRAM_BYTES_MAX, and a `LargeReceiver` of up to LARGE_BYTES_MAX."""
 SMALL_BYTES_MAX: Final = 60 << 10
-"""The largest message that is sent as a datagram."""
+"""The largest request or reply that a `DatagramLink` and its server exchange as a datagram."""
 UNREAD_BYTES: Final = 2 << 20
 """The size of the send buffer. Datagrams count against it until they are read, and the default holds only three large
 ones. The system may grant less (net.core.wmem_max); a sender with a full buffer falls back to its connection."""
@@ -216,8 +216,8 @@ class DatagramLink(DatagramReceiver):
         An empty head means that the server has forgotten this client.
 
         Reading stops at the answer to the latest request if it comes within PROMPT. This saves a client with only one
-        request in flight a system call that would find nothing. If the client was stalled for longer, all messages are
-        read, so that no request times out while its answer is waiting in the socket.
+        request in flight a system call that would find nothing. If the client was stalled for longer, reading continues
+        up to `limit`, so that no request times out while its answer is waiting in the socket.
         """
         messages: list[list[bytes]] = []
         while len(messages) < limit and (message := self.receive()) is not None:

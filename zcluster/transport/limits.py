@@ -3,7 +3,8 @@
 ZeroMQ aborts the whole process if a listener gets no descriptor for a new connection, or if a new context gets no
 descriptor or no thread. Each kind of process avoids that in its own way:
 
-    supervisor, replicas, router   raise the soft limit to the hard one, and refuse clients in time (`Admission`)
+    supervisor                     raises the soft limit to the hard one, up to OPEN_FILES_MAX
+    replicas, router               raise the soft limit likewise, and refuse clients in time (`Admission`)
     workers                        keep the raised limit, but restore the user's original limit for the user's code
     users' programs                keep their limit; zcluster first checks that enough descriptors are free, and
                                    accepts no ZeroMQ connections there

@@ -163,7 +163,8 @@ def exit_with_owner() -> None:
     Normally the supervisor ends all processes of the cluster at once. This function covers the case that the supervisor
     has been killed as well. A thread waits in poll(2), which uses no CPU, and then replaces this process with the
     clean-up module that CLEANUP_VARIABLE names. That module ends all other processes, paused ones included, and removes
-    the cluster's files. If OWNER_VARIABLE is not set, this function does nothing.
+    the cluster's files. If CLEANUP_VARIABLE is not set, the process just exits. If OWNER_VARIABLE is not set, this
+    function does nothing.
     """
     owner = os.environ.get(OWNER_VARIABLE, "")
     pid, _, ticks = owner.partition(":")

@@ -2,10 +2,11 @@
 
     <cluster>/run/NAMESPACE.PID.TICKS.alive     an empty file, which that process has locked
 
-Every process of a cluster holds such a lock, and so does a task client that the router cannot see. It is a POSIX record
-lock: the kernel releases it when the process dies, a forked child does not inherit it, and other processes can test it
-without acquiring it. A process also loses the lock by closing any descriptor of the file, so a process never opens its
-own lock file a second time.
+The supervisor, the replicas, the router, the workers and the deployed job runners each hold such a lock. So do the
+members of consumer groups, and a task client that the router cannot see. It is a POSIX record lock: the kernel releases
+it when the process dies, a forked child does not inherit it, and other processes can test it without acquiring it. A
+process also loses the lock by closing any descriptor of the file, so a process never opens its own lock file a second
+time.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ def hold(directory: Path | str) -> None:
 def life(path: Path) -> Life:
     """Return whether the process of this liveness lock is alive.
 
-    A missing file means DEAD, because the files are removed only after their process has died.
+    A missing file means DEAD, because a running cluster removes a file only after its process has died.
     """
     if path.name == path_of("", *own_id()).name:
         return Life.ALIVE

@@ -1,8 +1,8 @@
 """Creating ZeroMQ sockets with safe options, and sending and receiving whole messages without blocking.
 
-Every socket has linger 0, IMMEDIATE (nothing is queued for a missing connection), short reconnect intervals, a bounded
-high-water mark and, on routers, ROUTER_MANDATORY. So no socket blocks at exit or grows without bound. A socket belongs
-to the thread that created it.
+Every socket has linger 0, a bounded high-water mark and, on routers, ROUTER_MANDATORY. So no socket blocks at exit or
+grows without bound. By default a socket also has IMMEDIATE (nothing is queued for a missing connection) and short
+reconnect intervals. Only one thread at a time may use a socket.
 
 The descriptor of a ZeroMQ socket is edge-triggered, and any use of the socket may consume the edge. So before a loop
 sleeps on the descriptor, `is_readable` or `receive_multipart` must have found the socket empty after the last send or
@@ -78,7 +78,7 @@ class SocketPoller(zmq.Poller):
 class Security:
     """The CURVE keys of a cluster that uses tcp.
 
-    A cluster that uses ipc has no keys, because the permissions of its directory (0700) protect its sockets.
+    A cluster that uses ipc has no keys, because the permissions of its directories protect its sockets.
     """
 
     def __init__(self, public: bytes, secret: bytes) -> None:
@@ -214,7 +214,7 @@ def send_multipart(socket: zmq.Socket[bytes], parts: Sequence[Part], shared_byte
 
     Args:
         shared_bytes: parts of at least this size are sent without a copy, so the caller must not modify them. pyzmq
-            starts a thread to release such parts.
+            starts a thread to release such parts. If that thread cannot be started, the parts are copied.
 
     Raises:
         zmq.Again: The queue is full, or no peer is connected.

@@ -35,15 +35,17 @@ __all__ = ["KV", "Bounded", "Consistency", "bounded"]
 class KV(metaclass=HidesInternals):
     """The key-value store of one cluster. Keys are `str`, and values are `bytes`.
 
-    A `KV` is thread-safe. It connects at its first call, and again in a forked child. Every call takes a `timeout` in
-    seconds and retries until then. After that, reads raise Timeout; writes raise Unknown, or NoQuorum if they were
-    certainly not applied. Before anything is sent, a wrong type raises WrongType, and a size above the cluster's limits
-    raises TooLarge. A call that needs a newer cluster version than the nodes run raises NotSupported.
+    A `KV` is thread-safe. It connects at its first call, and again in a forked child. Every call that asks the cluster
+    takes a `timeout` in seconds and retries until then. After that, reads raise Timeout; writes raise Unknown, or
+    NoQuorum if they were certainly not applied. Before anything is sent, a key or value of a wrong type raises
+    WrongType, and one above the cluster's size limits raises TooLarge. A call that needs a newer cluster version than
+    the nodes run raises NotSupported.
 
     Reads take a `consistency`:
 
     * `"linearizable"`, the default, sees every write that was acknowledged before the read began.
-    * `"cached"` is linearizable too. `get` keeps a copy of the result, and sends no message while the key is unchanged.
+    * `"cached"` is linearizable too. `get` keeps a copy of the result, and usually sends no message while the key is
+      unchanged.
     * `"lease"` is linearizable too, but the leader answers without a round of heartbeats for as long as its leader
       lease lasts. With `"linearizable"`, the leader does so only in the first 10 ms of that lease.
     * `bounded(ms=50)` lets any node answer with data that is at most that old.
@@ -157,6 +159,7 @@ class KV(metaclass=HidesInternals):
             InvalidInput: `node` does not name one node, or comes with another consistency than "eventual".
             NoQuorum: `node` is "leader" or "followers", and there is no leader.
             Conflict: The `node` is down or paused.
+            Busy: The `node` cannot answer at the moment.
             NotRunning: With `node`: the cluster is stopped.
             NotSupported: With `node`: the data is on a server, such as PostgreSQL.
         """
@@ -240,7 +243,8 @@ class KV(metaclass=HidesInternals):
     ) -> dict[str, bytes]:
         """Return a snapshot of the keys that start with `prefix` and their values, sorted by code point.
 
-        The result is a dictionary, so `in`, `len` and iteration work as on a list of the keys.
+        The result is a dictionary, so `in`, `len` and iteration work as on a list of the keys. On a cluster older
+        than version 4, a listing of several pages is not a snapshot: each page may be read at a different revision.
 
         Args:
             after: List only keys greater than this one.
@@ -273,10 +277,10 @@ class KV(metaclass=HidesInternals):
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> Lease:
         """Take a Lease, which is kept alive in the background until it is revoked or dropped.
 
-        Keys that are put with the lease live as long as this program holds it, and at most `ttl` seconds longer. The
-        ttl may be from 0.1 s to 30 days. It counts only while the cluster has a leader. After a failover, the first new
-        leader restarts the lease's full ttl. If the leader changes again before the lease is renewed, the countdown
-        continues instead of restarting.
+        Keys that are put with the lease live as long as this program holds it, and about `ttl` seconds longer at most,
+        unless the leader fails. The ttl may be from 0.1 s to 30 days. It counts only while the cluster has a leader.
+        After a failover, the first new leader restarts the lease's full ttl. If that leader gets no prompt renewal, it
+        marks the lease as idle, and later leaders continue the countdown instead of restarting it.
 
         Raises:
             LimitReached: The cluster already has `leases_max` leases.
@@ -315,8 +319,8 @@ class KV(metaclass=HidesInternals):
     ) -> Any:
         """Run an operation of any replicated service, and return its decoded result.
 
-        A read-only operation is sent as a read with the given `consistency`. Any other operation is applied exactly
-        once.
+        A read-only operation is sent as a read with the given `consistency`. Any other operation is applied at most
+        once, and exactly once if the call returns.
 
         Args:
             operation: An operation that the service has declared with `zcluster.base.operations.declare`.

@@ -46,7 +46,7 @@ def no_advice(spec: ClusterSpec, version: int) -> str:
 
 
 def version_deadline(op: Op, timeout: float) -> Nanoseconds:
-    """Return the time until which to retry an operation that the cluster does not know."""
+    """Return the time until which to retry an operation that the cluster does not know, or 0 for no retry."""
     if op[0] == wire.OP_SCAN and op[-1]:  # a listing of values is not retried, but falls back to OP_LIST at once
         return 0
     return monotonic_ns() + min(timeout_ns(timeout), VERSION_WAIT_NS)

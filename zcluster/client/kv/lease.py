@@ -48,7 +48,7 @@ class HeldLease(metaclass=HidesInternals):
 
     Attributes:
         id: The lease's id in the cluster.
-        ttl: The seconds for which the lease's keys can outlive the holder.
+        ttl: The seconds for which the lease's keys can outlive the holder. A change of leader can add to this time.
         ttl_ns: The ttl in nanoseconds.
         valid_until: The monotonic time before which the cluster will not end the lease.
         ended: The lease was lost or revoked.
@@ -72,11 +72,14 @@ class HeldLease(metaclass=HidesInternals):
 
     @property
     def alive(self) -> bool:
-        """Whether the cluster certainly still has the lease. Once False, it stays False."""
+        """Whether the cluster certainly still has the lease. After the grant, a False value stays False."""
         return not self.ended and monotonic_ns() < self.valid_until and self._forks == liveness.forks
 
     def on_lost(self, callback: Callable[[], object]) -> None:
-        """Call `callback` once if the lease ends without being revoked, or at once if the lease is already lost."""
+        """Call `callback` once if the lease ends without being revoked, or at once if the lease is already lost.
+
+        Closing a cluster's client stops the renewal, and the later expiry does not call `callback`.
+        """
         self._callbacks.append(callback)
         if not self._revoked and self.valid_until and not self.alive and self._forks == liveness.forks:
             self._call_back()

@@ -1,8 +1,8 @@
 """Build the store's operations from a caller's arguments, and decode their results.
 
-Everything that can be rejected without asking the cluster is rejected here, using the cluster's own limits. The
-facades, pipelines and transactions all go through `OperationBuilder` and `decode`. An operation's version, read-only
-flag and result decoder come from its row in the table of operations (`machines.kv.operations`).
+Invalid keys and values are rejected here without asking the cluster, using the cluster's own limits. The facades,
+pipelines and transactions all go through `OperationBuilder`. An operation's version, read-only flag and result decoder
+come from its row in the table of operations (`machines.kv.operations`).
 """
 
 from __future__ import annotations
@@ -103,7 +103,8 @@ class OperationBuilder:
         plain: bytes = value
         return plain
 
-    # Each method returns (operation, its approximate size in bytes). The most frequent ones inline their checks.
+    # Each method below except `get_at_node` returns (operation, its approximate size in bytes). The most frequent ones
+    # inline their checks.
     def put(self, key: str, value: bytes) -> tuple[Op, int]:
         if type(key) is not str or len(key) > self._short_key or not key.isascii():
             key = self.key(key)

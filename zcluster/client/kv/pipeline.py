@@ -173,9 +173,10 @@ def settle(ops: Ops, results: list[PipelineResult[Any]], values: list[Any]) -> l
 
 
 def settle_all(results: list[PipelineResult[Any]], error: Exception) -> None:
-    """Fill all placeholders with one copy of the error.
+    """Fill all placeholders with the error.
 
-    The copy has no traceback, whose frames would form a reference cycle with the placeholders.
+    One of zcluster's own errors is stored as a copy without its traceback, whose frames would form a reference cycle
+    with the placeholders.
     """
     stored = copy_error(error)
     for result in results:
@@ -222,8 +223,8 @@ class _PipelineOperations(Operations, Generic[Held]):
     def lease(self, ttl: float = 30) -> Held:
         """Queue a `KV.lease`, and return the lease, which later operations of this pipeline may use.
 
-        For example: `pipeline.put(key, value, lease=pipeline.lease(10))`. The lease is alive once the pipeline has run.
-        The result of this operation is the lease itself.
+        For example: `pipeline.put(key, value, lease=pipeline.lease(10))`. The lease is alive once the pipeline has run,
+        unless the grant has failed. The result of this operation is the lease itself, or the error of the grant.
         """
         lease = self._new_lease(ttl)
         self._add((lease.request(), GRANT_BYTES))

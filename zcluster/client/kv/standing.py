@@ -3,8 +3,8 @@
     keep_alive(session, lease)   one KeepAlive renews all leases every third of the shortest ttl -> confirmed or lost
     SessionFeed.request(reader)  a LongPoll waits at the leader -> changes for the reader
 
-Leases and readers are held by weak references, so dropping a lease or a reader ends its requests. The leader is told of
-every watch that ends.
+Leases and readers are held by weak references, so dropping a lease or a reader ends its requests. When a watch is
+closed or dropped, the client tells the leader with one unacknowledged message, provided that it knows the leader.
 
 After a power cut that has dropped writes, the store reuses revision numbers, so a reader's revision may now denote a
 different change. The reader's watch then accepts no more changes. It asks for a revision that no store ever reaches.

@@ -124,6 +124,8 @@ class _Transaction(Operations):
 def pending_put(transaction: _Transaction, key: str) -> bytes | None:
     """Return the value of the latest `put` of a key that was added to a transaction, or None if there is none.
 
+    Puts with a ttl or a lease, and the puts of `otherwise`, are ignored.
+
     Raises:
         InvalidInput: The transaction was committed.
     """

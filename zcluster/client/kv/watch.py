@@ -37,7 +37,8 @@ class Change(_ChangeFields, metaclass=HidesInternals):
 
     Attributes:
         value: The new value, or None if the key was deleted or has expired.
-        revision: The store's revision, which increases by one with each change.
+        revision: The store's revision, which increases by one with each change. In etcd, all changes of a transaction
+            share one revision.
         previous: The value before the change, or None if the key was new. Always None without `previous=True`.
     """
 
