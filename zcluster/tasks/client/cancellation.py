@@ -35,7 +35,9 @@ PAUSE_NS: Final = 5 * MS
 CONFIRM_NS: Final = 50 * MS
 """A pause ends PAUSE_NS after the router confirms it, or after CONFIRM_NS if no confirmation arrives."""
 PROLONGED_NS: Final = 100 * MS
-"""The maximum length of a prolonged pause. Cancelling a task that a worker already holds needs a round trip even during
+"""A prolonged pause ends at most this long after the router has confirmed it.
+
+Cancelling a task that a worker already holds needs a round trip even during
 a pause, and the pause is prolonged for that wait. Otherwise the workers would receive exactly the tasks that the
 cancelling loop reaches next, and the loop would never overtake the workers."""
 

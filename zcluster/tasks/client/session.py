@@ -66,7 +66,7 @@ class RouterSession:
     Methods need the channel's lock, unless they say otherwise.
 
     Args:
-        is_forked: the program's runners are forks of this process; see `Hello.forked`.
+        is_forked: the program's runners do not use the cluster's Python; see `Program.is_self_contained`.
 
     Attributes:
         refused: if set, new calls fail with this error.
