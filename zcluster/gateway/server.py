@@ -110,7 +110,7 @@ class _Connection(HttpToolsProtocol):
             self._running.message_event.set()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if len(data) <= PARSE_BYTES and not self.pipeline and not self._is_refused:
             self._parse(data)
             return
@@ -132,7 +132,7 @@ class _Connection(HttpToolsProtocol):
             if not self.flow.read_paused:
                 self.transport.resume_reading()
 
-    def _parse(self, data: bytes) -> None:
+    def _parse(self, data: bytes | memoryview) -> None:
         self._unset_keepalive_if_required()
         self._head_bytes += len(data)
         try:

@@ -322,10 +322,11 @@ class BaseBatch(Sequence[Record], Generic[G]):
         """Return whether a transaction repeats the one that `_keep` has noted. Any other one ends that chance."""
         if self._repeatable is None:
             return False
+        last = None  # inside a loop, a transaction without `through` may be meant for the next record
         if through is not ...:
             last = self._offset_of(through)
-        else:  # inside a loop, it may be meant for the next record
-            last = self._stored[-1].offset if self._loop_around is None else None
+        elif self._loop_around is None:
+            last = self._stored[-1].offset
         if last != self._repeatable:
             self._repeatable = None
         return self._repeatable is not None
