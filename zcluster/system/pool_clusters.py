@@ -6,7 +6,7 @@ of that store waits instead. A file in `run` marks such a cluster, and says whet
 
 from __future__ import annotations
 
-import time
+import threading
 from contextlib import suppress
 from typing import Final
 
@@ -50,7 +50,7 @@ def wait_for_store(spec: ClusterSpec) -> list[str]:
         while not load_spec(spec.path).created and monotonic() < give_up:
             if dead := [node.name for node in spec.nodes if not is_alive(spec, node.name)]:
                 return dead
-            time.sleep(POLL_S)
+            threading.Event().wait(POLL_S)  # a test may have mocked `time.sleep`
     return []
 
 

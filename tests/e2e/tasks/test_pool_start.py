@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
@@ -66,6 +67,17 @@ def test_a_home_that_the_program_chose_is_quiet_once_its_pool_has_ended(monkeypa
         directory = Path(pool.apply(os.getenv, ["ZCLUSTER_DIRECTORY"]))
         threading.Timer(0.3, release, [directory]).start()
     assert load_spec(directory).created
+
+
+def test_a_mock_of_sleep_does_not_see_the_wait_for_the_store(monkeypatch):
+    hold_store(monkeypatch)
+    monkeypatch.setattr(pool_clusters, "STORE_S", 0.05)
+    with zcluster.Pool(1) as pool:
+        directory = Path(pool.apply(os.getenv, ["ZCLUSTER_DIRECTORY"]))
+        with mock.patch("time.sleep") as sleep:
+            pool.terminate()
+    release(directory)
+    sleep.assert_not_called()
 
 
 def test_a_cluster_that_is_closed_before_it_is_ready_leaves_nothing(private_home):
