@@ -194,6 +194,29 @@ def test_a_handlers_exception_during_the_pickling_of_a_list_costs_no_call(loop, 
 
 
 @pytest.mark.medium
+def test_map_async_returns_its_result_despite_a_handlers_exception_during_the_pickling(loop):
+    assert not loop("""
+        import numpy
+        from zcluster.shipping.pickling import arrays
+        def interrupt_caller():
+            if threading.current_thread() is threading.main_thread(): signal.raise_signal(signal.SIGUSR1)
+        class Item:
+            def __reduce__(self):
+                interrupt_caller()
+                return int, ()
+        def reduce_with_signal(row):
+            interrupt_caller()
+            return arrays.reduce_copy(row)
+        signal.signal(signal.SIGUSR1, alarm)
+        with Pool(2) as pool:
+            result = pool.map_async(abs, [1, Item(), 3])
+            assert type(error_of(result.get)) is Alarm
+            arrays.policy.set(reduce_with_signal)
+            assert pool.map_async(len, numpy.zeros((3, 2))).get() == [2, 2, 2]
+    """)
+
+
+@pytest.mark.medium
 def test_the_caller_never_writes_the_output_of_its_calls(loop):
     assert not loop("""
         import io, sys
