@@ -148,9 +148,11 @@ def test_only_the_results_thread_unpickles_objects_and_a_handler_can_interrupt_t
 
 
 @pytest.mark.medium
-def test_a_handlers_exception_during_the_pickling_of_an_array_costs_no_call(loop):
-    assert not loop("""
-        import numpy
+@pytest.mark.parametrize("kind", ["Alarm", "KeyboardInterrupt", "SystemExit"])
+def test_a_handlers_exception_during_the_pickling_of_an_array_costs_no_call(loop, kind):
+    assert not loop(f"""
+        import numpy, pytest
+        def alarm(*_): raise {kind}
         from zcluster.shipping.pickling import arrays
         def work(row): note(row[0])
         def reduce_with_signal(row):
@@ -160,7 +162,7 @@ def test_a_handlers_exception_during_the_pickling_of_an_array_costs_no_call(loop
         signal.signal(signal.SIGUSR1, alarm)
         with Pool(2) as pool:
             arrays.policy.set(reduce_with_signal)
-            assert type(error_of(pool.map, work, numpy.arange(8).reshape(8, 1))) is Alarm
+            with pytest.raises({kind}): pool.map(work, numpy.arange(8).reshape(8, 1))
             pool.close()
             pool.join()
         assert sorted(runs()) == list("01234567")
