@@ -286,3 +286,13 @@ def test_apply_calls_the_apply_async_of_a_subclass(loop):
         with Doubling(1) as pool:
             assert pool.apply(pow, (3,)) == 27
     """)
+
+
+@pytest.mark.medium
+def test_a_subclass_may_have_a_helper_that_is_named_like_a_method(loop):
+    assert not loop("""
+        class Helping(Pool):
+            def _apply(self, function, argument): return self.apply(function, [argument])
+        with Helping(1) as pool:
+            assert pool._apply(abs, -1) == pool.apply_async(abs, [-1]).get() == 1
+    """)
