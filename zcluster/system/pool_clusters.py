@@ -20,6 +20,7 @@ from zcluster.system.node_failures import is_alive, read_failure
 _MARK: Final = "run/pool"
 _WITHOUT_ZYGOTE: Final = b"without a zygote"
 STORE_S: Final = 10.0
+FIRST_ENTRY_S: Final = 1.0
 POLL_S: Final = 0.005
 
 
@@ -52,6 +53,17 @@ def wait_for_store(spec: ClusterSpec) -> list[str]:
                 return dead
             threading.Event().wait(POLL_S)  # a test may have mocked `time.sleep`
     return []
+
+
+def wait_for_last_file(spec: ClusterSpec) -> None:
+    """Do `wait_for_store`, and then wait for the change table, which the store creates for its first entry."""
+    if wait_for_store(spec):
+        return
+    give_up = monotonic() + FIRST_ENTRY_S
+    run = spec.path / "run"
+    with suppress(OSError):
+        while run.exists() and not any(run.glob("*.changes")) and monotonic() < give_up:
+            threading.Event().wait(POLL_S)
 
 
 def require_store(spec: ClusterSpec) -> None:

@@ -15,6 +15,7 @@ import pytest
 import zcluster
 from tests.polling import until
 from zcluster.admin.for_tasks import TaskCluster
+from zcluster.cached_reads import table_file
 from zcluster.config import load_spec
 from zcluster.system import control, pool_clusters
 
@@ -66,6 +67,7 @@ def test_a_home_that_the_program_chose_is_quiet_once_its_pool_has_ended(monkeypa
     with zcluster.Pool(1) as pool:
         directory = Path(pool.apply(os.getenv, ["ZCLUSTER_DIRECTORY"]))
         threading.Timer(0.3, release, [directory]).start()
+    assert list(directory.glob("run/*.changes"))  # the last file that a new store creates
     assert load_spec(directory).created
 
 
@@ -92,3 +94,12 @@ def test_the_import_is_light_and_keeps_the_place_of_the_exit_handlers(name):
     program = Path(__file__).with_name("late_exit_handler.py")
     done = subprocess.run([sys.executable, program, name], capture_output=True, text=True, timeout=120, check=False)
     assert (done.stdout, done.stderr) == ("b'value'\n", "")
+
+
+def test_the_wait_for_a_stores_last_file_outlasts_its_creation(monkeypatch, tmp_path):
+    monkeypatch.setattr(pool_clusters, "FIRST_ENTRY_S", 60)
+    table = tmp_path / table_file.relative_path("id")
+    table.parent.mkdir()
+    threading.Timer(0.05, table.touch).start()
+    pool_clusters.wait_for_last_file(mock.Mock(created=True, path=tmp_path))
+    assert table.exists()
