@@ -1,6 +1,8 @@
 """A task sees the state of the program that submitted it. Each test is a script with a separate runner process.
 
 `run(function, *args)` submits a call and waits; `runner.submit` and `runner.call` do it in two steps.
+
+Ruff cannot check the programs in these strings. Put a new program into a file, as `tests/differential/corpus` does.
 """
 
 from __future__ import annotations
