@@ -99,9 +99,15 @@ def warm(load: Load, system: str, scale: float) -> Figures:
     return {load.title: warm_ms(load.source, system, REPEATS * scale)}
 
 
+def under(start_method: str, title: str) -> str:
+    return title if start_method == "fork" else f"under {start_method}, {title}"
+
+
 def ordinary(start_method: str, system: str, scale: float) -> Figures:
     repeats = ORDINARY_REPEATS * scale
-    return {title: warm_ms(source, system, repeats, start_method) for title, source in ORDINARY.items()}
+    return {
+        under(start_method, title): warm_ms(source, system, repeats, start_method) for title, source in ORDINARY.items()
+    }
 
 
 def ten_pools(system: str, scale: float) -> Figures:

@@ -139,9 +139,14 @@ class Variants(NamedTuple):
         return cells
 
 
+def _ported_rows() -> Iterator[Row]:
+    for title in ported.ORDINARY:
+        yield Row(f"`Pool`: {title}", "ported.ordinary", ported.under("fork", title), {ported.STANDARD: "fork"})
+        yield Row("the same", "ported.forkserver", ported.under("forkserver", title), {ported.STANDARD: "forkserver"})
+
+
 _ETCD, _REDIS, _RAFT = {ETCD: "etcd"}, {REDIS: "Redis"}, {OWN: ""}
 _POOL = {tasks.POOL: "pool"}
-_STANDARD = {ported.STANDARD: ""}
 _STREAMS = _REDIS | {streams.JETSTREAM: "JetStream"}
 _SQL = {PLAIN_SQL: "SQL"}
 _POSTGRES = hosts.ONE_ON_POSTGRES
@@ -202,16 +207,9 @@ TABLES: dict[str, Loads | Variants] = {
             Speeds("hung leader, ms", HUNG_OUTAGE.experiment, HUNG_OUTAGE.title, without=(ONE_NODE,)),
         ],
     ),
-    "tasks": Loads("Tasks", [SUBMITS, Row("a round trip, µs", "tasks.submits", tasks.ROUND_TRIP, _POOL), MAP]),
-    "fork": Loads(
-        "A ported pool, under fork",
-        [Row(title, "ported.ordinary", title, _STANDARD) for title in ported.ORDINARY],
-        ("zcluster", "standard, `fork`"),
-    ),
-    "forkserver": Loads(
-        "A ported pool, under forkserver",
-        [Row(title, "ported.forkserver", title, _STANDARD) for title in ported.ORDINARY],
-        ("zcluster", "standard, `forkserver`"),
+    "tasks": Loads(
+        "Tasks",
+        [SUBMITS, Row("a round trip, µs", "tasks.submits", tasks.ROUND_TRIP, _POOL), MAP, *_ported_rows()],
     ),
     "policies": Variants(
         {f"{OWN}-{policy}": f"`{policy}`" for policy in ("auto", "round_robin", "least_loaded")}
@@ -289,7 +287,7 @@ HEADLINES = (
     HUNG_OUTAGE._replace(label="failover, hung leader (default timeouts), ms"),
     SUBMITS._replace(label="tasks/s", peers={tasks.POOL: tasks.POOL}),
     MAP._replace(label="with `map`", peers={tasks.POOL: f"{tasks.POOL} (best `chunksize`)"}),
-    START._replace(label="a pool's start, ms", peers={tasks.POOL: "`fork`", tasks.FORKSERVER_POOL: "`forkserver`"}),
+    START._replace(label="a pool's start, ms", peers={tasks.POOL: "`fork`", tasks.SPAWNING_POOL: "`spawn`"}),
     BACKLOG._replace(
         label="durable jobs/s", peers={jobs.CELERY_SOLO: "Celery (Redis, `solo`)", jobs.HUEY: "huey (SQLite)"}
     ),

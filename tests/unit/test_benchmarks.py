@@ -324,7 +324,7 @@ def test_lost_writes_are_summed_and_none_is_a_result() -> None:
 def test_the_plot_has_the_load_of_the_readmes_writes() -> None:
     assert KvWork() == store.WORK
     options = {word for word in sweep.COMMAND.split() if word.startswith("-")}
-    assert options <= {"--engine", "--callers-max"}
+    assert options <= {"--engine", "--callers-max", "--rounds"}
 
 
 def test_the_page_names_the_source_that_was_measured() -> None:
