@@ -21,7 +21,7 @@ from zcluster.storage.witness import Witness
 
 BOTH = {
     "the newest segment is missing": (recover, "assemble", "the newest one, is missing"),
-    "a repair was interrupted": (recover, "assemble", "a repair that was interrupted"),
+    "a repair was interrupted": (recover, "assemble", "a repair has unlinked it"),
     "a covered segment is missing": (recover, "assemble", "[*pending, segment]"),
     "a checkpoint replaces a conflicting log": (Replay, "install", "self.entries = {}"),
     "the vote is lost": (_Recovery, "_wiped", "wiped=True"),
