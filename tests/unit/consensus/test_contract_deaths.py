@@ -51,6 +51,18 @@ def test_one_election_replaces_the_leader_on_slow_links(new_network, engine, del
         assert count_of(network.core(network.leader()).term) == count_of(term) + 1, seed
 
 
+def test_candidate_repeats_its_request_while_votes_may_be_on_their_way(new_solo: NewSolo) -> None:
+    solo = new_solo(3)
+    solo.follow(1)
+    solo.core.peer_lost(1, 1, solo.now)
+    solo.time_out()
+    solo.support(2)
+    request = solo.last(solo.request)
+    solo.take()
+    solo.time_out()
+    assert {message for _, message in solo.take()} == {request}
+
+
 def test_requests_carry_certificate(new_solo: NewSolo) -> None:
     solo = new_solo(3)
     solo.follow(1)
