@@ -1,14 +1,17 @@
-"""The mount points that this process sees. On Linux, psutil would prefer /etc/mtab, which may be outdated."""
+"""The mount points that this process sees.
+
+Only portable mode without /proc asks psutil, because on Linux psutil prefers /etc/mtab, which may be outdated.
+"""
 
 from __future__ import annotations
 
 import os
 import re
-import sys
 from pathlib import Path
 from typing import Final
 
 from zcluster.guest.unfaked import read_bytes
+from zcluster.platform import PORTABLE
 
 TABLE: Final = Path("/proc/self/mounts")
 
@@ -19,10 +22,12 @@ def read() -> list[str]:
     Raises:
         OSError: The table cannot be read, or is empty.
     """
-    if sys.platform == "linux":
+    try:
         escaped = re.findall(rb"(?m)^[^ \n]* (/[^ ]*)", read_bytes(TABLE))
         names = [os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), one)) for one in escaped]
-    else:
+    except FileNotFoundError:
+        if not PORTABLE:
+            raise
         import psutil
 
         names = [mount.mountpoint for mount in psutil.disk_partitions(all=True)]

@@ -28,7 +28,7 @@ def mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mount:
     table = tmp_path / "mounts"
     table.write_text("/dev/root / ext4 rw 0 0\n")
     monkeypatch.setattr(mount_table, "TABLE", table)
-    monkeypatch.setattr(mount_table, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(mount_table, "PORTABLE", False)
 
     def add(place: Path) -> Path:
         place.mkdir(parents=True, exist_ok=True)
@@ -144,6 +144,14 @@ def test_nothing_is_purged_without_the_mount_table(tmp_path: Path, mount: Mount,
     with pytest.raises(StorageError, match=r"the mount table cannot be read.*delete it yourself"):
         run_files.remove_cluster(path)
     assert tree(path) == before
+
+
+def test_portable_mode_purges_without_proc(tmp_path: Path, mount: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = create(tmp_path / "c").path
+    mount_table.TABLE.unlink()
+    monkeypatch.setattr(mount_table, "PORTABLE", True)
+    run_files.remove_cluster(path)
+    assert not path.exists()
 
 
 def test_a_node_s_files_or_link_are_no_emptied_mount_point(tmp_path: Path) -> None:
