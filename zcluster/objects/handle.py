@@ -80,7 +80,7 @@ def snapshot(handle: object) -> None:
     """
     if not isinstance(handle, _Handle):
         raise WrongType(f"snapshot needs a handle from Replicated(), not {type(handle).__name__}")
-    interrupts.watched(_current(handle).snapshot)
+    _repeating(handle, Caller.snapshot)
 
 
 def repair(client: StreamClient, name: str, cls: type, *, skip: Iterable[int] = (), timeout: float = 10) -> None:
@@ -124,7 +124,7 @@ class _Handle:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(f"{name!r} is private to the copies of a replicated object")
-        return _read(self, name, functools.partial(_attribute, name))
+        return _repeating(self, Caller.read, name, functools.partial(_attribute, name))
 
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"a replicated object changes only by its methods; add one that sets {name!r}")
@@ -145,15 +145,15 @@ def _current(handle: _Handle) -> Caller:
     return caller
 
 
-def _read(handle: _Handle, *arguments: Any) -> Any:
-    """Do `Caller.read`, and repeat it if a power cut has lost writes meanwhile."""
+def _repeating(handle: _Handle, method: Callable[..., Any], *arguments: Any) -> Any:
+    """Call an idempotent method of the handle's `Caller`, and repeat it if a power cut has lost writes meanwhile."""
     caller = _current(handle)
     try:
-        return interrupts.watched(caller.read, *arguments)
+        return interrupts.watched(method, caller, *arguments)
     except Conflict:
         if not caller.storage.has_had_power_cut():
             raise
-    return _read(handle, *arguments)
+    return _repeating(handle, method, *arguments)
 
 
 def _attribute(name: str, state: object) -> Any:
@@ -183,7 +183,7 @@ def _forwarder(cls: type, method: str, only_reads: bool) -> Callable[..., Any]:
 
     def read(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
         getter = methodcaller(method, *args, **kwargs)
-        return _read(handle, method, getter, (*args, *kwargs.values()))
+        return _repeating(handle, Caller.read, method, getter, (*args, *kwargs.values()))
 
     def write(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
         result = interrupts.watched(_current(handle).write, method, args, kwargs)

@@ -285,6 +285,24 @@ def test_read_of_an_object_goes_on_through_a_loss_but_revives_no_deleted_object(
         gone.add("again")
 
 
+def test_snapshot_of_an_object_goes_on_through_a_loss(cluster, client, monkeypatch):
+    tally = Replicated(client, "tally", Tally)
+    tally.add("kept")
+    sync(cluster)
+    ask = client.kv.backend.ask
+
+    def cut_and_ask(*arguments):
+        monkeypatch.setattr(client.kv.backend, "ask", ask)
+        with loss(cluster):
+            pass
+        return ask(*arguments)
+
+    monkeypatch.setattr(client.kv.backend, "ask", cut_and_ask)
+    zcluster.objects.snapshot(tally)
+    assert tally._caller.storage.head().progress.offset > 0
+    assert tally.all() == ["kept"]
+
+
 # -- waits and loops that start again ---------------------------------------------------------------------------------
 def test_observers_see_the_state_after_the_loss(cluster, client):
     sync(cluster)
