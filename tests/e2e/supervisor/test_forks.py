@@ -76,9 +76,11 @@ def test_forks_are_like_the_processes_that_an_exec_starts() -> None:
         assert events.index("started") < events.index("replica_started")
         assert [event["process"] for event in cluster.events() if event["event"] == "started"] == START_ORDER
         before = {name: describe(forked[name]) for name in NAMES}
-        of_supervisor = open_files(cluster.identity("supervisor").pid)
-        assert str(cluster.directory / "lock") in of_supervisor
-        assert [open_files(forked[name]) & of_supervisor for name in NAMES] == [set()] * 4
+        for attempt in eventually():  # two processes may open one path for a moment, but an inherited file stays open
+            with attempt:
+                of_supervisor = open_files(cluster.identity("supervisor").pid)
+                assert str(cluster.directory / "lock") in of_supervisor
+                assert [open_files(forked[name]) & of_supervisor for name in NAMES] == [set()] * 4
 
         cluster.restart("n1,router")
         cluster.wait_healthy(60)
