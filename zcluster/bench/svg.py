@@ -1,3 +1,0 @@
-"""A released import path of `zcluster.text.svg`."""
-
-from zcluster.text.svg import *  # noqa: F403
