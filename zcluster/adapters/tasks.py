@@ -231,6 +231,7 @@ class AdapterBackend:
     def __init__(self, adapter: TaskAdapter, owner: AdapterBackend | None = None) -> None:
         self.adapter = adapter
         self.name = adapter.name
+        self.always_reruns = bool(adapter.always_reruns)
         self._owner: AdapterBackend = owner or self
         self.starting: threading.RLock = threading.RLock() if owner is None else owner.starting
         self.kept: WeakSet[AdapterFuture[Any]] = WeakSet() if owner is None else owner.kept
@@ -293,18 +294,21 @@ class AdapterBackend:
         flags: int,
         keep_large: bool,
     ) -> AdapterFuture[T]:
-        rerun = not flags & NO_RERUN
-        if not rerun and self.adapter.always_reruns:
-            raise NotSupported(f"{self.name} does not support rerun=False: {self.adapter.always_reruns}")
+        rerun = self._may_rerun(flags)
         self.adapter.notices.examine_arguments([*args, *kwargs.values()])
         return self._start(function, pack(self.name, function, args, kwargs, keep_large), options, rerun)
+
+    def _may_rerun(self, flags: int) -> bool:
+        if flags & NO_RERUN and self.always_reruns:
+            raise NotSupported(f"{self.name} does not support rerun=False: {self.adapter.always_reruns}")
+        return not flags & NO_RERUN
 
     def submit_chunks(self, request: MapRequest, items: list[Any]) -> list[Chunk]:
         """Submit one task that makes a call for each tuple of arguments in `items`, or one each if any has a future."""
         packed = pack(self.name, request.function, items, None)
         if packed.futures and len(items) > 1:
             return [chunk for item in items for chunk in self.submit_chunks(request, [item])]
-        return [Chunk(items, self._start(request.function, packed, request.options, rerun=True))]
+        return [Chunk(items, self._start(request.function, packed, request.options, self._may_rerun(request.flags)))]
 
     def _start(self, function: Any, packed: Packed, options: Options, rerun: bool) -> AdapterFuture[Any]:
         self._check_open()

@@ -21,7 +21,7 @@ from zcluster.transport.marks import own_id
 
 _MAIN_ATTRIBUTES: Final = ("__name__", "__file__", "__doc__", "__package__")
 _PROCESS: Final = "__zcluster_process__"
-"""Carries `own_id` among the attributes, because the runners of the previous release reject another field."""
+"""Carries `own_id` among the attributes, where the stored recipes of named actors have it."""
 _PREPARATION: Final = "__zcluster_preparation__"
 """Carries a pickled function in the same way. Each runner calls it before all else; see `prepare_runner`."""
 

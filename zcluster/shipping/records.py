@@ -4,7 +4,7 @@ Records are slow to pickle one by one. So a chunk sends their class once, and a 
 
 The receiver's class may have hooks that the sender's lacks. So the receiver's unpickler builds each record, with the
 same opcodes as in the record's own pickle. It gets the class and the row as out-of-band buffers, which it passes on
-without examining them. A process of release 0.10.0 can load this too.
+without examining them.
 
 Python documents that only for objects with a buffer, but `persistent_load`, the documented way, takes 1.3 to 2.7 times
 as long. So this way is tried at first use. Where it fails, nothing counts as a record, and each is pickled as usual.

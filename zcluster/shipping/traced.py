@@ -1,7 +1,4 @@
-"""Tasks that were submitted inside a span. Such a task has the flag TRACED, and the span's carrier as its last buffer.
-
-A runner of an earlier release ignores both, because unpickling takes only the buffers that it needs.
-"""
+"""Tasks that were submitted inside a span. Each has the flag TRACED, and the span's carrier as its last buffer."""
 
 from __future__ import annotations
 

@@ -22,11 +22,7 @@ from zcluster import platform
 
 WORD_BYTES: Final = 8
 _BEING_WRITTEN: Final = 1 << 62
-"""The stamp of an unfinished write.
-
-Readers of release 0.8.0 or earlier take this stamp for a time in the far future. Writers of those releases set the
-stamp to 0 during a write.
-"""
+"""The stamp of an unfinished write."""
 _READS_MAX: Final = 16
 
 

@@ -7,7 +7,7 @@ never leaves its client's directory, and a free one is removed at the client's n
     arguments   a1 --its call has ended--> in the client's list --the client renames it--> a9
     results     r7.PID.1 --the client has copied it--> f7 --the runner of task 7 + RESULT_SLOTS renames it--> r39.PID.5
 
-To a reader, a slot looks like any other shared file, so slots also work between processes of different releases.
+To a reader, a slot looks like any other shared file.
 
 A slot changes its owner only by a system call or a message, so the processor's memory ordering does not matter:
   * A writer takes a slot by renaming it. Only one writer can succeed, and a name that was sent never refers to other

@@ -138,13 +138,6 @@ def test_the_command_shows_tasks_only_when_asked(cluster, tmp_path):
     assert in_process(*options, "--tasks", "--heartbeats", "--for", "1ms").returncode == 2
 
 
-def test_an_older_router_cannot_record(cluster, monkeypatch):
-    monkeypatch.setattr(tasks, "RECORDS_FIELD", "a field that it lacks")
-    with pytest.raises(zcluster.NotSupported, match="older release"), cluster.messages(tasks=True):
-        pass
-    assert list(cluster.directory.glob("run/*.pipe")) == []
-
-
 @pytest.mark.large
 def test_recording_goes_on_through_a_power_cut():
     with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as client:

@@ -164,21 +164,6 @@ def test_lost_set_up_of_an_installed_module_gives_notices_and_no_warning(tmp_pat
     assert "Warning" not in done.stderr
 
 
-def test_the_warning_of_an_older_runner_is_no_error_in_an_installed_module(tmp_path: Path) -> None:
-    """A runner of 0.10.0 warns with this text, where a newer one gives a notice."""
-    more = f"""
-import warnings
-def is_raised(text):
-    try: warnings.warn(text, RuntimeWarning)
-    except RuntimeWarning: return True
-    return False
-if {GUARD}:
-    print(run(is_raised, "zcluster: `start()` does not reach the program's tasks"), run(is_raised, "overflow"))
-"""
-    done = run_installed(tmp_path, "lint.py", "False", more)
-    assert done.stdout == "False True\n", done.stderr
-
-
 @pytest.mark.parametrize("name", ["timeit", "zcluster.supervisor.main"])
 def test_no_module_of_python_or_zcluster_is_a_script(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZCLUSTER_MODULE_SETUP", "1")

@@ -221,7 +221,7 @@ def test_a_loan_that_comes_too_late_is_not_taken(processes: Processes, pool: Tas
     link = link_of(pool)
     pool.close()
     runner = DatagramReceiver(loan_socket_path(processes.spec.socket_directory, "late"))
-    link._on_message(0, [p.pack(p.LOAN, p.LoanOffer("late", b"", b""))], 0)
+    link._on_message(0, [p.pack(p.LOAN, p.LoanOffer("late", b"", b"", ""))], 0)
     runner.close()
     assert not link.sender.loans.by_worker
 

@@ -245,7 +245,7 @@ def test_a_slot_is_reused_while_a_task_keeps_its_arguments(client: ClientFiles, 
     assert len(created) == 1
 
 
-def test_a_slot_that_an_older_runner_has_mapped_is_not_reused(client: ClientFiles) -> None:
+def test_a_slot_that_a_reader_has_mapped_is_not_reused(client: ClientFiles) -> None:
     _, lent = client.lend(DATA)
     kept = shared_files.map_path(lent.path, lent.sizes)
     del lent
@@ -401,7 +401,7 @@ def test_a_killed_program_leaves_nothing(tmp_path: Path, short_directory: str) -
 
 
 def test_clusters_without_shared_files(tmp_path: Path, short_directory: str) -> None:
-    """An older router makes no directory, and a program in a container may not see it."""
+    """A program in a container may not see the directory."""
     with Processes(tmp_path / "c", f"{short_directory}/s", workers=1) as processes:
         processes.wait_status(lambda status: len(status["workers"]) == 1)
         shared_directory(processes).rmdir()

@@ -1,6 +1,6 @@
-"""A peer of task protocol 4 is refused promptly, with the remedy, and causes no retry loop.
+"""A peer of 0.12.0, which has task protocol 7, is refused promptly, with the remedy, and causes no retry loop.
 
-The messages of protocol 4 are spelled out as that release sends them.
+The messages are spelled out as that release sends them.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from zcluster.config import CLIENT, WORKER
 from zcluster.errors import Conflict
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.queries import QUERY, GetAccounts, ListTasks
 
 Context = zmq.Context[zmq.Socket[bytes]]
 
@@ -44,8 +45,8 @@ def context() -> Iterator[Context]:
 
 def test_older_peers_are_refused_once_and_can_still_see_the_router(processes: Processes, context: Context) -> None:
     processes.start_router()
-    hello = p.pack(p.HELLO, [4, "c1", 7, p.PYTHON, os.getpid(), 1])
-    report = p.pack(p.REPORT, [4, "c1", "n1.w1", p.PYTHON, os.getpid(), 1, [7, 1], [[7, 1]], [], True, True])
+    hello = p.pack(p.HELLO, [7, "c1", 7, p.PYTHON, os.getpid(), 1])
+    report = p.pack(p.REPORT, [7, "c1", "n1.w1", p.PYTHON, os.getpid(), 1, [7, 1], [[7, 1]], [], True])
     later = {CLIENT: p.pack(p.SUBMIT, [[], [], [], []]), WORKER: p.pack(p.PONG, [])}
     for role, introduction in ((CLIENT, hello), (WORKER, report)):
         with raw_dealer(context, processes.spec.endpoint("router", role)) as socket:
@@ -55,7 +56,7 @@ def test_older_peers_are_refused_once_and_can_still_see_the_router(processes: Pr
         assert [kind for kind, _ in replies] == [p.REFUSED, p.REFUSED]  # a WHO would start the exchange again
         assert all("upgrade it" in refused.text and refused.protocol == p.PROTOCOL for _, refused in replies)
     with raw_dealer(context, processes.spec.endpoint("router", CLIENT)) as socket:
-        socket.send_multipart([wire.pack_head(wire.STATUS, 1), b"\x01" + bytes(9) + b"a"])  # `zcluster top`
+        socket.send_multipart([wire.pack_head(QUERY, 1), wire.encode([ListTasks(1), GetAccounts()])])  # `zcluster top`
         assert {"workers", "tasks", "queue", "functions", "metrics"} <= set(wire.decode(socket.recv_multipart()[1]))
 
 
@@ -67,10 +68,10 @@ def test_a_client_of_an_older_router_is_told_to_restart_and_works_afterwards(
         with context.socket(zmq.ROUTER) as router:
             router.bind(processes.spec.endpoint("router", CLIENT))
             identity, _ = router.recv_multipart()
-            router.send_multipart([identity, p.pack(p.WHO, [1])])
+            router.send_multipart([identity, p.pack(p.WHO, [1, True, True])])
             while router.recv_multipart()[1][:1] != bytes([p.HELLO]):
                 pass
-            router.send_multipart([identity, p.pack(p.REFUSED, ["restart it: zcluster down && zcluster up", 4])])
+            router.send_multipart([identity, p.pack(p.REFUSED, ["an older version; run: zcluster restart", 7])])
             with pytest.raises(Conflict, match=r"older version.* restart$"):
                 future.result(TIMEOUT_S)
         context.term()  # frees the socket's name for the new router

@@ -477,7 +477,9 @@ def test_a_runner_that_is_killed_before_it_is_known_dies_when_it_is(tmp_path: Pa
 
 
 # -- upgrades ---------------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize(("refusal", "ends"), [(["older"], True), (["another cluster", p.PROTOCOL], False)])
+@pytest.mark.parametrize(
+    ("refusal", "ends"), [(["older", 7], True), (["another cluster", p.PROTOCOL], False)]
+)
 def test_a_router_of_an_older_version_makes_room_for_a_new_one(
     processes: Processes, refusal: list[Any], ends: bool
 ) -> None:

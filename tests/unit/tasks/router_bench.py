@@ -168,7 +168,7 @@ class Worker(Peer):
 
     def join(self, *held: int, **changes) -> Worker:
         task_ids = [p.TaskId(A, number) for number in held]
-        report = p.Report(p.PROTOCOL, CLUSTER_ID, self.name, p.PYTHON, self.pid, 1, None, task_ids, can_cut=True)
+        report = p.Report(p.PROTOCOL, CLUSTER_ID, self.name, p.PYTHON, self.pid, 1, None, task_ids)
         self.send(p.REPORT, msgspec.structs.replace(report, **changes))
         return self
 

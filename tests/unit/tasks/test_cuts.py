@@ -235,21 +235,6 @@ def test_errors_end_no_later_chunk_of_a_failed_map_but_those_of_the_next_map():
     assert ending_at_errors(bench) == [1, 42]
 
 
-def test_no_chunk_is_cut_beside_an_older_worker():
-    bench = bench_with(2)
-    bench.d.placement.older_workers.add(2)
-    assert bench.submit(1, flags=TEN).workers[0].tasks[0].flags == TEN | p.ENDS_AT_ERROR
-    assert overdue(bench, 100 * MS) == []
-
-
-def test_chunk_is_not_cut_once_an_older_worker_has_joined():
-    bench = bench_with(1)
-    bench.submit(1, flags=TEN)
-    bench.d.placement.older_workers.add(2)
-    bench.worker(2)
-    assert overdue(bench, 500 * MS) == []
-
-
 def test_cancelling_a_running_chunk_does_not_cut_it():
     bench = bench_with(1)
     bench.submit(1, flags=TEN)
@@ -286,14 +271,6 @@ def test_next_router_queues_the_rest_of_a_chunk_that_has_ended_early():
     bench.client()
     (update,) = bench.submit(1, flags=TEN | p.RESUBMITTED).clients
     assert (update.cuts, update.results[0].calls) == ([p.Cut(1, 6, [4])], 6)
-
-
-def test_older_worker_gets_no_part():
-    bench = bench_with(1)
-    bench.d.placement.older_workers.add(1)
-    actions = bench.submit(1, flags=TEN | p.PART)
-    assert actions.workers == []
-    assert actions.clients[0].results[0].status == p.LOST
 
 
 def held(bench):

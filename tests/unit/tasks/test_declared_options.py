@@ -1,25 +1,18 @@
 """Everything about a task option follows from its row in the table."""
 
 import inspect
-from typing import Annotated, TypedDict
 
 import pytest
 
 import zcluster
-from zcluster.tasks import options
-from zcluster.tasks.options import CLUSTER, DASK, OPTIONS, RAY, TaskOption, TaskOptions, apply_options, count, declare
+from zcluster.tasks.options import CLUSTER, DASK, OPTIONS, RAY, TaskOption, TaskOptions, apply_options, count
 from zcluster.tasks.protocol import DEFAULT, Options
-
-
-class ToyOptions(TypedDict, total=False):
-    weight: Annotated[int | None, TaskOption("a toy", count, default=1)]
-    colour: Annotated[int | None, TaskOption("another toy", count, default=0, backends=(CLUSTER, DASK))]
 
 
 @pytest.fixture
 def toys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(options, "OPTIONS", dict(OPTIONS))
-    declare(ToyOptions)
+    monkeypatch.setitem(OPTIONS, "weight", TaskOption("a toy", count, default=1))
+    monkeypatch.setitem(OPTIONS, "colour", TaskOption("another toy", count, default=0, backends=(CLUSTER, DASK)))
 
 
 @pytest.mark.parametrize(
@@ -71,21 +64,6 @@ def test_backend_refuses_an_option_that_does_not_name_it() -> None:
     for backend, change in ((RAY, {"colour": 2}), (DASK, {"weight": 0}), (DASK, {"timeout": 1})):
         with pytest.raises(zcluster.NotSupported, match=f"{backend}.*{next(iter(change))}"):
             apply_options(DEFAULT, change, backend)
-
-
-@pytest.mark.usefixtures("toys")
-def test_bad_declaration_registers_nothing() -> None:
-    class Taken(TypedDict):
-        fresh: Annotated[int, TaskOption("a toy", count, default=0)]
-        retries: Annotated[int, TaskOption("a toy", count, default=0)]
-
-    class Bare(TypedDict):
-        fresh: int
-
-    for keywords in (Taken, Bare):
-        with pytest.raises(zcluster.InvalidInput):
-            declare(keywords)
-    assert "fresh" not in options.OPTIONS
 
 
 def test_help_shows_every_option() -> None:

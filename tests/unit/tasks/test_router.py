@@ -5,14 +5,10 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
 from tests.unit.tasks.dispatcher_bench import A, Bench, F, context
-from zcluster.base import wire
 from zcluster.config import Settings
-from zcluster.tasks import queries
 from zcluster.tasks.protocol import ENDED, LOST, RAISED, CancelReply, Definition, Loan, Result, TaskId
-from zcluster.tasks.queries import CancelTask, GetAccounts, GetTimeline, ListTasks, Query
+from zcluster.tasks.queries import CancelTask, GetAccounts, ListTasks, Query
 from zcluster.tasks.router.accounts import FUNCTIONS_MAX, OTHERS, FunctionStats
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
 from zcluster.tasks.router.cancellation import CANCELLED_BY_OPERATOR
@@ -160,31 +156,6 @@ def test_a_listed_task_can_be_cancelled_by_its_id() -> None:
     assert bench.recalled(1, (1, True)).clients[0].results == [Result(1, ENDED, CANCELLED_BY_OPERATOR)]
     for number in (running, queued, 0, 99):
         assert answer(bench, CancelTask(number)) == {"cancelled": None}
-
-
-@pytest.mark.parametrize(
-    ("asked", "released_body"),
-    [
-        ([ListTasks(5)], "0500 0000000000000000"),
-        ([CancelTask(9)], "0000 0900000000000000"),
-        ([ListTasks(1), GetAccounts()], "0100 0000000000000000 61"),
-        ([ListTasks(1), GetTimeline(7)], "0100 0000000000000000 0700000000000000"),
-    ],
-)
-@pytest.mark.parametrize("status", [{}, {queries.PROTOCOL_FIELD: 5}])
-def test_queries_reach_routers_of_this_protocol_and_of_the_last(
-    asked: list[Query], released_body: str, status: dict[str, int]
-) -> None:
-    requests = []
-
-    def send(names: list[str], kind: int, body: bytes) -> dict[str, tuple[int, bytes]]:
-        requests.append((kind, body))
-        return {"router": (wire.RESULT, wire.encode(status))}
-
-    assert queries.ask_router(send, *asked) == status
-    kind, body = requests[-1]
-    assert queries.decode(kind, body) == asked
-    assert kind == queries.QUERY if status else (kind, body) == (wire.STATUS, bytes.fromhex(released_body))
 
 
 def test_loaned_tasks_add_to_the_rate_of_their_own_second() -> None:

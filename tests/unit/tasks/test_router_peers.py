@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 
-import msgspec
 import pytest
 import zmq
 
@@ -13,7 +12,6 @@ from tests.unit.tasks.router_bench import Client, Peer, Worker, open_bench
 from zcluster.base.types import MS, SECOND
 from zcluster.tasks import protocol as p
 from zcluster.tasks import queries
-from zcluster.tasks.cuts import with_calls
 from zcluster.tasks.failures import FailedRun, Failure
 from zcluster.tasks.hosting import Hosted
 from zcluster.tasks.router import loop, sockets
@@ -55,12 +53,6 @@ def test_a_peer_that_does_not_fit_is_refused_with_advice(bench, kind, difference
 def test_a_client_whose_runners_are_its_forks_may_have_another_python(bench):
     assert Client(bench).join(python="2.7", forked=True).read(p.REFUSED) == []
     assert count_peers(bench) == 1
-
-
-def test_a_peer_of_protocol_3_gets_only_the_text_of_its_refusal(bench):
-    ((frame,),) = Client(bench).join(protocol=3).inbox
-    (text,) = msgspec.msgpack.decode(frame[1:])
-    assert "older version" in text
 
 
 def test_the_latest_refused_peers_are_not_asked_to_introduce_themselves(bench, monkeypatch):
@@ -124,14 +116,6 @@ def test_idle_clients_hear_of_each_change_in_the_number_of_workers(bench):
     first, _ = bench.worker("w1"), bench.worker("w2")
     first.exit()
     assert [update.workers for update in client.read(p.UPDATE)] == [0, 1, 2, 1]
-
-
-@pytest.mark.parametrize("can_cut", [True, False])
-def test_chunks_are_divisible_only_if_the_workers_report_that_they_can_cut(bench, can_cut):
-    worker = Worker(bench).join(can_cut=can_cut)
-    bench.client().submit(1, flags=with_calls(p.CHUNK, 0, 10))
-    (chunk,) = worker.read(p.WORK)[-1].tasks
-    assert bool(chunk.flags & p.DIVISIBLE) == can_cut
 
 
 # -- a new router -----------------------------------------------------------------------------------------------------
@@ -220,11 +204,9 @@ def test_a_stopped_worker_loses_the_task_that_it_has_not_read(bench, has_gates):
     other = bench.worker("w2")
     bench.stopped.add(stopped.pid)
     bench.wait(SECOND)
-    assert other.tasks() == [1]
+    assert other.tasks() == ([1] if has_gates else [])  # without its revocation flags, the task could run twice
     if has_gates:
         assert stopped.read(p.WORK)[-1].revoked == [p.TaskId(A, 1)]
-    else:
-        assert stopped.read(p.RECALL) == [[p.TaskId(A, 1)]]
 
 
 def test_the_task_of_a_dead_worker_without_a_record_runs_again_uncharged(bench):

@@ -56,13 +56,13 @@ def test_each_side_of_a_gate_fences_between_its_store_and_its_load(monkeypatch):
     assert not gate.enter(6, 6)
 
 
-def test_running_task_has_the_layout_of_earlier_releases():
+def test_running_task_has_the_layout_that_processes_of_0_12_0_share():
     with closing(RunningTask.in_memory("n1.w1")) as record:
         memory = record._memory.bytes
         record.set(7, 8, 9, 10)
         assert struct.unpack_from("<QQQQ", memory, 24) == (7, 8, 9, 10)
         assert worker_of(record.fd) == "n1.w1"
-        struct.pack_into("<QQQQ", memory, 24, 1, 2, 3, 0)  # an older runner, in the middle of its write
+        struct.pack_into("<QQQQ", memory, 24, 1, 2, 3, 0)  # the stamp 0 means no task
         assert record.run() is None
         struct.pack_into("<QQQQ", memory, 24, 1, 2, 3, 4)
         assert record.run() == (TaskId(1, 2), 3, 4)

@@ -3,8 +3,7 @@
     ("stats", "rows")       the field `rows` of the field `stats`; a key of a dictionary counts as a field
     (None, "hits")          the field `hits` of every item of a dictionary. Items of lists have no stable key
 
-The value's slot stays as it is. A second slot, whose path begins with OWN_PARTS, lists the parts. A runner of release
-0.6.0 skips that slot, because no module has such an attribute.
+The value's slot stays as it is. A second slot, whose path begins with OWN_PARTS, lists the parts.
 """
 
 from __future__ import annotations

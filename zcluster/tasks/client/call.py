@@ -58,7 +58,7 @@ class Divisible(Call, Protocol):
         """Apply a split by the router: track the chunk's last calls as separate tasks, each with its own result."""
 
     def repeat_singly(self) -> None:
-        """Resubmit each call of the chunk as a separate task."""
+        """Resubmit each call of the chunk as a separate task, or fail them all if they must not run twice."""
 
 
 class AwaitedNumbers:

@@ -74,7 +74,6 @@ class Reporter:
             "name": "router",
             "pid": os.getpid(),
             queries.PROTOCOL_FIELD: PROTOCOL,
-            queries.RECORDS_FIELD: True,
             "workers": workers,
             **self._dispatcher.describe(),
             "tasks_per_s": round(self._rate, 1),

@@ -13,7 +13,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.e2e.releases import Installation, Release
 from tests.integration.tasks.scripts import ROOT
 from tests.polling import until
 from zcluster import LocalCluster
@@ -166,14 +165,3 @@ def test_without_a_script_the_pool_sends_the_programs_functions(tmp_path, cluste
 @pytest.mark.medium(guide="tasks.md")
 def test_the_module_has_the_standard_objects_and_loads_no_pool_or_import_hook(tmp_path):
     run(tmp_path, HERE / "names.py")
-
-
-def test_the_option_works_on_a_running_cluster_of_the_last_release(tmp_path):
-    installation = Installation(tmp_path / "site")
-    installation.install_release(Release("0.11.0", "9d955790", ""))
-    installation.command("up", "--nodes", "1", "--workers", "2")
-    try:
-        for name in "a_killed_worker_loses_only_its_call", "an_executor_keeps_its_calls_or_refuses_them":
-            run(tmp_path / name, HERE / "promises.py", "forkserver", name, "default")
-    finally:
-        installation.command("down", "--purge", "--yes")

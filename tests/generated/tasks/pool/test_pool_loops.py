@@ -18,7 +18,6 @@ import pytest
 
 from tests.depth import SEED, deep
 from tests.e2e.conftest import private_home  # noqa: F401
-from tests.e2e.releases import Installation, Release
 from tests.generated.runs import ledger
 from tests.generated.tasks.pool.faulty import gated_call
 from tests.generated.tasks.pool.loops import KINDS
@@ -29,15 +28,14 @@ from zcluster import LocalCluster, Pool, WorkerDied
 from zcluster.tasks import protocol as p
 
 ROOT = Path(__file__).parents[4]
-WITHOUT_LOANS_FOR_POOLS = Release("0.11.0", "9d955790", "")
 HOUR_NS = 3600 * 10**9
 WAIT_S = 60
 
 
-def run_program(seed, kind, place, package=ROOT):
+def run_program(seed, kind, place):
     """Return how many maps of the program began with a loan."""
     command = [sys.executable, "-P", "-m", "tests.generated.tasks.pool.loops", str(seed), kind, str(place)]
-    environment = os.environ | {"PYTHONPATH": f"{package}{os.pathsep}{ROOT}"}
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
     assert (done.returncode, done.stderr.strip()) == (0, ""), " ".join(command)
     return int(done.stdout)
@@ -48,20 +46,6 @@ def run_program(seed, kind, place, package=ROOT):
 @pytest.mark.parametrize("number", range(deep(1)))
 def test_quick_and_slow_maps_of_one_function_keep_their_chunks_and_run_each_call_once(number, kind, workers):
     run_program(SEED * 1000 + number, kind, workers)
-
-
-@pytest.mark.usefixtures("private_home")
-def test_a_pool_on_an_older_cluster_gets_no_loan_and_an_older_pool_works_on_this_one(tmp_path):
-    old = Installation(tmp_path / "old")
-    old.install_release(WITHOUT_LOANS_FOR_POOLS)
-    old.command("up", "--nodes", "1", "--workers", "2", "--wait", "2m")
-    try:
-        assert [run_program(SEED, kind, "default") for kind in ("fork", "spawn")] == [0, 0]
-        run_program(SEED, "executor", "default")
-    finally:
-        old.command("down")
-    with LocalCluster(nodes=1, workers=2) as cluster:
-        assert run_program(SEED, "spawn", cluster.directory, old.package.parent) == 0
 
 
 class Loop:
