@@ -21,8 +21,6 @@ STARTED_BY_US = (
     "zcluster.tasks.router",
     "zcluster.supervisor.main",
     "zcluster.system.cleanup",
-    "zcluster.launch.supervisor",
-    "zcluster.launch.sweep",
 )
 
 

@@ -20,11 +20,8 @@ assert eval(sys.argv[3], {"zcluster": sys.modules["zcluster"]}) is first  # as a
     "arguments",
     [
         "files zcluster.tasks.shipping.pickling.plain zcluster.shipping.pickling.plain",
-        "files zcluster.admin.restore zcluster.admin.restoring.restore",
-        "files zcluster.cli.status zcluster.cli.observe.status",
         "files zcluster.streams.records zcluster.machines.streams.records",
         "files zcluster.adapters.systems zcluster.connecting.systems",
-        "files zcluster.actors.hosting.files zcluster.tasks.actor_hosting.files",
         "snapshot zcluster.connecting.shared zcluster.adapters.shared",
         "snapshot zcluster.tasks.shipping.script zcluster.shipping.script",
         "snapshot zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",
@@ -32,17 +29,3 @@ assert eval(sys.argv[3], {"zcluster": sys.modules["zcluster"]}) is first  # as a
 )
 def test_former_and_current_name_give_one_module_in_a_new_process(arguments):
     subprocess.run([sys.executable, "-c", FIRST_IMPORT, *arguments.split()], check=True)
-
-
-BEFORE_THE_ALIASES = """
-import pickle, sys
-from zcluster.release import moved
-moved.install = lambda: None  # as seen by a thread while another one imports the package
-kind = pickle.loads(b"czcluster.streams.records\\nRecord\\n.")
-import zcluster.machines.streams.records as current
-assert kind is current.Record and sys.modules["zcluster.streams.records"] is current
-"""
-
-
-def test_a_pickled_record_loads_before_its_package_has_installed_the_former_names():
-    subprocess.run([sys.executable, "-c", BEFORE_THE_ALIASES], check=True)

@@ -14,7 +14,6 @@ import pytest
 from zcluster.base import wire
 from zcluster.errors import NoQuorum, Timeout, Unknown
 from zcluster.machines.plain import PlainMachine
-from zcluster.sim import own
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.custom_machine import CustomModel, CustomPromises, Workload
 from zcluster.sim.prove import prove
@@ -133,10 +132,6 @@ def test_unrepeatable_failure_is_nondeterminism() -> None:
     proof = prove(chance, seeds=3, nodes=3, faults=())
     assert proof.shortest is not None
     assert proof.shortest.property == "determinism"
-
-
-def test_the_former_import_path_works() -> None:
-    assert own.Workload is Workload
 
 
 # -- what is judged ---------------------------------------------------------------------------------------------------

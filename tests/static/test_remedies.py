@@ -20,7 +20,6 @@ EXEMPT = {
     "globals/variables.py": "If another thread changes it",  # a later change, which no import repeats
     "setup/ownership/holding.py": "the program's changes do not reach them",  # likewise
     "globals/binding.py": "is not available here: {type(error).__name__}",  # the next statement adds REMEDY
-    "setup/environment.py": "zcluster: .* not reach the program",  # the pattern of a warning filter
 }
 
 

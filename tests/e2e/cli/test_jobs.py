@@ -10,17 +10,14 @@ import subprocess
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
-from msgspec.structs import replace
 
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import kill_supervisor, started_below
 from tests.polling import until
 from zcluster.admin import lifecycle, operations
-from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
 from zcluster.errors import Timeout
@@ -222,30 +219,6 @@ def test_run_finishes_its_jobs_at_the_first_signal_and_returns_them_at_the_secon
             process.kill()
         assert json.loads(process.stdout.read())["module"] == "shop"
     assert (returned.info().state, returned.info().failures) == ("waiting", 0)
-
-
-def test_deploy_refuses_older_nodes_and_replaces_an_older_supervisor(
-    client: Client, shared: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    before, call = shared.status(), Control.call
-
-    def call_older_supervisor(control: Control, verb: str, **arguments: Any) -> dict[str, Any]:
-        answer = call(control, verb, **arguments)
-        if answer.get("pid") == before["supervisor"]["pid"]:
-            del answer["records_declarations"]
-        return answer
-
-    with monkeypatch.context() as patch:
-        patch.setattr(Control, "call", call_older_supervisor)
-        with patch.context() as older_nodes:
-            replies = shared.ask_status(["n1"])
-            replies.nodes["n1"] = replace(replies.nodes["n1"], cluster_version_known=4)
-            older_nodes.setattr(Cluster, "ask_status", lambda cluster, names: replies)
-            assert "zcluster restart" in z("jobs", "deploy", "shop", code=6).stderr
-        z("jobs", "deploy", "shop")
-    after = shared.status()
-    assert after["supervisor"]["pid"] != before["supervisor"]["pid"]
-    assert after["nodes"][0]["pid"] == before["nodes"][0]["pid"]
 
 
 def test_a_restored_or_copied_cluster_starts_no_job_runner(client: Client, shared: Cluster, tmp_path: Path) -> None:

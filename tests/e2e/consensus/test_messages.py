@@ -315,12 +315,7 @@ def test_the_command_passes_on_the_output_and_the_exit_code(single: zcluster.Loc
     assert pipes(single) == []
 
 
-def test_outsiders_and_older_nodes_cannot_record(
-    single: zcluster.LocalCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(wire, "MESSAGES", b"ignored, as by an older node")
-    with pytest.raises(zcluster.NotSupported, match="older release"):
-        settle(single)
+def test_outsiders_cannot_record(single: zcluster.LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outsiders, "owner_of", lambda directory: os.geteuid() + 1)
     with pytest.raises(zcluster.NoPermission):
         settle(single)

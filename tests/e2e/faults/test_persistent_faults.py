@@ -149,13 +149,7 @@ def test_wiped_node_stays_cut_off_and_a_damaged_file_stops_no_node(cluster):
     assert network(cluster)["cuts"] == N3_ALONE
 
 
-def test_persistent_fault_refuses_an_older_or_a_stopped_cluster(cluster, monkeypatch):
-    cluster.kill("n2")
-    with monkeypatch.context() as patched:
-        patched.setattr("zcluster.admin.cluster.installed_version", lambda: "99.0.0")
-        with pytest.raises(zcluster.NotSupported, match=r"older zcluster .* restart"):
-            cluster.isolate("n3", persist=True)
-    assert network(cluster) == WHOLE
+def test_persistent_fault_refuses_a_stopped_cluster(cluster):
     z("down")
     with pytest.raises(zcluster.NotRunning):
         cluster.slow("n1", 5, persist=True)

@@ -13,11 +13,9 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
-import zcluster
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import started_below
 from tests.polling import eventually, until
@@ -26,11 +24,8 @@ from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
 from zcluster.jobs.client.blocking import Job
-from zcluster.jobs.execute import decode_report, execute
 from zcluster.jobs.model import records
 from zcluster.jobs.model.info import JobInfo
-from zcluster.jobs.model.presence import Presence, runner_mark
-from zcluster.jobs.values import NO_ARGUMENTS
 from zcluster.tasks.worker.runners import LEAVE_NS
 from zcluster.transport import liveness
 
@@ -386,24 +381,6 @@ def test_a_job_runner_in_a_script_has_hooks_and_overlap(client: Client, tmp_path
     (tmp_path / "script.py").write_text(SCRIPT)
     printed = subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True, timeout=WAIT_S)
     assert printed.split() == ["around", "around", "ended", "0", "1"]
-
-
-def test_a_job_runner_of_the_first_release_gets_its_reports_from_new_workers(client: Client) -> None:
-    record = records.JobRecord(records.FORMAT, "fail", 1, 1, NO_ARGUMENTS, 0, started=time.time_ns())
-    claim = records.encode(record)
-
-    @zcluster.job(name="fail")
-    def fail() -> None:
-        raise ValueError("as before")
-
-    def run_job(store: bytes, directory: str) -> bytes:
-        presence = Presence.open(directory)
-        presence.set(runner_mark("old"))
-        with mock.patch("zcluster.jobs.execute.FRESH_CLAIM", 10**12):  # so the run does not look for it in the store
-            return execute((fail, "default", "old", store, directory), "id", claim)
-
-    outcome, _ = decode_report(client.submit(run_job, b"", client.spec.directory).result(WAIT_S))
-    assert outcome.error == "ValueError: as before"
 
 
 def test_reload_follows_an_edit_and_survives_a_syntax_error(client: Client, tmp_path: Path) -> None:

@@ -5,10 +5,8 @@ import signal
 import time
 
 import zcluster
-from zcluster.actors import control, link
-from zcluster.actors.connection import Hello
+from zcluster.actors import control
 from zcluster.admin.deploying.deploy import deploy
-from zcluster.services.routing import Route
 
 TIMEOUT_S = 2
 MODULE = f"""
@@ -38,17 +36,3 @@ def test_a_silent_idle_replica_is_replaced_only_if_it_hangs_or_a_call_needs_it(t
         cluster.resume(replica.worker)
         os.kill(second, signal.SIGSTOP)
         assert len({first, second, till.pid().result(60)}) == 3
-
-
-def test_a_paused_replica_is_replaced_for_a_caller_of_release_0_8_0(tmp_path, monkeypatch):
-    monkeypatch.setattr(link, "Hello", lambda *fields, **_: Hello(*fields, takes_items=True))
-    monkeypatch.setattr(Route, "unread_calls", lambda *_: {})
-    (tmp_path / "till.py").write_text(MODULE)
-    with zcluster.LocalCluster(nodes=1, workers=2) as cluster, cluster.connect() as client:
-        deploy(cluster, "till", directory=tmp_path)
-        till = client.service("Till", timeout=60)
-        first = till.pid().result(60)
-        (replica,) = control.list_actors(cluster.spec)
-        cluster.pause(replica.worker)
-        assert till.pid().result(60) != first
-        cluster.resume(replica.worker)

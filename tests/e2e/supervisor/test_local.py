@@ -193,7 +193,7 @@ def test_control_c_reaches_owner_only(home: Path) -> None:
 
 
 def test_sweep_without_owner_and_supervisor(home: Path) -> None:
-    """Both killed at once: a child that notices becomes `zcluster.launch.sweep`."""
+    """Both killed at once: a child that notices becomes `zcluster.system.cleanup`."""
     body = """
         cluster.nodes['n2'].pause()
         print(cluster.identity('supervisor').pid, flush=True)
@@ -201,7 +201,7 @@ def test_sweep_without_owner_and_supervisor(home: Path) -> None:
     """
     process = script(home, body)
     directory = line_of(process)
-    sweep = [sys.executable, "-m", "zcluster.launch.sweep", directory]
+    sweep = [sys.executable, "-m", "zcluster.system.cleanup", directory]
     supervisor = int(line_of(process))
     assert subprocess.run(sweep, check=False).returncode == 0
     assert len(started_below(home)) == 6, "the owner lives: nothing is swept"

@@ -15,7 +15,7 @@ from zcluster.admin.cluster import Cluster, ProcessHandle
 from zcluster.admin.faults import Seen
 from zcluster.admin.operations import check_hopeless
 from zcluster.config import LEAVING, MEMBER, make_settings, save_spec
-from zcluster.errors import Degraded, InvalidInput, NoQuorum, NotSupported
+from zcluster.errors import Degraded, InvalidInput, NoQuorum
 from zcluster.supervisor.plan import Drop, Enter, after
 from zcluster.system import process as system
 
@@ -50,7 +50,8 @@ def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest
     monkeypatch.setattr(Cluster, "wait", lambda *_, **__: None)
     monkeypatch.setattr("zcluster.admin.readiness.wait_ready", lambda *_: None)
     monkeypatch.setattr("zcluster.admin.cluster.read_status", lambda *_, **__: a_status(quorum=False))
-    monkeypatch.setattr(dead.control, "take_over_from_older_release", lambda field: None)
+    monkeypatch.setattr(dead.control, "take_over_from_other_installation", lambda: None)
+    monkeypatch.setattr(dead.control, "take_over_from_older_release", lambda: False)
     up = {name: Seen("up", 1, 1) for name in dead.nodes}
     monkeypatch.setattr(Cluster, "replicas", lambda _: up)
     still = dead.still_answering()
@@ -61,12 +62,6 @@ def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest
     leaves(dead, "n3")
     assert (still(), dead.restart()) == (["n1", "n2"], ["n1", "n2"])
     assert dead.restart("n3") == ["n3"], "the supervisor says what is wrong with that"
-
-
-def test_older_supervisor_cannot_scale_workers(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dead.control, "call", lambda verb, **_: {"status": {"job_runners": []}}[verb])
-    with pytest.raises(NotSupported, match=r"an older zcluster.*then try again: .* restart$"):
-        dead.scale_workers(2)
 
 
 def test_heal_while_node_is_removed(dead: Cluster) -> None:

@@ -14,12 +14,12 @@ import zcluster
 from zcluster.admin.messages.diagram import Diagram
 from zcluster.admin.messages.drawing import Drawing, Row
 from zcluster.admin.messages.folding import ROWS_MAX, fold
-from zcluster.admin.messages.matching import EVENTS, event_marks, find_answers, find_gaps, find_marks, find_messages
+from zcluster.admin.messages.matching import EVENTS, event_marks, find_answers, find_marks, find_messages
 from zcluster.admin.messages.nodes import find_lagging
 from zcluster.admin.messages.records import Mark, Message
 from zcluster.base.types import MS
 from zcluster.config import Settings
-from zcluster.system.message_notes import WHOLE_LOG, Note
+from zcluster.system.message_notes import Note
 from zcluster.text.escaping import escape
 from zcluster.text.svg import markup
 
@@ -219,11 +219,6 @@ def test_repeats_share_a_row_until_the_network_changes() -> None:
 def test_a_message_from_an_older_node_gets_its_count_from_the_receiver() -> None:
     notes = [Note("n1", 0, "sent", "Accept", peer="n2"), Note("n2", 1, "received", "Accept", peer="n1", writes=3)]
     assert [(one.fate, one.writes) for one in find_messages(notes, {})] == [("arrived", 3)]
-
-
-def test_a_node_that_cannot_note_discarded_entries_is_named() -> None:
-    (warning,) = find_gaps([Note("n1", 0, "present", detail=WHOLE_LOG), Note("n2", 0, "present")])
-    assert "on n2 (" in warning
 
 
 def test_each_event_of_a_node_has_a_row() -> None:

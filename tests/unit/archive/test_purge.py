@@ -11,7 +11,6 @@ from click.testing import CliRunner
 from tests.unit.archive.recorder import Recorder
 from zcluster import config
 from zcluster.admin import directory
-from zcluster.admin.restoring.archive_check import doubt_before_purge
 from zcluster.cli.main import root
 from zcluster.system import archive_control, archive_progress
 
@@ -61,11 +60,3 @@ def test_a_purge_warns_of_a_loss_and_keeps_its_exit_code(archive, spec, lost, mo
         unconfirmed = CliRunner().invoke(root, words)
     assert ("may NOT be restorable" in unconfirmed.stderr) == bool(lost) and spec.path.exists()
     assert CliRunner().invoke(root, ["--yes", *words]).exit_code == 0 and not spec.path.exists()
-
-
-@pytest.mark.medium
-def test_an_older_archiver_is_not_trusted_and_verification_says_how_to_replace_it(archive, spec):
-    lose(archive, "base/*")
-    assert "is missing" in doubt_before_purge(spec, archiver_finishes=True)
-    verified = CliRunner().invoke(root, ["-c", "shop", "archive", "--verify"])
-    assert "older release" in verified.stderr and "shop up`" in verified.stderr

@@ -56,18 +56,6 @@ def test_many_callers_submit_async() -> None:
     assert client.aio.submitted > result.operations > 0
 
 
-def test_workers_of_an_earlier_release_are_measured_without_shares() -> None:
-    class Earlier(FakeClient):
-        def submit(self, function):
-            if function.__module__ == "zcluster.bench.placement":
-                raise ModuleNotFoundError(function.__module__)
-            return super().submit(function)
-
-    result = run_tasks(Earlier(), msgspec.structs.replace(SHORT, callers=1))
-    assert result.operations > 0
-    assert (result.errors, result.direct_tasks, result.tasks_by_worker) == (0, None, {})
-
-
 @pytest.mark.parametrize("work", [KvWork(read_ratio=1.1), KvWork(value_size=-1), KvWork(key_space=0)])
 def test_impossible_work_is_refused(work: KvWork) -> None:
     with pytest.raises(InvalidInput):

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from zcluster.base.problems import ChangeStep
 from zcluster.cli.main import root
 from zcluster.config import Settings, load_spec
-from zcluster.errors import NotSupported
 from zcluster.status.plain import plain
 from zcluster.status.records import NodeStatus, ProcessStatus, Quorums, Status, Usage, WorkerStatus
 
@@ -51,9 +50,10 @@ class FakeKV:
         return {key: self.data[key] for key in keys[:limit]}
 
     def count(self, prefix: str, *, timeout: float = 10) -> int:
-        raise NotSupported("as on a cluster of version 3")
+        return len(self.list(prefix))
 
-    delete_prefix = count
+    def delete_prefix(self, prefix: str, *, timeout: float = 10) -> int:
+        return sum(map(self.delete, self.list(prefix)))
 
     def increment(self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float = 10) -> int:
         number = int(self.data.get(key, b"0")) + by

@@ -168,9 +168,8 @@ def test_up_output_names_cluster(run: Run, up: FakeUp, monkeypatch: pytest.Monke
     assert "Stop: zcluster down" in run("up").stdout
 
 
-@pytest.mark.parametrize("option", ["--quota", "--quota-bytes"])
-def test_up_takes_a_quota(run: Run, up: FakeUp, option: str) -> None:
-    assert (run("up", option, "512M").exit_code, up.given) == (0, {"quota_bytes": 512 << 20})
+def test_up_takes_a_quota(run: Run, up: FakeUp) -> None:
+    assert (run("up", "--quota-bytes", "512M").exit_code, up.given) == (0, {"quota_bytes": 512 << 20})
 
 
 def test_up_json(run: Run, up: FakeUp) -> None:

@@ -176,7 +176,7 @@ def test_sizes_have_units(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZCLUSTER_VALUE_BYTES_MAX", "2MiB")
     shown = run("config", "show").stdout.splitlines()
     assert {f"quota_bytes = {3 << 29}", f"value_bytes_max = {2 << 20}"} <= set(shown)
-    assert "'lots' is not a size" in run("up", "--quota", "lots").stderr
+    assert "'lots' is not a size" in run("up", "--quota-bytes", "lots").stderr
 
 
 def test_a_user_without_a_home_directory_has_the_defaults(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import inspect
 from contextlib import closing
-from importlib import import_module
 from typing import Any
 
 import pytest
@@ -81,13 +80,3 @@ def test_what_a_dropped_facade_made_keeps_working(cluster: FakeCluster) -> None:
         pipeline.execute()
         assert lease.revoke()
         assert [watch.next(60).value, watch.next(60).value] == [b"v", None]
-
-
-@pytest.mark.parametrize(
-    "path", ["kv.KV", "kv.bounded", "aio.AsyncKV", "pipeline.Pipeline", "transaction.Transaction", "watch.Watch"]
-)
-def test_released_import_path_works(path: str) -> None:
-    module, name = path.split(".")
-    released = getattr(import_module(f"zcluster.client.{module}"), name)
-    assert released is getattr(import_module(released.__module__), name)
-    assert released.__name__ == name

@@ -10,9 +10,9 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from tests.unit.coordination.memory import KV, Client, Store
+from tests.unit.coordination.memory import Client, Store
 from zcluster.coordination import Dict
-from zcluster.errors import NotSupported, Unpicklable, WrongType
+from zcluster.errors import Unpicklable, WrongType
 
 
 @pytest.fixture
@@ -106,16 +106,6 @@ def test_keys_come_in_their_order(shared: Dict[object, object]) -> None:
     shared.update(dict.fromkeys(reversed(keys)))
     assert list(shared) == list(shared.copy()) == keys
     assert shared.popitem() == (keys[-1], None)
-
-
-def test_clear_works_on_an_older_cluster(shared: Dict[object, object], monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
-        raise NotSupported("an older cluster")
-
-    monkeypatch.setattr(KV, "delete_prefix", refuse)
-    shared.update(a=1, b=2)
-    shared.clear()
-    assert shared.copy() == {}
 
 
 SCRIPT = """

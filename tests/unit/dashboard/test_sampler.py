@@ -76,7 +76,7 @@ def test_bars_reach_each_page_once(directory: Path) -> None:
     router.answers["router"] = timeline(next=78, bars=[["n1.w1", "m:g", 0, RETURNED, 1, 10 * MS, 4_999 * MS, 1]])
     assert [bar[1] for bar in tasks.sample(first["next"])["bars"]] == ["m:g"]
     assert len(tasks.sample(0)["bars"]) >= 2  # of another page, which knows nothing yet
-    assert [queries.decode(wire.STATUS, body)[-1] for body in router.questions if body] == [
+    assert [queries.decode(queries.QUERY, body)[-1] for body in router.questions if body] == [
         queries.GetTimeline(after) for after in (0, 77, 78)
     ]
 

@@ -76,10 +76,9 @@ def test_schedule_is_a_problem_only_while_an_unfinished_job_delays_a_run() -> No
     assert "the schedule ada is held" in advice({KEYS.stored_schedules + "ada": named, KEYS.jobs + "tick": running})[0]
 
 
-def test_pause_is_a_problem_and_so_is_a_job_runner_that_ignores_it() -> None:
+def test_pause_is_a_problem() -> None:
     paused: dict[str, msgspec.Struct] = {KEYS.paused: records.PauseRecord(FORMAT, 1), KEYS.jobs + "a": job()}
     assert advice(paused) == ["queue mail is paused; waiting jobs: 1", "zcluster jobs resume mail"]
-    assert "ignores the pause" in advice(paused | {KEYS.runners + "r": replace(RUNNER, level=0)})[1]
     assert "is paused" in reading.waiting_for("mail", job(), {"r": RUNNER}, is_paused=True)
 
 

@@ -141,21 +141,6 @@ def flood(leader: Leader, key: str = "other", value: bytes = b"v") -> None:
         leader.apply(*(put(key, value) for _ in range(1000 if len(value) < 1000 else 1)))
 
 
-def test_quiet_watcher_of_an_older_client_goes_on_before_its_revision_leaves_history() -> None:
-    leader = Leader()
-    history = small_history(leader).kv.changes
-    leader.ask(wire.WATCH, 1, "quiet", 0)
-    asked = 0
-    for _ in range(500):
-        leader.apply(*(put("busy") for _ in range(10)))
-        for _, _, _, (up_to, changes) in leader.turn():
-            assert (up_to, changes) == (history.last, [])
-            leader.ask(wire.WATCH, 1, "quiet", up_to)
-            asked = up_to
-        assert history.first <= asked
-    assert history.first > 1000
-
-
 def test_quiet_watchers_of_a_client_share_one_message_of_progress() -> None:
     leader = Leader(watchers_max=1000)
     history = small_history(leader).kv.changes

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from zcluster.base.types import SECOND
-from zcluster.services.backend import Meter, Reading
+from zcluster.services.backend import Meter
 from zcluster.services.figures import TRACEBACK_CHARACTERS_MAX, TRACEBACKS_MAX, UNKNOWN_METHOD, WINDOW_S, History, Tally
-from zcluster.services.records import Counts
 
 
 def test_recent_times_forget_old_calls_and_outlast_an_idle_time() -> None:
@@ -50,12 +49,3 @@ def test_a_call_that_is_handed_back_does_not_count_and_unknown_names_count_toget
     reading = meter.read(pid=1)
     assert reading.load == 0
     assert {name: method.counts.calls for name, method in reading.by_method().items()} == {UNKNOWN_METHOD: 2}
-
-
-def test_a_reading_for_an_older_release_has_only_its_classes() -> None:
-    meter = Meter(["embed"])
-    meter.arrived(1)
-    meter.answered("embed", 1, 2, None)
-    reading = meter.read(pid=1, is_detailed=False)
-    assert (type(reading), type(reading.counts)) == (Reading, Counts)
-    assert reading.by_method()[UNKNOWN_METHOD].counts.calls == 1

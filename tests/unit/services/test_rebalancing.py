@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from zcluster.base.types import SECOND
-from zcluster.services import gauge
 from zcluster.services.rebalancing import PATIENCE_NS, calls_to_recall
 from zcluster.services.release import FOLLOW_UP_S, UNUSED, Release, Usage
 from zcluster.services.routing import Target
@@ -50,14 +49,6 @@ def test_a_free_replica_gets_the_calls_of_one_other_and_half_of_an_unlimited_bac
     assert recalled(replica(*backlog), replica(call()), replica(is_free=True), window=0) == backlog[:5]
 
 
-def test_the_gauge_of_an_older_replica_is_read_and_allows_no_recall(tmp_path) -> None:
-    path = tmp_path / "gauge"
-    path.write_bytes(memoryview(bytes([1]) * 8 * (1 + gauge.SLOTS)))
-    older = gauge.GaugeFile(str(path))
-    assert older.load() > 0
-    assert (older.can_recall, older.is_free(), older.progress()) == (False, False, 0)
-
-
 def test_a_release_lasts_until_all_services_have_retired_and_their_calls_have_ended() -> None:
     release = Release()
     release.report("Front", None)
@@ -74,10 +65,3 @@ def test_calls_of_a_background_thread_do_not_keep_a_release_for_ever() -> None:
     release.report("Scorer", Usage(calls=1, earlier=0))
     assert not release.is_finished(0)
     assert release.is_finished(FOLLOW_UP_S)
-
-
-def test_the_gauge_of_release_0_8_0_allows_recalls_and_shows_no_calls(tmp_path) -> None:
-    path = tmp_path / "gauge"
-    path.write_bytes(bytes(8 * (3 + gauge.SLOTS)))
-    older = gauge.GaugeFile(str(path))
-    assert (older.can_recall, older.may_have_calls()) == (True, False)

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.client.session_driver import Driver
 from zcluster.base import wire
 from zcluster.base.types import MS
-from zcluster.machines.streams.operations import STANDING_WAIT_MS, WAIT_MS_MAX, Fetched
+from zcluster.machines.streams.operations import STANDING_WAIT_MS, Fetched
 from zcluster.streams.tails import Tail, wait_at
 
 TAIL = Tail("orders", 7, 3)
@@ -75,17 +75,6 @@ def test_a_new_leader_is_asked_at_once_and_a_lost_answer_again(driver: Driver) -
     only_request(driver, replica=2)
     driver.advance(STANDING_WAIT_MS + 1_000)
     only_request(driver, replica=2)
-
-
-def test_a_leader_of_an_earlier_release_gets_shorter_waits(driver: Driver) -> None:
-    sleepers = sleep(driver)
-    refusal = [wire.E_BAD_ARGUMENTS, "not a request for records"]
-    driver.receive(1, wire.FAILED, only_request(driver), refusal)
-    driver.advance(500)
-    driver.receive(1, wire.RESULT, only_request(driver, wait_ms=WAIT_MS_MAX), EMPTY)
-    assert not woken(driver)
-    driver.receive(1, wire.FAILED, only_request(driver, wait_ms=WAIT_MS_MAX), refusal)
-    assert woken(driver) == set(sleepers)
 
 
 @pytest.mark.parametrize("end", [lambda session: session.close(), lambda session: session.switch_cluster("restored")])

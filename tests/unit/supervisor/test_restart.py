@@ -33,8 +33,7 @@ def test_failed_disk_gives_up() -> None:
     [
         (73, None, True),
         (74, "", True),
-        (74, "StorageError: x: could not write: No space left on device; free some", True),
-        (74, "StorageError: x: could not write: Disk quota exceeded; free some", True),
+        (74, "DiskFull: x: could not write: No space left on device", True),
         (74, "StorageError: x: could not sync: Input/output error", False),
         (74, None, False),
         (78, "", False),
