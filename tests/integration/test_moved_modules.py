@@ -20,7 +20,6 @@ assert eval(sys.argv[3], {"zcluster": sys.modules["zcluster"]}) is first  # as a
     "arguments",
     [
         "files zcluster.tasks.shipping.pickling.plain zcluster.shipping.pickling.plain",
-        "files zcluster.streams.records zcluster.machines.streams.records",
         "files zcluster.adapters.systems zcluster.connecting.systems",
         "snapshot zcluster.connecting.shared zcluster.adapters.shared",
         "snapshot zcluster.tasks.shipping.script zcluster.shipping.script",

@@ -22,7 +22,7 @@ def docstring(module: Path) -> str:
 
 
 def omitted_modules(package: Path) -> list[Path]:
-    """Return the modules and subpackages that the package's index lacks, except for released aliases."""
+    """Return the modules and subpackages that the package's index lacks, except for those that only pickles need."""
     named = set(re.findall(r"\w+", docstring(package)))
     if "Each is in the file of its name" in docstring(package):  # a folder of commands
         named.update(main.root.list_commands(click.Context(main.root)))
@@ -30,7 +30,7 @@ def omitted_modules(package: Path) -> list[Path]:
         named.update(module.name for module in pkgutil.iter_modules(multiprocessing.__path__))
     modules = [*package.glob("[!_]*.py"), *(index.parent for index in package.glob("*/__init__.py"))]
     unnamed = [module for module in modules if module.stem not in named]
-    return [module for module in unnamed if "released import path" not in docstring(module).lower()]
+    return [module for module in unnamed if "Stored pickles name this module" not in docstring(module)]
 
 
 def test_each_package_index_names_all_modules() -> None:

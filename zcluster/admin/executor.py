@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.Executor`."""
+"""Stored pickles name this module: `Executor`, among the globals of a stored function."""
 
 from zcluster.executor import Executor
 

@@ -1,4 +1,4 @@
-"""An alias of `zcluster.client.kv.lease`, kept for programs that import this path."""
+"""Stored pickles name this module: `Lease`, among the globals of a stored function."""
 
 from zcluster.client.kv.lease import AsyncLease, Lease
 

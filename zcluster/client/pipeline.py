@@ -1,4 +1,4 @@
-"""An alias of `zcluster.client.kv.pipeline`, kept for programs that import this path."""
+"""Stored pickles name this module: a `PipelineResult` in a `Dict`, for example."""
 
 from zcluster.client.kv.pipeline import AsyncPipeline, Pipeline, PipelineResult
 

@@ -1,4 +1,4 @@
-"""An alias of `zcluster.client.kv.transaction`, kept for programs that import this path."""
+"""Stored pickles name this module: a `TransactionResult` in a `Dict`, for example."""
 
 from zcluster.client.kv.transaction import AsyncTransaction, Branch, Transaction, TransactionResult
 

@@ -1,4 +1,4 @@
-"""An alias of `zcluster.client.kv.watch`, kept for programs that import this path."""
+"""Stored pickles name this module: a `Change` in a `Dict`, for example."""
 
 from zcluster.client.kv.watch import AsyncWatch, Change, Watch
 

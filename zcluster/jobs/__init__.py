@@ -49,7 +49,7 @@ Services and consumers share five modules of this folder: `values` and `packing`
 
 Four modules must stay in this folder, because stored values and running job runners refer to their import paths:
 `execute` (the task that runs a job), `host` (the task that runs in a job runner's own process), `retries` (`Retry` and
-`Abort`) and `replay` (stored exceptions). The remaining files are aliases.
+`Abort`) and `replay` (stored exceptions). Only stored pickles need the remaining files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.jobs.client.aio`."""
+"""Stored pickles name this module: the handle of a job in a `Dict`, for example."""
 
 from zcluster.jobs.client.aio import AsyncJob, AsyncJobs
 

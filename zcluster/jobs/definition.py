@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.jobs.model.definition`."""
+"""Stored pickles name this module: `zcluster.job`, among the globals of a stored function."""
 
 from zcluster.jobs.model.definition import JobSpec, job
 

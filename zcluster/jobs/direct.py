@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.jobs.workflow.direct`."""
+"""Stored pickles name this module: `current_job`, among the globals of a stored function."""
 
 from zcluster.jobs.workflow.direct import current_job
 

@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.jobs.calls.enqueueing`."""
+"""Stored pickles name this module: `IdTaken`, as the exception of a step."""
 
 from zcluster.jobs.calls.enqueueing import IdTaken
 

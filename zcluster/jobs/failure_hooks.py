@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.jobs.workflow.failure_hooks`."""
+"""Stored pickles name this module: `on_failure`, among the globals of a stored function."""
 
 from zcluster.jobs.workflow.failure_hooks import on_failure
 

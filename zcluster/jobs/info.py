@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.jobs.model.info`."""
+"""Stored pickles name this module: a `JobInfo` in a `Dict` or in the result of a step, for example."""
 
 from zcluster.jobs.model.info import (
     AttemptInfo,

@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.jobs.workflow.logs`."""
+"""Stored pickles name this module: a `JobFilter` among the log handlers of a named actor."""
 
 from zcluster.jobs.workflow.logs import JobFilter
 

@@ -1,4 +1,4 @@
-"""A released import path of `zcluster.jobs.workflow.uncommitted`."""
+"""Stored pickles name this module: `WaitInTransaction`, as the exception of a step."""
 
 from zcluster.jobs.workflow.uncommitted import WaitInTransaction
 

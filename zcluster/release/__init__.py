@@ -7,7 +7,7 @@ restarts a crashed child with the same release too.
     importer    the format of a snapshot, and importing from one
     keeping     taking this process's snapshot
     starting    starting a process with it
-    moved       the names that earlier releases had for modules that have moved since
+    moved       the former names of modules, which stored pickles hold
 
 Modules keep their installed paths and use the installed bytecode while their files are unchanged. A snapshot has no
 name in the file system, so it needs no cleanup.

@@ -1,7 +1,5 @@
-"""A released import path of `zcluster.machines.streams.records`.
+"""Stored pickles name this module: each `Record`, `Page` and `StreamInfo`."""
 
-Pickles hold this name. Unlike an entry of `release.moved`, a file is also found by type checkers, and while another
-thread is still importing this package. Its import puts the moved module in its place.
-"""
+from zcluster.machines.streams.records import Page, Record, StreamInfo
 
-from zcluster.machines.streams.records import *  # noqa: F403
+__all__ = ["Page", "Record", "StreamInfo"]
