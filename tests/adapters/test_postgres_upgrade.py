@@ -1,4 +1,4 @@
-"""The first client that may do so migrates schema 1 in one transaction, and release 0.7.0 works on both versions."""
+"""The first client that may do so migrates schema 1 in one transaction, and hosts of 0.12.0 work beside newer ones."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.e2e.conftest import private_home  # noqa: F401
 from tests.e2e.releases import Installation, Release
 from tests.polling import until
 
-RELEASE = Release("0.7.0", "3f4cc175", "")
+RELEASE = Release("0.12.0", "52cc4592", "")
 OWNER = "keeper"
 HOLD = """
 create function hold() returns event_trigger language plpgsql set lock_timeout = 0 as $$
@@ -167,18 +167,12 @@ def test_a_role_without_ownership_works_before_and_after_another_migrates(server
         assert (clients[0].kv.get("writes"), len(clients[0].jobs.list(function="shop:order"))) == (b"30", 30)
 
 
-def test_released_hosts_and_clients_work_throughout_a_rolling_upgrade(server, old, new, fresh, tmp_path):
+def test_released_hosts_and_clients_work_throughout_a_rolling_upgrade(server, old, new, tmp_path):
     schema = new_schema()
     with Load(tmp_path, server.address(schema)) as load:
         old_host = load.add_host(old)
         load.add_writers(old, 2)
         load.advance()
-        with ThreadPoolExecutor() as threads, holding(server):
-            migration = threads.submit(increment, server.address(schema))
-            until(lambda: held(server))
-            load.advance(1)
-            assert schema_version(server, schema) == 1
-        assert (migration.result(), definitions(server, schema)) == (1, fresh)
         load.add_writers(new, 2)
         load.advance()
         server.execute(END_CONNECTIONS)

@@ -59,8 +59,8 @@ class Hello(Message, tag=0):
     protocol: int
     python: str
     pid: int
-    takes_items: bool = False  # older callers do not know the messages about generators
-    reports_unread: bool = False  # older callers do not tell a service's keeper of calls to a paused replica
+    takes_items: bool = False  # callers set both, because an actor of 0.12.0 reads them
+    reports_unread: bool = False
 
 
 AS_JSON: Final = "json"
@@ -90,13 +90,13 @@ class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
 
 
 class Request(Message, tag=1, omit_defaults=True):
-    """A call. Only the replicas of services read the last three fields, and older ones ignore them.
+    """A call. Only the replicas of services read the last three fields.
 
     Attributes:
         number: unique in the calling process.
         is_alone: the call must not share a batch, because a replica has died during it.
         is_internal: the caller is a replica of the same release.
-        context: None in the calls of actors and of older callers.
+        context: None in the calls of actors.
     """
 
     number: int
@@ -146,7 +146,7 @@ class Close(Message, tag=8):
 
 
 class Recall(Message, tag=9):
-    """Older replicas do not know this message. Their gauges tell a caller not to send it."""
+    """Asks a replica to hand back a call that has not begun."""
 
     number: int
 

@@ -81,7 +81,7 @@ def has_bytecode(data: bytes, buffers: Sequence[Any] | None) -> bool:
     return name in data or (buffers is not None and len(buffers) > 0 and name in bytes(buffers[0]))
 
 
-# -- called while unpickling; running actors of an earlier release know these names -----------------------------------
+# -- called while unpickling; running actors of 0.12.0 know these names ------------------------------------------------
 def _make_function(code: bytes, namespace: dict[str, Any], cells: tuple[types.CellType, ...] | None) -> Any:
     namespace["__builtins__"] = builtins
     return types.FunctionType(marshal.loads(code), namespace, None, None, cells)

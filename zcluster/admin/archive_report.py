@@ -39,10 +39,8 @@ def describe_archive(
 
 
 def _state(supervisor: SupervisorReply | None) -> str:
-    if supervisor is None:
+    if supervisor is None or supervisor.archiver is None:
         return "stopped"
-    if supervisor.archiver is None:
-        return "unsupported"
     if supervisor.archiver.paused:
         return "paused"
     return "running" if supervisor.archiver.pid else "down"

@@ -253,8 +253,6 @@ def tasks(access: Access, count: int) -> RouterReply:
 def work(access: Access) -> RouterReply:
     """Return the router's status, with each worker's running task and the busiest `functions`.
 
-    An older router does not report `functions`.
-
     Raises:
         Degraded: The router does not answer.
     """

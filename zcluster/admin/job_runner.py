@@ -1,6 +1,6 @@
 """`python -m zcluster.admin.job_runner CLUSTER_DIRECTORY NAME DEPLOYMENT`: the entry point of a deployed job runner.
 
-The supervisors of all releases start it by this name. The code is in `deploying.job_runner`.
+A supervisor of 0.12.0 starts it by this name too. The code is in `deploying.job_runner`.
 """
 
 import gc

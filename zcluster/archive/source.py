@@ -10,7 +10,6 @@ import msgspec
 from zcluster import config
 from zcluster.base import wire
 from zcluster.base.types import Entry, Index, Term
-from zcluster.errors import NotSupported
 from zcluster.node.requests import SHOW, MembershipRequest
 from zcluster.platform.clock import monotonic
 from zcluster.system.ask import GREETING, Connections
@@ -53,11 +52,7 @@ class Source:
         self._connections.pump(PATIENCE_S)
 
     def position(self) -> Position:
-        """Ask the leader, or without one the node that has applied the most.
-
-        Raises:
-            NotSupported: The leader runs a release without archives.
-        """
+        """Ask the leader, or without one the node that has applied the most."""
         spec = config.load_spec(self._connections.spec.directory)
         if spec != self._connections.spec:
             self._connections.close()
@@ -66,9 +61,6 @@ class Source:
         leader = next((node for node, kind, _ in barriers if kind == wire.RESULT), None)
         position = Position()
         for node, kind, body in self._ask_entries(self._nodes, 1, 0):
-            if kind == wire.FAILED and node == leader:
-                restart = f"{config.command(spec.path)} restart {node}"
-                raise NotSupported(f"{node} runs an older zcluster, which cannot feed an archive; {restart}")
             if kind != wire.RESULT:
                 continue
             answer = _decode_entries(body)

@@ -45,7 +45,7 @@ def oldest_write_ms(spec: ClusterSpec, node: str, after: Index, timeout_s: float
     """Return the wall time of the first write after an index, or None if `node` has applied none.
 
     Raises:
-        LookupError: The node is silent or too old, or no longer has these entries.
+        LookupError: The node is silent, or no longer has these entries.
     """
     give_up = monotonic() + timeout_s
     while True:

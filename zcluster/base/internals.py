@@ -1,7 +1,7 @@
 """Keeps the internal members of a public class out of `help()` and the Python reference.
 
-Some members have no underscore because other packages of zcluster call them, or because a release had them. A class
-lists these in `_INTERNAL`, and they work as before:
+Some members have no underscore because other packages of zcluster call them. A class lists these in `_INTERNAL`,
+which changes only what is shown:
 
     class Client(metaclass=HidesInternals):
         _INTERNAL = ("for_jobs", "actor_backend")

@@ -111,7 +111,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     epoch: Term
     configuration: Configuration
     log_time_ms: int = 0
-    history: History | None = None  # releases up to 0.10.0 ignore and omit it
+    history: History | None = None  # the checkpoints of releases up to 0.10.0 have none
 
 
 class WriteBatch(msgspec.Struct, frozen=True):

@@ -63,12 +63,12 @@ FETCH: Final = 13  # body and RESULT: `machines.streams.operations.Fetch` and `F
 FAULTS: Final = 16  # body: an order for the replica's network (transport.faults); RESULT: the rules in force
 VERIFY: Final = 20  # body: [index of a mark]; RESULT [index, digest of the state there, or nil: none was made]
 CHECK_FILES: Final = 21  # body: [a number that names the check]; starts it or polls; RESULT `node.files.checks.Check`
-ENTRIES: Final = 22  # body and RESULT: `EntriesRequest` and `Entries`; older nodes refuse it
+ENTRIES: Final = 22  # body and RESULT: `EntriesRequest` and `Entries`
 
 METRICS: Final = b"metrics"
-"""The body of a STATUS request that also asks for metrics (`node.meter`). Older nodes ignore it."""
+"""The body of a STATUS request that also asks for metrics (`node.meter`)."""
 MESSAGES: Final = b"messages"
-"""The body of a STATUS request that has the node look for recordings (`node.tap`). Older nodes ignore it."""
+"""The body of a STATUS request that has the node look for recordings (`node.tap`)."""
 
 RESULT: Final = 33  # body: see above
 NOT_LEADER: Final = 34  # body: [leader replica id or 0, term]; the request was certainly not applied
@@ -172,7 +172,7 @@ numbers_from: Final = ContextVar("numbers_from", default=0)
 """A new connection numbers its requests from here; see `polling`."""
 
 LOG_QUESTION: Final = struct.Struct("<H")
-"""The body of a STATUS request that also asks about this many of the last log entries. Older nodes ignore it."""
+"""The body of a STATUS request that also asks about this many of the last log entries."""
 
 _encode = msgspec.msgpack.Encoder().encode
 encode = _encode

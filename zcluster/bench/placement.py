@@ -36,7 +36,7 @@ def placed_noop(report: Callable[[], Placement] = report_placement) -> Placement
 
 
 def slow_placement(seconds: float) -> Callable[[], Placement]:
-    """Return a task that occupies its worker. It names no global, which workers of an earlier release might lack."""
+    """Return a task that occupies its worker."""
     sleep, report = time.sleep, report_placement
 
     def occupy_worker() -> Placement:

@@ -318,7 +318,7 @@ class _Caller:
             self.sequel.extend((following, key) for following in draw.choice(CACHED_SEQUELS))
         return kind, key, consistency
 
-    # While some replicas run older code, the cluster refuses the operations of later cluster versions.
+    # Until a cluster has raised its version, it refuses the operations of later cluster versions.
     def _read(self, key: str, consistency: Strong) -> bytes | None:
         if self._with_revision and self._knows_revisions:
             try:

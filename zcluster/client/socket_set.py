@@ -183,7 +183,7 @@ class SocketSet:
         """Open a datagram link for a key and offer it to the server. Do nothing if that is not possible."""
         try:
             link = DatagramLink(self._endpoints[key])
-        except OSError:  # older nodes, and nodes reached by tcp, take no datagrams
+        except OSError:  # nodes reached by tcp take no datagrams
             return
         if link.fd >= DESCRIPTORS_MAX:
             link.close()

@@ -27,7 +27,7 @@ router (`router`), job runners (`jobs.1`), the HTTP gateway (`gateway`), `archiv
     files       saving and loading `cluster.json`, and other durable writes
 
 Import the contents of these modules from `zcluster.config` itself. Pickles also refer to the classes through this
-package, so that every release can load them.
+package, as the stored ones and those of 0.12.0 do.
 """
 
 from zcluster.config.files import *  # noqa: F403

@@ -67,7 +67,7 @@ class Recovered(msgspec.Struct, frozen=True, kw_only=True):
 class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The sender's committed `history` at `sent_at`. `logged`: that of its log at its start, while that is longer.
 
-    The driver adds and checks it (`node.histories`); a core never reads it. Releases up to 0.10.0 ignore and omit it.
+    The driver adds and checks it (`node.histories`); a core never reads it.
     """
 
     history: History

@@ -20,7 +20,7 @@ time is up deletes its key only while the key ahead still exists, in one transac
 
 Why it is cheap: an ID begins with a number that falls as the clock advances, so the predecessor is normally the next
 key in a listing, and a waiter reads one short page however long the queue is. The clock affects only the cost: earlier
-keys that sort on the wrong side (a slow sender, a clock set back, an older client's random ID) are noted on joining.
+keys that sort on the wrong side (a slow sender, a clock set back) are noted on joining.
 
 Steps only (see `steps`): no clock, no thread, no socket.
 """

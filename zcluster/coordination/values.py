@@ -6,7 +6,7 @@ name in the running script, if there is one, as `pickle` would. The names of clo
 `given_class`, are part of the stored format.
 
 A stored class or function includes bytecode, which crashes other versions of Python. `stamped` puts the version after
-the pickle's end, where older loaders ignore it.
+the pickle's end, where `pickle.loads` ignores it.
 """
 
 from __future__ import annotations

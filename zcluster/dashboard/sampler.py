@@ -3,8 +3,7 @@
     page  --GET /tasks?after=N-->  TaskSampler  --GetTimeline-->  router
     page  --GET /log----------->  LogSampler   --STATUS, LOG_QUESTION------->  replicas
 
-Polling happens only on a page's request, and pages share responses. A router or a replica that is older than the
-question answers without what was asked for: the page says so, and shows the rest.
+Polling happens only on a page's request, and pages share responses.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import islice, zip_longest
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -115,11 +114,9 @@ class TaskSampler:
         workers = [worker.name for worker in router.workers]
         running = {name: self._describe_running(task) for name, task in router.tasks.items()}
         timeline = router.timeline
-        if timeline is None:
-            why = "The router runs an older zcluster, which keeps no record of tasks: restart the cluster to see them."
-            return {"problem": why, "workers": workers, "running": running, "functions": []}
+        assert timeline is not None  # it was asked for
         now_ms = timeline.now / MS
-        for bar, cause in zip_longest(timeline.bars, timeline.causes):  # an older router has no causes
+        for bar, cause in zip(timeline.bars, timeline.causes, strict=True):
             worker, function, program, status, attempt, began, ended, count = bar
             outcome = OUTCOMES.get(status, "failed")
             times = (round(began / MS, 2), round(ended / MS, 2))
@@ -232,8 +229,8 @@ class LogSampler:
         """Return the state of each node's log.
 
         The result has "at_ms" (monotonic), "terms" (each term in words) and "nodes". A node has its "name" and its
-        "log", which is None if the node is silent or too old to know the request. The log's facts are "first", "last",
-        "runs" (a list of [first, last, term]), "durable", "committed", "applied" and "checkpoint".
+        "log", which is None if the node is silent. The log's facts are "first", "last", "runs" (a list of
+        [first, last, term]), "durable", "committed", "applied" and "checkpoint".
         """
         with self._lock:
             if time.monotonic() - self._asked > FRESH_S:
@@ -257,5 +254,5 @@ class LogSampler:
                     "checkpoint": reply.checkpoint_index,
                 }
                 terms |= {term: words.term_phrase(engine, term) for _, _, term in reply.log.runs}
-            nodes.append({"name": node.name, "log": log, "older": reply is not None and log is None})
+            nodes.append({"name": node.name, "log": log})
         return {"at_ms": time.monotonic_ns() / MS, "nodes": nodes, "terms": terms}

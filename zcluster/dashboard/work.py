@@ -92,6 +92,6 @@ class Work:
                 pending.add(careful.submit(function, seconds))
             done, pending = wait(pending, AGAIN_S, FIRST_COMPLETED)
             if any(not isinstance(future.exception(), ValueError | None) for future in done):
-                self._stopping.wait(AGAIN_S)  # nodes that run an older zcluster may not know these functions
+                self._stopping.wait(AGAIN_S)  # do not submit at full speed while tasks fail
         for future in pending:
             future.cancel()

@@ -27,7 +27,7 @@ from zcluster.jobs.workflow.failure_hooks import on_failure
 
 
 def serve_tasks(module: str) -> None:
-    """Set up Django, and let the module of this name provide the project's tasks to `zcluster jobs deploy` and `run`.
+    """Set up Django, and let the module of this name provide the project's tasks to `zcluster deploy` and `jobs run`.
 
     The tasks are those that are imported by then, by the URL configuration, or by a `tasks` module or package of an
     installed app. The job runner serves the `QUEUES` of every `JobsBackend`.

@@ -3,8 +3,7 @@
     program   `Observer` puts `Probes` into the job, and turns the tasks' observations into notices, each once
     task      `Watch` reads the probes, and returns the step's value inside an `Observed`
 
-A program and its runners may have different releases. So the probes are plain data, which an older runner ignores, and
-only a job that has them gets an `Observed`.
+The probes are plain data. Only a job that has them gets an `Observed`.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ class Observer:
     """Gives the notices about one job."""
 
     def __init__(self, functions: tuple[Any, ...], workers: int) -> None:
-        # A test may have mocked `os.times`, and a runner of release 0.11.0 needs a result of the same type.
+        # A test may have mocked `os.times`.
         self.probes: Probes = (Evaluated(posix.times), functions, Evaluated(posix.times), _generators_in(functions))
         self._workers = workers
         self._loads = 0

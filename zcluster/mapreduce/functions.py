@@ -70,7 +70,6 @@ class FunctionJob(Job):
 
     sort_key = itemgetter(0)
     record_size = itemgetter(1)  # type: ignore[assignment]
-    probes: Probes | None = None  # the job of an older program has none
 
     def __init__(
         self,

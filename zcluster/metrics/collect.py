@@ -1,8 +1,4 @@
-"""Collect the current values of a cluster's metrics.
-
-A node or router of an older zcluster does not know the metrics request and replies with its plain status. The metrics
-that it does not count are omitted.
-"""
+"""Collect the current values of a cluster's metrics."""
 
 from __future__ import annotations
 

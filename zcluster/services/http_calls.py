@@ -80,7 +80,7 @@ class CallFailed(Exception):
         data: its detail as JSON, unless that is text.
     """
 
-    # These are no arguments, so that an older gateway can unpickle the failure. An older replica does not send them.
+    # These are no arguments, so that a gateway of 0.12.0 can unpickle the failure.
     full_type = ""
     status_code = 0
     headers: Mapping[str, str] = {}
@@ -103,7 +103,7 @@ class CallFailed(Exception):
 
 
 class EncodedResponse(NamedTuple):
-    """A `Response` as it is sent. An older gateway cannot unpickle it, and so reports an error."""
+    """A `Response` as it is sent."""
 
     status_code: int
     headers: dict[str, str]
@@ -525,17 +525,12 @@ class HttpCall:
 
 
 def validate_other_call(
-    parameters: Parameters, args: Sequence[Any], kwargs: Mapping[str, Any], has_context: bool
+    parameters: Parameters, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Validate the JSON that reaches a service with `validate=True` without the gateway's mark, or raise RejectedCall.
-
-    It comes from `zcluster call`, or from a gateway that is too old to send a context. Other calls stay as they are.
-    """
+    """Validate the arguments of `zcluster call`, or raise RejectedCall. Those of other callers stay as they are."""
     values = [*args, *kwargs.values()]
     if values and type(values[0]) is ShellArgument:
         return parameters.validator.arguments(args, kwargs, _read_shell_argument, ShellArgument(None, "null"))
-    if not has_context and _is_json(values):
-        return parameters.validator.arguments(args, kwargs)
     return tuple(args), dict(kwargs)
 
 

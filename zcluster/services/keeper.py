@@ -394,7 +394,7 @@ class Keeper(Part):
 
         self._replicas.remove(replica)
         if replica.reading is not None:
-            self._history.add_final(replica.reading.by_method())
+            self._history.add_final(replica.reading.methods)
         self._endings = [ending for ending in self._endings if ending.is_alive()]
         self._endings.append(threading.Thread(target=end, name="zcluster-end-replica", daemon=True))
         self._endings[-1].start()
@@ -407,7 +407,7 @@ class Keeper(Part):
         problem = self._problem(now)
         while self._unserved:
             self._history.add_final(self._unserved.popleft())
-        methods = self._history.observe((reading.by_method() for reading in readings), now)
+        methods = self._history.observe((reading.methods for reading in readings), now)
         record = ServiceRecord(
             name=service.name,
             module=self._host.module,

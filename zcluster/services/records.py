@@ -39,8 +39,7 @@ class Interface(msgspec.Struct, frozen=True):
 
     Attributes:
         windows: for each method, the most unanswered calls that one process sends to one replica; 0 means any number.
-        takes_shell_arguments: false for older replicas, whose methods would get the wrappers of `zcluster call`.
-        takes_context: false for older replicas, which do not read a `CallContext`.
+        takes_shell_arguments, takes_context: always true; a caller of 0.12.0 needs them.
     """
 
     windows: dict[str, int]
@@ -61,7 +60,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
         rank: higher than that of every record which existed when the keeper took over.
         replicas: the addresses of those that take calls.
         problem: why the latest replica could not start, until one has.
-        reads_charsets: false for older replicas, which take all uploaded text for UTF-8.
+        reads_charsets: always true; a gateway of 0.12.0 needs it.
     """
 
     name: str
@@ -82,7 +81,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Counts(msgspec.Struct, frozen=True):
-    """The part of `CallCounts` that older keepers and replicas know. They pickle it, so it can get no new field."""
+    """The part of `CallCounts` in a `Reading`. Processes of 0.12.0 unpickle it, so it can get no new field."""
 
     errors: int = 0
     latency: tuple[int, ...] = _NO_CALLS
@@ -168,7 +167,7 @@ class ServiceFigures(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int = 0
     counts: CallCounts = CallCounts()
     problem: str = ""
-    recent: CallCounts | None = None  # older keepers have neither this nor the methods
+    recent: CallCounts | None = None
     methods: dict[str, MethodFigures] = {}
 
 

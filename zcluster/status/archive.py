@@ -17,8 +17,7 @@ class ArchiveStatus(Struct, kw_only=True):
     """A cluster's archive and its archiver.
 
     Attributes:
-        state: of the archiver: `running`, `paused`, `down`, `stopped` with the cluster, or `unsupported` by the running
-            supervisor.
+        state: of the archiver: `running`, `paused`, `down`, or `stopped` with the cluster.
         index: the last entry that can be restored; 0 until the first base is stored, and from a loss until the next
             one.
         lag_seconds: the age of the oldest write that is not archived, or 0. Without a leader, it is an upper bound.
@@ -54,8 +53,6 @@ def explain_archive(archive: ArchiveStatus | None) -> tuple[list[Problem], list[
     reason, fix = archive.error, Fix("logs", (ARCHIVER,))
     if archive.state == "paused":
         reason, fix = "it is paused", Fix("resume", (ARCHIVER,))
-    elif archive.state == "unsupported":
-        reason, fix = "the supervisor is of an older release", Fix("restart")
     if reason:
         problems.append(Problem("archiver_failed", (), {"reason": reason}))
     return problems, [fix] if problems else []

@@ -63,7 +63,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         size_bytes, blake2b: The size and the digest of the backup's checkpoint.
         files, files_bytes: The number and total size of the files after the checkpoint, such as stream segments.
         deployments: The modules that were deployed; see `admin.backups.redeploy`. It is None in backups from earlier
-            releases, and those releases ignore the field when they read a newer backup.
+            releases.
     """
 
     format: int = 1

@@ -507,7 +507,7 @@ class CheckpointReceiver:
             if self._file.offset != self.size:
                 raise Corrupt(self._file.path, self._file.offset, f"the transfer ended early, {self.size} expected")
             found = verify(self._disk, self._file.path, self._cluster_id)
-            # A node of 0.10.0 announces no history, even if its file came from a newer node and contains one.
+            # An announcement without a history matches a file with any.
             if self.meta not in (found, msgspec.structs.replace(found, history=None)):
                 raise Corrupt(self._file.path, 0, f"announced as {self.meta}, but it is {found}")
             return self._file.publish()

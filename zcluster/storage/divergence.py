@@ -1,8 +1,6 @@
 """The files of a replica whose log has diverged from its cluster's; `node.histories` has the rules.
 
-    <directory>/diverged.json   a `Divergence`: written before the replica stops, and removed when it has rejoined
-
-Releases up to 0.10.0 ignore that file.
+<directory>/diverged.json   a `Divergence`: written before the replica stops, and removed when it has rejoined
 """
 
 from __future__ import annotations

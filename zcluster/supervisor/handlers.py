@@ -106,12 +106,13 @@ class RequestHandlers:
             "gateway": fleet.describe_gateway(),
             "archiver": fleet.describe(fleet.children[ARCHIVER]),
             "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
-            "records_declarations": True,  # the `deploy` command replaces an older supervisor that lacks this field
-            "expands_env": True,
             "extra_grace_s": fleet.extra_grace_s,
             "deployments_ignored": fleet.deployments_ignored,
             "change": self.reconciler.describe(),
             "workers_per_node": fleet.spec.settings.workers,
+            # A command of 0.12.0 replaces a supervisor that lacks these fields.
+            "records_declarations": True,
+            "expands_env": True,
             "changes_settings": True,
         }
         self.requests.reply(client, body)

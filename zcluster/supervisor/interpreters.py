@@ -26,7 +26,7 @@ def describe_python(
     """
     report = report or Report()
     running = report.python
-    if not running and process is not None:  # the job runner is still importing, or is of an earlier release
+    if not running and process is not None:  # the job runner is still importing
         running = next(iter(platform.command_line(process.pid)), "")
     fields: dict[str, str | bool | None] = {"python": running or None, "python_gone": False, "restart_pending": None}
     if deployment is None:

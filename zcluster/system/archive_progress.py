@@ -26,7 +26,7 @@ class ArchiveProgress(msgspec.Struct, frozen=True, kw_only=True):
         complete_ms: every write that was acknowledged before this time can be restored; 0 until there is a base.
         gaps: how many spans of time within the history cannot be restored.
         error: what keeps the archiver from its work, or empty.
-        served_request: the number of the last `BaseRequest` that has got its base. An archiver of 0.6.0 leaves None.
+        served_request: the number of the last `BaseRequest` that has got its base. None in a stored report of 0.6.0.
         failed_request: the number of the last one for which attempts have failed. The archiver goes on trying.
         base_index: of the newest base.
     """

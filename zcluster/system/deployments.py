@@ -86,7 +86,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     # The supervisor fills in the rest.
     number: int = 0
     deployed_ms: int = 0  # wall clock; 0: a candidate, which is not deployed yet
-    declared: Declared = Declared()  # at the deploy; empty if an earlier release made that
+    declared: Declared = Declared()  # at the deploy; empty if an earlier release has stored it
 
     @property
     def name(self) -> str:
@@ -130,10 +130,10 @@ class Report(Declared, frozen=True, kw_only=True):
     error: str = ""
     traceback: str = ""
     lacks_workers: bool = False  # that is the error
-    python: str = ""  # the job runner's `sys.executable`; earlier releases report neither this nor the next
+    python: str = ""  # the job runner's `sys.executable`
     python_file: str = ""  # `config.place_of` that executable at the start, which an upgrade in place changes
-    task_protocol: int = 0  # 0 for the releases before protocol 6
-    expands_env: bool = False  # it knows `Deployment.expand_env`
+    task_protocol: int = 0
+    expands_env: bool = False  # job runners set it, because a supervisor of 0.12.0 refuses `expand_env` otherwise
 
 
 class _File(msgspec.Struct, frozen=True):

@@ -30,7 +30,7 @@ DIRECT_COPY: Final = "also straight to the client"
 HANDED_BACK: Final = "handed back"
 """These three are the parts of a `TaskNote.detail` that a reader looks for."""
 WHOLE_LOG: Final = "whole log"
-"""The `detail` of `present` from a node that also notes `discard` and `install`. Those of 0.9.0 do not."""
+"""The `detail` of `present`. Without it, a reader of 0.12.0 warns that `discard` and `install` are not noted."""
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -47,7 +47,7 @@ class Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
         install                             the checkpoint's
 
     A node writes `present` whenever it has looked for pipes. `writes` counts the operations in a request or in entries,
-    and `size_bytes` is a checkpoint's. New fields go last: an older reader ignores them, and any unknown `what`.
+    and `size_bytes` is a checkpoint's. New fields go last: a reader of 0.12.0 ignores them, and any unknown `what`.
     """
 
     node: str

@@ -74,7 +74,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     boot_id: str
     run_id: str
     started_ms: int
-    namespace: str = ""  # the PID namespace; an older zcluster names neither this nor the user
+    namespace: str = ""  # the PID namespace; an early release's run file has neither this nor the user
     user: int = -1
     version: str = ""  # of the supervisor that started it; early releases record none
     mark: str = ""  # never stored: `read_run_file` names the mark of a process that this one cannot inspect

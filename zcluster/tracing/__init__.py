@@ -6,7 +6,7 @@
     environment   a provider from the OTEL_ variables
 
 A *carrier* is a span's context as bytes. It travels in a job's record, in a service's `CallContext`, and as the last
-buffer of a task. Earlier releases ignore it in all three places.
+buffer of a task.
 
 A process traces with the global tracer provider if its program has installed a provider from the OpenTelemetry SDK.
 zcluster never sets the global provider, because it can be set only once, and the program may set its own later.

@@ -40,7 +40,7 @@ def own_id() -> tuple[int, int, str]:
 def is_foreign(namespace: str) -> bool:
     """Return whether `namespace` is another PID namespace than ours.
 
-    An older release sends an empty namespace, which counts as ours.
+    An empty namespace, as in the files of an early release, counts as ours.
     """
     return namespace not in ("", platform.pid_namespace())
 

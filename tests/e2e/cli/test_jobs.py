@@ -104,7 +104,7 @@ def test_jobs_wait_for_their_function_and_status_says_so(client: Client, shared:
     assert "No jobs" in z("jobs").stdout
     job = client.jobs.get(z_json("jobs", "enqueue", "shop:version", "!", "--keyword", "times=2")["id"])
     shown = z("status").stdout
-    assert "queue default has no job runner; waiting jobs: 1" in shown and "jobs deploy shop" in shown
+    assert "queue default has no job runner; waiting jobs: 1" in shown and " deploy shop" in shown
 
     assert "shop:version" in z_json("jobs", "deploy", "shop")["functions"]
     assert job.result(WAIT_S) == "v1!!"

@@ -21,7 +21,6 @@ from tests.e2e.judging import wait_synced
 from tests.polling import until
 from zcluster.admin.messages import nodes, recording
 from zcluster.admin.messages.recording import Messages
-from zcluster.base import wire
 from zcluster.system import outsiders
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "consensus.md"
@@ -122,14 +121,6 @@ def test_a_recording_awaits_the_election_after_a_timeout(monkeypatch: pytest.Mon
             cluster.isolate(cluster.wait_leader().name)
         check_failover(seen, "paxos")
         assert seen.counts["TrialPrepare"]
-
-        cluster.heal()
-        ask, bodies = nodes.ask, {"n1": b"ignored, as by an older node", "n2": wire.MESSAGES, "n3": wire.MESSAGES}
-        monkeypatch.setattr(nodes, "ask", lambda *arguments, **options: ask(*arguments[:3], bodies, **options))
-        with cluster.messages(heartbeats=True) as mixed:
-            pass
-    assert mixed.warnings[-1].startswith("Not recorded: n1 (")
-    assert "lost" not in {one.fate for one in mixed.messages if one.receiver == "n1"}
 
 
 @pytest.mark.small(guide="messages.md")

@@ -124,7 +124,7 @@ def test_a_unique_text_is_held_until_its_job_ends(client: zcluster.Client) -> No
 
     key = records.QueueKeys("default").uniques + "refresh/7"
     assert client.kv.get(key) is None
-    client.kv.put(key, b"1." + first.id.encode())  # as a job runner of the previous release leaves it
+    client.kv.put(key, b"1." + first.id.encode())  # as an earlier release has stored it
     assert jobs.enqueue(echo, 3).result(WAIT_S) == 3
     with pytest.raises(zcluster.InvalidInput, match="one by one"):
         jobs.enqueue_many(echo, [(1,), (2,)])

@@ -28,9 +28,6 @@ from tests.depth import SEED, deep
 from tests.polling import until
 from zcluster.mapreduce import result as results
 from zcluster.mapreduce import scratch as scratches
-from zcluster.mapreduce.batches import Batch
-from zcluster.mapreduce.functions import FunctionJob, Mapped
-from zcluster.mapreduce.job import Layout, map_task
 from zcluster.transport.liveness import start_ticks
 
 
@@ -488,10 +485,3 @@ def test_a_reducer_that_repeats_random_numbers_gives_a_notice(client: zcluster.C
     generator = random.Random(1)
     client.map_reduce(lambda item: [(item, 1)], lambda key, values: generator.random(), range(12))
     assert capsys.readouterr().err.count("random generator") == 1
-
-
-def test_an_older_program_gets_the_results_that_it_knows(client: zcluster.Client, tmp_path: Path) -> None:
-    job = FunctionJob(words, total, None)
-    del job.probes
-    outcome = client.submit(map_task, job, Layout(1, tmp_path, tmp_path, None), 0, Batch(0, ["a"])).result(60)
-    assert type(outcome.value) is Mapped and len(outcome.value) == 3

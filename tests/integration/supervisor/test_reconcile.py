@@ -282,7 +282,7 @@ def test_the_only_node_cannot_be_wiped(describe) -> None:
             ChangeStep("refused", ("n3",), {"by": "n1", "action": "remove", "reason": "never"}),
         ),
     ],
-    ids=["postponed by an early release", "postponed", "refused"],
+    ids=["postponed without a code", "postponed", "refused"],
 )
 def test_an_objection_of_the_leader_is_reported_and_the_change_is_asked_for_again(
     world: World, objection: tuple[int, object], step: ChangeStep

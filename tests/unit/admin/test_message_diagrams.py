@@ -216,11 +216,6 @@ def test_repeats_share_a_row_until_the_network_changes() -> None:
         assert said in drawing.svg()
 
 
-def test_a_message_from_an_older_node_gets_its_count_from_the_receiver() -> None:
-    notes = [Note("n1", 0, "sent", "Accept", peer="n2"), Note("n2", 1, "received", "Accept", peer="n1", writes=3)]
-    assert [(one.fate, one.writes) for one in find_messages(notes, {})] == [("arrived", 3)]
-
-
 def test_each_event_of_a_node_has_a_row() -> None:
     source = "".join(path.read_text() for path in Path(zcluster.__file__).with_name("node").rglob("*.py"))
     recorded = set(re.findall(r'\.(?:record|report)\(\s*"(\w+)"', source))

@@ -26,7 +26,7 @@ def archive(tmp_path):
 
 @pytest.fixture
 def spec(archive, tmp_path, monkeypatch):
-    """A stopped cluster, whose archiver of 0.6.0 has finished."""
+    """A stopped cluster, with the report that an archiver of 0.6.0 has stored."""
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
     monkeypatch.setattr("zcluster.admin.restoring.archive_check.READING_S", 60)
     monkeypatch.setattr("zcluster.admin.restoring.archive_check.PATIENCE_S", 60)

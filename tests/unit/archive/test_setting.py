@@ -9,12 +9,9 @@ from msgspec.structs import replace
 
 from zcluster import config
 from zcluster.admin import directory, lifecycle
-from zcluster.admin.archive_report import describe_archive
 from zcluster.admin.backups.archiving import prepare_archive
 from zcluster.cli.shared.settings import gather, parse_value
 from zcluster.errors import Conflict, InvalidInput
-from zcluster.status.archive import explain_archive
-from zcluster.status.replies import SupervisorReply
 from zcluster.supervisor.archiving import with_variables
 
 
@@ -69,13 +66,6 @@ def test_a_cluster_with_shared_data_has_no_archive() -> None:
     config.save_spec(replace(spec, format=config.SHARED_DATA_FORMAT))
     with pytest.raises(Conflict, match="--kv"):
         lifecycle.up("shop", {"archive": "saved"})
-
-
-def test_an_older_supervisor_is_reported() -> None:
-    spec = directory.create("shop", config.make_settings(archive="saved"))
-    archive = describe_archive(spec, SupervisorReply(pid=1, version="0.5.0", processes=[]), {})
-    problems, _ = explain_archive(archive)
-    assert (archive.state, problems[-1].code) == ("unsupported", "archiver_failed")
 
 
 def test_new_keys_do_not_inherit_an_old_token() -> None:

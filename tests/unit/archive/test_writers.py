@@ -24,7 +24,6 @@ from zcluster.system.archive_progress import ArchiveProgress
         ({"error": "no credentials"}, {}, "no credentials"),
         ({"state": "down"}, {}, "is down"),
         ({"state": "paused"}, {}, "is paused"),
-        ({"state": "unsupported"}, {}, "older release"),
         ({}, {"index": 0}, "no base yet"),
         ({}, {"history": "c1/r2"}, "another disk or server"),
         ({}, {"index": 99, "complete_ms": 1 << 50}, "has reached 99"),

@@ -119,7 +119,7 @@ def noisy(rng: Random) -> Measure:
 
 
 def last_callers_without_repeats(measure: Measure) -> int:
-    """Apply the rule of 0.11.0, which ends a curve by itself, and trusts its best step."""
+    """Apply a simpler rule, which ends a curve by itself, and trusts its best step."""
     callers, best, misses = 1, 0.0, 0
     while callers <= CALLERS_MAX and misses < 2:
         tries = [measure(callers).throughput_per_s for _ in range(3 if misses else 1)]

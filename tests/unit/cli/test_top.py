@@ -143,13 +143,8 @@ def test_top_survives_router_death(working: FakeCluster, monkeypatch: pytest.Mon
     assert (found.running, found.queue_order) == ({}, None)
 
 
-def test_older_router_tells_of_no_functions(working: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: RouterReply.read({"tasks": {}}))
-    assert Meter(working).sample().functions == []  # type: ignore[arg-type]
-
-
 def test_top_shows_the_policy_that_is_in_force(working: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: RouterReply.read({"tasks": {}}))  # an older router
+    monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: RouterReply.read({"tasks": {}}))
     found = Meter(working).sample()  # type: ignore[arg-type]
     for active, shown in [(True, "mine:last"), (False, "least_loaded, in place of mine:last")]:
         policy = BalancingPolicy(active=active, failures=1, error="broken")

@@ -1,4 +1,4 @@
-"""The two facades over their backends: parity, `call`, the lifetime of a backend, and the released import paths."""
+"""The two facades over their backends: parity, `call`, and the lifetime of a backend."""
 
 from __future__ import annotations
 

@@ -144,17 +144,17 @@ def test_values_of_a_scripts_classes_equal_those_of_its_next_run(monkeypatch: py
     first = run_script(monkeypatch, f"{SCRIPT}VERSION = 1")
     shared["own"] = [first.Point(1), first.Point.Label("a"), first.Pair(first.State.DONE)]
     shared["local"] = first.make_local()
-    client.kv.put('zcluster/dict/d/"from an older client"', cloudpickle.dumps({first.Point(2): first.State.DONE}))
+    client.kv.put('zcluster/dict/d/"from an earlier release"', cloudpickle.dumps({first.Point(2): first.State.DONE}))
 
     second = run_script(monkeypatch, f"{SCRIPT}VERSION = 2")
     assert shared["own"] == [second.Point(1), second.Point.Label("a"), second.Pair(second.State.DONE)]
     assert shared["own"][0].version() == second.Point(0).version() == 2
     assert not isinstance(shared["local"], second.Point)
-    assert shared["from an older client"] == {second.Point(2): second.State.DONE}
+    assert shared["from an earlier release"] == {second.Point(2): second.State.DONE}
 
     run_script(monkeypatch, "from pathlib import Path as Point")
     assert (shared["own"][0].x, shared["own"][0].version()) == (1, 1)
-    assert pickle.loads(client.kv.get('zcluster/dict/d/"own"'))[0].x == 1  # as an older client reads it
+    assert pickle.loads(client.kv.get('zcluster/dict/d/"own"'))[0].x == 1  # a plain pickle
 
 
 def test_value_whose_class_cannot_be_copied_is_stored_by_name(monkeypatch: pytest.MonkeyPatch) -> None:

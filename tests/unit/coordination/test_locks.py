@@ -395,7 +395,7 @@ def test_waiter_polls_when_there_is_no_room_for_a_watch(
 @pytest.mark.parametrize("name", ["0" * 16, "f" * 16])
 @pytest.mark.parametrize("count", [1, 30])
 def test_earlier_keys_count_wherever_they_sort(store: Store, name: str, count: int) -> None:
-    """As the keys of older clients do, whose names are random."""
+    """As the key of a client does whose clock was set back."""
     client = Client(store)
     for number in range(count):
         client.kv.put(f"zcluster/lock/l/{name}{number}", b"old")

@@ -1,4 +1,4 @@
-"""The dashboard samples tasks and logs, and tolerates older routers and replicas that do not know its requests."""
+"""The dashboard samples tasks and logs, and tolerates a silent router or replica."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zcluster.tasks import queries
 from zcluster.tasks.protocol import RAISED, RETURNED
 
 Map = dict[str, Any]
-OLD = {"name": "router", "workers": [{"name": "n1.w1", "pid": 7}], "tasks": {}, "queue": [], "cancelled": None}
+ROUTER = {"name": "router", "workers": [{"name": "n1.w1", "pid": 7}], "tasks": {}, "queue": [], "cancelled": None}
 
 
 class Answering:
@@ -42,7 +42,8 @@ def timeline(**changes: Any) -> Map:
         "unfinished": {},
         "loaned": {},
     }
-    return OLD | {"timeline": found | changes}
+    found |= changes
+    return ROUTER | {"timeline": {"causes": [None] * len(found["bars"])} | found}
 
 
 @pytest.fixture
@@ -102,11 +103,6 @@ def test_progress_tells_what_is_unfinished_first(directory: Path) -> None:
     assert (second["name"], second["waiting"]) == ("m:done", 0)
 
 
-def test_older_router_is_named_and_shown_as_far_as_it_tells(directory: Path) -> None:
-    found = TaskSampler(directory, Answering(router=OLD)).sample(0)
-    assert found["problem"] and found["workers"] == ["n1.w1"] and found["bars"] == []
-
-
 def test_router_that_restarts_takes_nothing_away(directory: Path) -> None:
     router = Answering(router=timeline(bars=[["n1.w1", "m:f", 0, RETURNED, 1, 2_000 * MS, 2_500 * MS, 1]]))
     tasks = TaskSampler(directory, router)
@@ -116,18 +112,13 @@ def test_router_that_restarts_takes_nothing_away(directory: Path) -> None:
     assert found["problem"] and len(found["bars"]) == 1 and found["workers"] == ["n1.w1"]
 
 
-def test_logs_of_silent_and_of_older_replicas(directory: Path) -> None:
+def test_logs_of_answering_and_of_silent_replicas(directory: Path) -> None:
     log = {"first": 1, "last": 9, "durable": 8, "runs": [[1, 9, 3]]}
     status = {"role": "leader", "term": 3, "leader": 1, "commit_index": 7, "last_applied": 6, "checkpoint_index": 2}
     found = LogSampler(directory, lambda: ["n1"], Answering(n1=status | {"log": log})).sample()
     assert found["terms"] == {3: "term 3"}
-    assert [(node["name"], node["log"] is None, node["older"]) for node in found["nodes"]] == [
-        ("n1", False, False),
-        ("n2", True, False),
-    ]
+    assert [(node["name"], node["log"] is None) for node in found["nodes"]] == [("n1", False), ("n2", True)]
     assert found["nodes"][0]["log"] == log | {"committed": 7, "applied": 6, "checkpoint": 2}
-    older = LogSampler(directory, lambda: ["n1", "n2"], Answering(n2=status)).sample()
-    assert [(node["log"], node["older"]) for node in older["nodes"]] == [(None, False), (None, True)]
 
 
 def test_policy_is_that_of_the_running_router(directory: Path) -> None:

@@ -124,7 +124,7 @@ def test_half_that_has_met_an_outage_is_no_longer_in_hand(client, orders):
 
 
 def test_position_without_cuts_opens(client, orders):
-    """Release 0.11.0 has failed with all records, and then with the third one alone."""
+    """Release 0.11.0 has stored this after failing with all records, and then with the third one alone."""
     with orders.group("billing"):
         generation = json.loads(client.kv.get(KEYS.settings))["generation"]
     stored = b'{"generation":%d,"offset":2,"done":2,"suspect_until":16,"tries":1,"limit":3,"error":"E","fetched":16}'

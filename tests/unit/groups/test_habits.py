@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import pickle
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -499,13 +498,6 @@ def test_deployed_consumer_lingers_past_its_idle_time(client, orders, monkeypatc
     loop = consuming.MemberLoop(client, declaration_of(consume), consume, on_note, "first")
     loop.run()
     assert sizes == [11]
-
-
-def test_newer_options_travel_only_if_they_are_set():
-    for chosen, fields in (({}, 7), ({"linger": 2.5}, 8), ({"retry": "split"}, 10), ({"linger_bytes": 1}, 10)):
-        options = member.Options(None, 3, None, 5, 10, **chosen)
-        assert pickle.loads(pickle.dumps(options)) == options
-        assert len(options.__reduce__()[1]) == fields
 
 
 @pytest.mark.parametrize("linger", [-1, math.nan, math.inf, "1s", True, False])

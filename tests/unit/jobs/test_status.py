@@ -27,18 +27,18 @@ def test_a_served_or_empty_queue_has_no_problem() -> None:
 
 def test_waiting_jobs_without_a_job_runner_name_their_module_once() -> None:
     missing = {"shop:send": 2, "on_failure:shop:alert": 1}
-    expected = (["jobs_without_runner"], ["zcluster jobs deploy shop"])
+    expected = (["jobs_without_runner"], ["zcluster deploy shop"])
     assert explained(queue(3, 0, (), **missing)) == expected
     assert explained(queue(3, 0, ("draining",), **missing)) == expected
 
 
 def test_a_job_whose_runner_died_under_it_waits_too() -> None:
-    assert explained(queue(0, 1)) == (["jobs_without_runner"], ["zcluster jobs deploy MODULE"])
+    assert explained(queue(0, 1)) == (["jobs_without_runner"], ["zcluster deploy MODULE"])
 
 
 def test_a_function_name_never_becomes_an_option_of_the_fix() -> None:
     missing = {"--purge:x": 1}
-    assert explained(queue(1, 0, ("active",), **missing)) == (["jobs_not_deployed"], ["zcluster jobs deploy MODULE"])
+    assert explained(queue(1, 0, ("active",), **missing)) == (["jobs_not_deployed"], ["zcluster deploy MODULE"])
 
 
 def test_a_deployed_module_that_cannot_start_points_to_the_log() -> None:

@@ -22,7 +22,7 @@ def envelope(*newer_fields):
 def test_peer_must_name_the_same_clock():
     assert DeathWatch().shares_clock(envelope(0, clock_id()))
     assert not DeathWatch().shares_clock(envelope(0, clock_id() + "1"))
-    assert not DeathWatch().shares_clock(envelope()), "an older release"
+    assert not DeathWatch().shares_clock(envelope()), "the sender names no clock"
 
 
 @pytest.mark.parametrize("faked", ["time.monotonic_ns", "zcluster.platform.clock_identity._is_interposed"])

@@ -48,4 +48,4 @@ def test_a_call_that_is_handed_back_does_not_count_and_unknown_names_count_toget
         meter.answered(name, 1, 0, None)
     reading = meter.read(pid=1)
     assert reading.load == 0
-    assert {name: method.counts.calls for name, method in reading.by_method().items()} == {UNKNOWN_METHOD: 2}
+    assert {name: method.counts.calls for name, method in reading.methods.items()} == {UNKNOWN_METHOD: 2}

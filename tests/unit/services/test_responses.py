@@ -155,7 +155,7 @@ def test_a_subclass_of_the_exception_survives_pickling():
     assert (type(copy), str(copy), copy.headers) == (Missing, "404: no tea", {"x-reason": "missing"})
 
 
-def test_an_older_gateway_can_read_a_refusal_as_bad_input():
+def test_a_gateway_of_0_12_0_can_read_a_refusal_as_bad_input():
     _, arguments, state = describe(Missing(name="tea")).__reduce__()
     assert arguments == ("bad_input", "Missing", "no tea")
     assert (type(state["status_code"]), state["status_code"]) == (int, 404)

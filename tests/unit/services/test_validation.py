@@ -3,7 +3,6 @@
 import asyncio
 import dataclasses
 import functools
-import pickle
 import re
 import traceback
 from collections.abc import Iterable, Sequence
@@ -169,11 +168,11 @@ def test_the_shells_arguments_are_validated_and_a_programs_are_not():
 
     parameters = Receiver(buy).parameters
     typed = [ShellArgument(12, "12"), ShellArgument(1.1, "1.10"), ShellArgument(3, "3")]
-    _, keywords = validate_other_call(parameters, typed, {}, has_context=True)
+    _, keywords = validate_other_call(parameters, typed, {})
     assert repr(keywords) == repr({"name": "12", "price": Decimal("1.10"), "count": 3})
     with pytest.raises(RejectedCall):
-        validate_other_call(parameters, [*typed[:2], ShellArgument(0, "0")], {}, has_context=True)
-    assert validate_other_call(parameters, [1, 2, 0], {}, has_context=True) == ((1, 2, 0), {})
+        validate_other_call(parameters, [*typed[:2], ShellArgument(0, "0")], {})
+    assert validate_other_call(parameters, [1, 2, 0], {}) == ((1, 2, 0), {})
 
 
 def test_without_validation_a_form_gives_plain_values():
@@ -212,13 +211,6 @@ def test_a_deploy_names_each_generated_parameter_that_is_converted():
             assert warnings_of(None, take=method), annotation
 
 
-def test_an_older_replica_can_load_a_blueprint_unless_it_would_skip_the_option():
-    usual = Blueprint("Shop", None, "", print, 1.0)
-    chosen = usual._replace(validation=Validation.ON)
-    assert [len(one.__reduce__()[1]) for one in (usual, chosen)] == [8, 9]
-    assert pickle.loads(pickle.dumps([usual, chosen])) == [usual, chosen]
-
-
 # -- in a replica. That of Ray runs without Ray -----------------------------------------------------------------------
 class Login(pydantic.BaseModel):
     user: str
@@ -255,14 +247,13 @@ def call_replica(monkeypatch, validation, method, kwargs, encoding):
 
 
 @pytest.mark.parametrize(("validation", "expected"), [(Validation.ON, 24), (Validation.OFF, "1212")])
-@pytest.mark.parametrize("encoding", [AS_JSON, ""], ids=["gateway", "older gateway"])
-def test_the_option_holds_on_ray(monkeypatch, validation, expected, encoding):
-    assert call_replica(monkeypatch, validation, "double", {"number": "12"}, encoding)[0] == expected
+def test_the_option_holds_on_ray(monkeypatch, validation, expected):
+    assert call_replica(monkeypatch, validation, "double", {"number": "12"}, AS_JSON)[0] == expected
 
 
-def test_an_older_gateway_gets_a_rejection_that_it_knows(monkeypatch):
+def test_a_rejected_shell_argument_is_a_wrong_type_on_ray(monkeypatch):
     with pytest.raises(zcluster.WrongType, match="'number' does not match") as caught:
-        call_replica(monkeypatch, Validation.ON, "double", {"number": "x"}, "")
+        call_replica(monkeypatch, Validation.ON, "double", {"number": ShellArgument("x", "x")}, "")
     assert caught.value.__context__ is None
 
 

@@ -1,6 +1,6 @@
 -- The functions of the schema. Each request of a client is one call, so the server keeps the plans even behind a
 -- pooler. A `stable` function reads one snapshot. An upgrade replaces them all while older clients run, so a function
--- keeps its parameters and its result. Only clients of version 1 call state, count_keys and expire.
+-- keeps its parameters and its result. count_keys and expire remain from version 1.
 
 create function now_ms() returns int8 language sql
 as $$ select (date_part('epoch', clock_timestamp()) * 1000)::int8 $$;

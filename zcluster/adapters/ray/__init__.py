@@ -18,7 +18,7 @@ What a program can notice:
 * A Ray started by `ray://` sends no usage statistics, and contacts no cloud's metadata address. The exception is a
   machine with a TPU, where Ray asks Google's metadata server for the TPU's type.
 
-`run_task` is defined here because Ray's workers import it by this name, and they may have an earlier release.
+`run_task` is defined here because Ray's workers import it by this name, also those that have 0.12.0.
 """
 
 from __future__ import annotations

@@ -28,7 +28,8 @@ def doubt_before_purge(spec: ClusterSpec, *, archiver_finishes: bool) -> str | N
     """Return why the archive may not restore what the archiver has reported, or None.
 
     Args:
-        archiver_finishes: the cluster is about to stop cleanly. An archiver later than 0.6.0 then checks by itself.
+        archiver_finishes: the cluster is about to stop cleanly. The archiver then checks by itself, if its report
+            has a `served_request`.
     """
     progress = archive_progress.read(spec.path, spec.settings.archive)
     if progress is None or not progress.index:

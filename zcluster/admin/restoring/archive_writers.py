@@ -21,11 +21,7 @@ from zcluster.system.archive_progress import ArchiveProgress
 
 POLL_S: Final = 0.1
 WAIT_S: Final = 3 * PROMISED_S
-_STATES: Final = {
-    "paused": "its archiver is paused",
-    "down": "its archiver is down",
-    "unsupported": "its supervisor is of an older release",
-}
+_STATES: Final = {"paused": "its archiver is paused", "down": "its archiver is down"}
 
 
 class Writer(NamedTuple):

@@ -306,7 +306,7 @@ class KV(metaclass=HidesInternals):
             Compacted: During the iteration: the requested changes have left the cluster's history, or a power cut
                 has lost writes.
             LimitReached: During the iteration: the cluster already has `watchers_max` watches.
-            NotSupported: During the iteration: the cluster runs a release without such watches.
+            NotSupported: During the iteration: the cluster's version has no such watches.
             Closed: The client has been closed.
         """
         prefix, since, previous = checked_watch(prefix, since, previous)

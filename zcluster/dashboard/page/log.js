@@ -11,7 +11,7 @@ function takeLog(found) {
   for (const term of Object.keys(found.terms).sort((a, b) => a - b)) log.colours.of(term);
   for (const node of found.nodes) {
     const last = before?.nodes.find(each => each.name === node.name);
-    if (node.log === null && last?.log && !node.older) Object.assign(node, {log: last.log, silent: true});
+    if (node.log === null && last?.log) Object.assign(node, {log: last.log, silent: true});
     else if (node.log && last?.log) noteCutOff(node, last.log);
   }
   if (state?.engine === "raft") found.nodes.forEach(node => noteLost(node, found.nodes));
@@ -123,7 +123,7 @@ function drawLog() {
     context.fillText(node.name, 0, y + cell / 2, layout.names - 2 * unit);
     write(context, 12 * unit);
     context.fillStyle = colours.soft;
-    const notes = !node.log ? node.older ? ["runs an older zcluster,", "so its log is unknown"] : ["no answer"]
+    const notes = !node.log ? ["no answer"]
       : range === shared ? [] : [range.last ? `◀ ends at ${count(range.last)},` : "empty,", `${count(newest - range.last)} behind`];
     const room = width - shared.left, lines = context.measureText(notes.join(" ")).width > room ? notes : [notes.join(" ")];
     lines.forEach((line, k) => context.fillText(line, shared.left, y + cell / 2 + 14 * unit * k, room));

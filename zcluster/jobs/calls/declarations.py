@@ -97,8 +97,8 @@ def placed_by_others(queue: str, modules: Collection[str]) -> Steps[set[str]]:
 def find_spec(function: str, declared: Declaration | None, queues: Collection[str]) -> Steps[JobSpec | None]:
     """Return what the store knows of a function's options, or None if it has never had a job runner.
 
-    The record of the job runner that now runs the function in `queues` counts most. One of an earlier release stores
-    no declarations, and one that has only stood by may have stored others.
+    The record of the job runner that now runs the function in `queues` counts most, because one that has only stood
+    by may have stored other declarations.
     """
     spec = None
     if declared is not None:

@@ -9,9 +9,8 @@
     refused/NAME              exists once a value has come too late
     step/NAME                 the result of the first `receive`; that of the Nth is in step/NAME<tab>N
 
-These are data keys of the job. The first value and its step have the keys that every release reads, so programs and job
-runners of different releases can send and receive once. A name cannot contain a tab. After a restart of the job, each
-value is a later one.
+These are data keys of the job. The first value and its step have no number, as in the stored jobs of releases that
+had only one. A name cannot contain a tab. After a restart of the job, each value is a later one.
 
 Each send also sets the job's signal for that name, which wakes it. A workflow deletes the signal before it waits again.
 """

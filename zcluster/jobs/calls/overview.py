@@ -45,7 +45,7 @@ SAMPLE_JOBS: Final = 100
 """The jobs that are read to learn the functions of a large queue without a job runner."""
 HELD: Final = "it waits for an abandoned step, which still runs on a thread"
 SIGNALS_NAMED_MAX: Final = 3
-DEPLOY: Final = "zcluster jobs deploy MODULE"
+DEPLOY: Final = "zcluster deploy MODULE"
 OVERDUE: Final = 2 * SECOND
 """A schedule counts as held up once a run is this late."""
 GAVE_WAY_RECENTLY: Final = 3_600 * SECOND
@@ -115,7 +115,7 @@ def start_of(function: str, starts: ModuleStarts) -> ModuleStart | None:
     start = starts.of_function(function)
     if start is not None:
         return start
-    # Deployments list no failure hooks, and those that an earlier release made list nothing at all.
+    # Deployments list no failure hooks, and those that an earlier release has stored list nothing at all.
     start = starts.of_module(function.removeprefix(records.HOOK_PREFIX).partition(":")[0])
     if start is not None and (function.startswith(records.HOOK_PREFIX) or not start.declared.functions):
         return start
@@ -417,7 +417,6 @@ def _runner_infos(runners: Runners, directory: str) -> list[RunnerInfo]:
                 functions=sorted(record.functions or record.adopts),
                 started_at=record.started / SECOND,
                 state=state,
-                outdated=record.level < records.LEVEL,
                 local=not record.site or (bool(directory) and record.site == site_of(directory)),
             )
         )

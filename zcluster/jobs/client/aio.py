@@ -224,7 +224,7 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
 
     async def pause(self, queue: str | None = None) -> bool:
         """See Jobs.pause."""
-        return await run_async(self._client.kv, controls.pause(self._one_queue(queue), self._directory))
+        return await run_async(self._client.kv, controls.pause(self._one_queue(queue)))
 
     async def resume(self, queue: str | None = None) -> bool:
         """See Jobs.resume."""
@@ -268,9 +268,7 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
         **kwargs: Any,
     ) -> StoredScheduleInfo:
         """See Jobs.schedule."""
-        steps = controls.schedule(
-            name, function, (args, kwargs), (cron, every, timezone), self._options, self._directory
-        )
+        steps = controls.schedule(name, function, (args, kwargs), (cron, every, timezone), self._options)
         return await run_async(self._client.kv, steps)
 
     async def run_schedule(self, schedule: Function | str) -> AsyncJob[Any]:

@@ -452,7 +452,7 @@ class Jobs(BaseJobs["Client"]):
         Returns:
             False if it was paused already.
         """
-        return run(self._client.kv, controls.pause(self._one_queue(queue), self._directory))
+        return run(self._client.kv, controls.pause(self._one_queue(queue)))
 
     def resume(self, queue: str | None = None) -> bool:
         """End the pause of a queue. Return False if it had none."""
@@ -521,9 +521,7 @@ class Jobs(BaseJobs["Client"]):
             WrongType: `function` is not a job function, does not take these arguments, or one cannot be stored.
             TooLarge: Raised for arguments above 64 KiB.
         """
-        steps = controls.schedule(
-            name, function, (args, kwargs), (cron, every, timezone), self._options, self._directory
-        )
+        steps = controls.schedule(name, function, (args, kwargs), (cron, every, timezone), self._options)
         return run(self._client.kv, steps)
 
     def run_schedule(self, schedule: Function | str) -> Job[Any]:

@@ -134,7 +134,7 @@ class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         state: "standby" if other job runners run all of its functions; "draining" if it only finishes its jobs.
-        outdated: it is of a release that ignores pauses and stored schedules.
+        outdated: always false.
         local: False if it belongs to another of the hosts that share the store.
     """
 

@@ -46,8 +46,7 @@ RATES: Final = "zcluster/job-rates/"
 DECLARATIONS: Final = "zcluster/job-functions/"
 OUTBOX: Final = "zcluster/job-outbox/"
 LEVEL: Final = 1
-"""What this release's job runners obey. Those of level 0 ignore pauses and stored schedules, and drop the fields of a
-job after `reserve`."""
+"""Each job runner stores this. A process of 0.12.0 takes one without it to ignore pauses and stored schedules."""
 INLINE_BYTES_MAX: Final = 1024
 """Larger arguments and results get a key of their own, so that records stay cheap to watch and to compare."""
 RESERVE: Final = bytes(64)

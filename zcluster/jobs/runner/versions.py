@@ -10,7 +10,7 @@ No version counts as newer than another, so the same rules hold for a rollback:
   * A host that does not claim the function, as with a limit, counts only during a rollout: for ROLLOUT_MAX after it has
     started with a version that no claimant has. Its jobs would otherwise wait forever.
 
-A job runner declines a job at most once. One of release 0.6.0 never declines, and drops a job's `Routing`.
+A job runner declines a job at most once.
 
 A job does not fit if the function or its annotations reject the arguments, or if a stored step or a child's result
 cannot be read. While the hosts' code differs, it also does not fit if an argument's class lacks a stored field, or its

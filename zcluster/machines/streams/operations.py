@@ -39,7 +39,7 @@ PAYLOAD_BYTES_MAX: Final = FRAME_BYTES_MAX // 2 - 1024
 WAIT_MS_MAX: Final = 2_000
 """The longest wait of a reader's fetch. It is short, so a leader need not learn of readers that have gone."""
 STANDING_WAIT_MS: Final = 10_000
-"""The wait of a fetch that a client's sleeping readers share (`tails`). Earlier releases accept only WAIT_MS_MAX."""
+"""The wait of a fetch that a client's sleeping readers share (`tails`)."""
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]

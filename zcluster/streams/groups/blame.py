@@ -124,7 +124,7 @@ class Host:
         if life is not Life.UNKNOWN or not self._directory:
             return life
         mark = marks.path_of(self._directory, pid, ticks, namespace)
-        return marks.life(mark) if os.path.exists(mark) else Life.UNKNOWN  # a member of an earlier release has none
+        return marks.life(mark) if os.path.exists(mark) else Life.UNKNOWN
 
     def time_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -343,7 +343,7 @@ class BaseBatch(Sequence[Record], Generic[G]):
     def _repeating(self, last: int) -> Iterator[Any]:
         """Provide a transaction that cannot apply, because its records have had their writes. Only a repeat passes."""
         yield self._member.begin_void(self._delivery)
-        if last != self._repeatable:  # programs written for 0.11.0 catch this type, and take the next batch
+        if last != self._repeatable:  # programs catch this type, and take the next batch
             self._has_expired = True
             raise LeaseExpired(ALREADY_KEPT)
         self._repeatable = self._delivery.error = None

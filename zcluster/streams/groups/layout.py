@@ -105,7 +105,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
         cuts: Under `retry="split"`, the offsets at which the next batches of suspects end.
         middle: The cut to add if the holder dies, while it has several suspects in hand. Otherwise 0.
 
-    The fields from `holder` on are optional: earlier releases neither write nor keep them.
+    The fields from `holder` on are optional: the stored positions of earlier releases lack them.
     """
 
     generation: int
@@ -139,7 +139,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
 class Presence(msgspec.Struct, frozen=True):
     """A live member. It raises `requests` each time that it asks the others for partitions.
 
-    `consumer` is as in a Holder. Earlier releases do not write it.
+    `consumer` is as in a Holder. It is empty where an earlier release has stored the key.
     """
 
     name: str

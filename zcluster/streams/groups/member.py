@@ -89,14 +89,6 @@ class Options(NamedTuple):
     retry: Retry = "single"
     linger_bytes: int | None = None
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Leave out unused options, so that a worker of a release without them can load a group or a consumer."""
-        if self.retry != "single" or self.linger_bytes is not None:
-            return Options, tuple(self)
-        if self.linger:
-            return Options, self[:-2]
-        return Options, self[:-3]
-
 
 @dataclass(eq=False)
 class Delivery:

@@ -162,7 +162,7 @@ class GroupMembership:
         stalled, died = self._judge_holders(state, number)
         old = state.positions[number]
         stored = state.values.get(state.keys.position(number))
-        # `fetched` describes the last holder only, and members of earlier releases do not store it.
+        # `fetched` describes the last holder only, and the stored positions of earlier releases lack it.
         seen = UNKNOWN
         if old.stalled is None and old.holder is not None and old.holder.consumer:
             seen = old.fetched

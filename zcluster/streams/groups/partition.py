@@ -97,7 +97,7 @@ class Partition:
         if offset > self.cursor:
             self.cursor = offset
             self.seen_ms = 0
-            if witness.offset >= offset:  # members of earlier releases leave none
+            if witness.offset >= offset:  # the stored positions of earlier releases have none
                 self.seen_ms = witness.seen_ms
                 self.unchecked.add(witness)
 
