@@ -86,6 +86,11 @@ def listed_releases() -> list[Release]:
     return releases
 
 
+def earlier_releases() -> list[Release]:
+    """Return the releases that precede this code, the newest first. A release in the making has no commit yet."""
+    return [release for release in listed_releases() if release.commit]
+
+
 class MissingCommitError(Exception):
     """The repository's history is not at hand, or lacks a commit."""
 

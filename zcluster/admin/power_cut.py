@@ -37,6 +37,7 @@ def check_power_cut(cluster: Access, owner: str | None = None) -> None:
     fence.check(cluster.directory)
     system.require_real_files()
     outsiders.require_owner(cluster.directory, "cut its power")
+    cluster.control.refuse_old_release()
     command = config.command(cluster.directory)
     if cluster.spec.shares_data:
         raise NotSupported(

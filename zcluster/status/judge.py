@@ -168,7 +168,17 @@ def _explain(status: Status) -> Findings:
     for part_problems, part_fixes in parts:
         problems += part_problems
         fixes += part_fixes
+    if _runs_old_release(status):  # the other commands would refuse
+        fixes = [*(fix for fix in fixes if not fix.verb), Fix("down"), Fix("up")]
     return problems, fixes
+
+
+def _runs_old_release(status: Status) -> bool:
+    if not status.outdated:
+        return False
+    from zcluster.version import is_too_old  # in a clone, importing it runs git
+
+    return any(map(is_too_old, status.outdated.values()))
 
 
 def explain_deployments(status: Status) -> Findings:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import shutil
 import tarfile
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -33,7 +33,6 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z
 from tests.e2e.node_programs import OLDER
-from tests.e2e.wrong_clock import YEAR_S, WrongClock
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import down, up
 from zcluster.admin.restoring import recover
@@ -252,97 +251,6 @@ def test_upgrade_node_by_node(engine: str, monkeypatch: pytest.MonkeyPatch) -> N
             cluster.restart("n1", timeout=5)
         assert cluster.status()["nodes"][0]["failure_code"] == "FormatTooNew"
         assert client.kv.increment("n") == 2
-
-
-def test_upgrade_from_version_3_keeps_ttls_leases_and_watches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Version 3's calls work throughout; the new ones name the nodes to restart until all know them."""
-    monkeypatch.setenv("OLDER_VERSION", "3")
-    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
-    with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
-        kv, old = client.kv, list(cluster.nodes)
-        kv.put("a/ttl", b"", ttl=DAY_S)
-        with client.lease(ttl=120) as lease, kv.watch("a/n") as changes:
-            kv.put("a/leased", b"", lease=lease)
-            while old:
-                for call in (kv.count, kv.delete_prefix, kv.ttl, kv.renew):
-                    with pytest.raises(NotSupported, match=f"{' '.join(old)} still .* restart {old[0]}"):
-                        call("a/")
-                number = kv.increment("a/n")
-                assert changes.next(timeout=60).value == b"%d" % number
-                assert list(kv.list("a/")) == ["a/leased", "a/n", "a/ttl"]
-                (cluster.directory / f"{old[0]}.new").touch()
-                cluster.restart(old.pop(0))
-                assert cluster.verify()["equal"]
-            assert kv.ttl("a/ttl") == pytest.approx(DAY_S, abs=600) and lease.alive
-            assert kv.delete_prefix("a/") == 3
-            assert changes.next(timeout=60).value is None
-
-
-def test_streams_name_the_nodes_to_restart_until_all_know_version_5(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OLDER_VERSION", "4")
-    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
-    monkeypatch.setattr("zcluster.client.kv.cluster.VERSION_WAIT_NS", 1)
-    with zcluster.LocalCluster(nodes=2, workers=0, streams_max=1) as cluster, cluster.connect() as client:
-        stream, old = client.stream("s"), list(cluster.nodes)
-
-        def append_in_a_transaction() -> None:
-            transaction = client.kv.transaction()
-            transaction.put("k", b"never")
-            stream.append(b"", transaction=transaction)
-            transaction.commit()
-
-        while old:
-            for call in (lambda: stream.append(b""), append_in_a_transaction, stream.fetch, client.streams):
-                with pytest.raises(NotSupported, match=f"{' '.join(old)} still .* restart {old[0]}"):
-                    call()
-            assert client.kv.get("k") is None and cluster.verify()["equal"]
-            (cluster.directory / f"{old[0]}.new").touch()
-            cluster.restart(old.pop(0))
-        monkeypatch.setattr("zcluster.client.kv.cluster.VERSION_WAIT_NS", 60 * 10**9)
-        assert stream.fetch(timeout=60).records == []
-        assert stream.append(b"") == 0
-        with pytest.raises(zcluster.LimitReached, match="streams_max"):
-            client.stream("second").append(b"")
-        assert cluster.verify()["equal"]
-
-
-def test_only_the_quota_bounds_keys_with_a_ttl_once_all_know_version_6(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OLDER_VERSION", "5")
-    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
-    with zcluster.LocalCluster(nodes=2, workers=0, leases_max=1) as cluster, cluster.connect() as client:
-        client.kv.put("first", b"", ttl=DAY_S)
-        for node in cluster.nodes:
-            with pytest.raises(zcluster.LimitReached, match="leases_max"):
-                client.kv.put("refused", b"", ttl=DAY_S)
-            (cluster.directory / f"{node}.new").touch()
-            cluster.restart(node)
-        cluster.wait_healthy()
-        client.kv.put("second", b"", ttl=DAY_S)
-        assert list(client.kv.list("")) == ["first", "second"] and cluster.verify()["equal"]
-
-
-def test_log_time_follows_a_corrected_clock_once_all_know_version_8(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    clock = WrongClock(tmp_path / "clock", monkeypatch)
-    monkeypatch.setenv("OLDER_VERSION", "7")
-    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
-    with zcluster.LocalCluster(nodes=2, workers=0) as cluster, cluster.connect() as client:
-        stream = client.stream("s")
-
-        def new_record_is_ahead() -> bool:
-            (record,) = stream.read(stream.append(b""))
-            return record.time > datetime.now(UTC) + timedelta(days=1)
-
-        clock.set_error(YEAR_S)
-        assert new_record_is_ahead()
-        clock.set_error(0)
-        for node in cluster.nodes:
-            assert new_record_is_ahead() and cluster.verify()["equal"]
-            (cluster.directory / f"{node}.new").touch()
-            cluster.restart(node)
-        cluster.wait_healthy()
-        assert not new_record_is_ahead() and cluster.verify()["equal"]
 
 
 LATE = """

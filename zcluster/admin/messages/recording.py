@@ -79,6 +79,7 @@ class Messages(ABC):
             raise Conflict("this recording has been used; call messages() again for a new one")
         if not cluster.running:
             raise NotRunning(f"cluster {cluster.name!r} is stopped; start it: {command} up")
+        cluster.control.refuse_old_release()
         self._open()
         try:
             self._begin()

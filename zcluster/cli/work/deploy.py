@@ -174,6 +174,7 @@ def deploy(
         _run_in_foreground(app, module, env_file, bool(expand_env), workers, max_jobs, reload)
         return
     cluster = app.running_cluster()
+    cluster.control.refuse_old_release()
     previous = deployment_of(cluster, module)
     kept = previous or Deployment(module=module, directory="")
     if env_file is None and not no_env_file:
@@ -301,6 +302,7 @@ def _run_in_foreground(
     _check_expansion(env_file, expand_env)
     environment = JobEnvironment(may_exec=app.owns_process)
     cluster = app.running_cluster()
+    cluster.control.refuse_old_release()
     app.clear_transient()
     reloader = None
     if reload:

@@ -39,11 +39,14 @@ def gateway(app: App, /, port: int, host: str, kv: str | None, streams: str | No
     from zcluster.api import connect
     from zcluster.cli.shared.settings import parse_value
     from zcluster.config import gateway_url
+    from zcluster.connecting import is_address
     from zcluster.gateway import SERVER_PACKAGES, require_packages
 
     require_packages(*SERVER_PACKAGES)
     from zcluster.gateway import server
 
+    if not is_address(app.name):
+        app.cluster().control.refuse_old_release()
     overrides = {name: parse_value(name, text) for name, text in settings.items() if text is not None}
     logging.basicConfig(handlers=[stderr_handler("%(asctime)s %(levelname)s %(message)s")])
     with connect(app.name, kv=kv, streams=streams) as client, server.listen(host, port) as listener:
