@@ -127,14 +127,13 @@ CI_STAGES = {
     "static": "check --no-tests",
     "bytecode": "test --size=medium --collect-only*",
     "newest": "check-packages wheel",
-    "released": "released-programs --probes",
+    "released": "released-programs",
     "computing": "test --size=medium tests/sim tests/crash tests/unit * fail",
     "rest": "test --size=medium --ignore=tests/sim --ignore=tests/crash --ignore=tests/unit * fail",
 }
 """A pattern for each stage's call, as the stand-ins of `run_ci` note it."""
 ALL_STAGES = {name: call.replace("medium", "large") for name, call in CI_STAGES.items()} | {
     "newest": "check-packages wheel git uv",
-    "released": "released-programs --quick",
     "downloads": "test --libraries --collect-only*",
     "docs": "docs",
     "libraries": "test --libraries fail",

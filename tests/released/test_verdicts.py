@@ -1,103 +1,93 @@
-"""Exactly the listed programs may differ, and a part that has not run to its end proves nothing."""
+"""Exactly the programs that an upgrade step names may fail, and a suite that has not run to its end proves nothing."""
 
 from __future__ import annotations
 
-import json
-import tomllib
-from pathlib import Path
-
 import pytest
 
-from tests.e2e.releases import listed_releases
-from tests.released import corrections
-from tests.released.parts import SUITES, Outcome, Probe, parts_of
-from tests.released.workspace import FROM_THE_CODE, ROOT, Run
+from tests.e2e.releases import earlier_releases, listed_releases
+from tests.released import breaks
+from tests.released.suites import SUITES, Outcome
+from tests.released.workspace import ROOT, Run
 
-PARTS = {part.name: part for part in parts_of(ROOT)}
+pytestmark = pytest.mark.medium
+
+CHANGELOG = """# Changelog
+
+## Unreleased
+
+* A feature. {feature}
+
+### Upgrading to the next release
+
+* If you call `old`, call
+  `new` instead. {step}
+* {bare}
+
+## 0.13.0
+
+### Upgrading to 0.13.0
+
+* If you call `older`, call `old` instead. <!-- breaks: manual/test_older -->
+
+## 0.12.0
+"""
+FAILURE = "FAILED tests/e2e/manual/test_readme.py::test_program_runs[tasks_1] - assert 1 == 0\n"
 
 
-def judge(different: set[str], corrected: set[str], is_finished: bool = True) -> list[str]:
-    return corrections.judge("tasks", Outcome(is_finished, different, "", ""), "0.6.0", corrected)
+def read(release: str = "0.13.0", **marks: str) -> set[str]:
+    return breaks.read(CHANGELOG.format_map({"feature": "", "step": "", "bare": ""} | marks), release)
 
 
-def test_a_difference_fails_until_the_printed_entry_is_listed_with_a_reason(tmp_path):
-    different = {"tasks/script/7", "tasks/pytest/0"}
-    (complaint,) = judge(different, set())
-    entry = complaint.partition("\n")[2]
-    file = tmp_path / corrections.FILE
-    file.parent.mkdir(parents=True)
-    file.write_text(entry)
-    with pytest.raises(SystemExit, match="lacks its `why`"):
-        corrections.read(tmp_path, "0.6.0")
-    file.write_text(entry.replace('why = ""', 'why = "It counted twice."'))
-    assert judge(different, corrections.read(tmp_path, "0.6.0")) == []
-    assert corrections.read(tmp_path, "0.5.0") == set()
+def judge(failed: set[str], broken: set[str], is_finished: bool = True) -> list[str]:
+    return breaks.judge("examples", Outcome(is_finished, failed, "", ""), broken)
 
 
-def test_a_stale_entry_fails_its_own_part_only():
-    (complaint,) = judge(set(), {"tasks/script/7", "tasks-writing/7"})
-    assert complaint.endswith(f"{corrections.FILE}: tasks/script/7")
+def test_a_program_may_fail_once_a_step_has_the_printed_comment():
+    failed = {"examples/test_example_runs[shop]", "examples/test_example_runs[bank]"}
+    (complaint,) = judge(failed, read())
+    assert judge(failed, read(step=complaint.splitlines()[-1])) == []
 
 
-def test_an_unfinished_part_fails_although_its_differences_are_listed():
-    assert judge({"tasks/script/7"}, {"tasks/script/7"}, is_finished=False)
+@pytest.mark.parametrize("place", ["feature", "bare"])
+def test_a_comment_outside_a_step_is_refused(place):
+    with pytest.raises(ValueError, match="without a step"):
+        read(**{place: "<!-- breaks: manual/test_a -->"})
+
+
+def test_a_program_of_no_suite_is_refused():
+    with pytest.raises(ValueError, match="manul/test_a"):
+        read(step="<!-- breaks: manul/test_a -->")
+
+
+def test_only_the_steps_after_a_release_break_its_programs():
+    assert [read(release) for release in ("HEAD", "0.13.0", "0.12.0")] == [set(), set(), {"manual/test_older"}]
+
+
+def test_a_stale_name_fails_its_own_suite_only():
+    (complaint,) = judge(set(), {"examples/test_a", "examples-with-tests/test_b"})
+    assert complaint.endswith("CHANGELOG.md: examples/test_a")
+
+
+def test_an_unfinished_suite_fails_although_its_failures_are_listed():
+    assert judge({"examples/test_a"}, {"examples/test_a"}, is_finished=False)
 
 
 @pytest.mark.parametrize(
     ("code", "stdout", "is_finished"),
     [
-        (0, "0 of 100 workflows went wrong\n", True),
-        (1, "seed 7: the job is failed\n1 of 100 workflows went wrong\n", True),
-        (1, "seed 7: the job is failed\n", False),
-        (1, "workflow 7 is wrong\n1 of 100 workflows went wrong\n", False),
-        (-9, "seed 7: the job is failed\n1 of 100 workflows went wrong\n", False),
+        (0, "23 passed in 1s\n", True),
+        (1, f"{FAILURE}1 failed, 22 passed in 1s\n", True),
+        (1, FAILURE, False),
+        (1, "1 failed, 22 passed in 1s\n", False),
+        (-9, f"{FAILURE}1 failed, 22 passed in 1s\n", False),
         (0, "", False),
     ],
 )
 def test_a_suite_is_finished_if_its_output_is_whole_and_explains_its_exit_code(code, stdout, is_finished):
-    assert PARTS["workflows"].read(Run(code, stdout, "")).is_finished == is_finished
+    assert SUITES["manual"].read(Run(code, stdout, "")).is_finished == is_finished
 
 
-def test_a_probe_compares_the_cases_that_worked_on_the_release():
-    old = {"same": "1", "changed": "1", "broken": "1", "dropped": "1", "mended": "error 500"}
-    new = {"same": "1", "changed": "2", "broken": "error 500", "mended": "1"}
-    outcome = Probe("probe", Path()).compare(Run(0, json.dumps(old), ""), Run(0, json.dumps(new), ""))
-    assert outcome.is_finished
-    assert outcome.different == {"probe/changed", "probe/broken", "probe/dropped"}
-
-
-@pytest.mark.parametrize("old", [Run(1, "", "ImportError"), Run(0, '{"a": "error 401"}', "")])
-def test_a_probe_of_which_nothing_works_on_the_release_is_unfinished(old):
-    assert not Probe("probe", Path()).compare(old, Run(0, '{"a": "error 401"}', "")).is_finished
-
-
-def test_this_tree_has_the_written_programs_and_each_driver():
-    assert {"manual", "examples-with-tests", "differential"} <= set(PARTS)
-    assert [pattern for pattern in FROM_THE_CODE if not any(ROOT.glob(pattern))] == []
-
-
-@pytest.mark.medium
-def test_each_generator_is_a_suite():
-    commands = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/generated/**/__main__.py")}
-    needed = {suite["needs"] for suite in tomllib.loads((ROOT / SUITES).read_text()).values()}
-    assert commands - needed == set(), f"add a table to {SUITES}"
-
-
-def test_corrections_are_of_earlier_releases():
-    earlier = {release.number for release in listed_releases()[1:]}
-    assert set(tomllib.loads((ROOT / corrections.FILE).read_text())) <= earlier
-
-
-def test_a_quick_run_leaves_out_only_a_part_whose_programs_all_still_exist_unchanged(tmp_path):
-    release, code = tmp_path / "release", tmp_path / "code"
-    for tree in (release, code):
-        (tree / "examples").mkdir(parents=True)
-        (tree / "examples" / "shop.py").write_text("print(1)")
-    (code / "examples" / "newer.py").touch()
-    assert [name for name in ("examples", "differential", "tasks") if PARTS[name].is_unchanged(release, code)] == [
-        "examples"
-    ]
-    (code / "examples" / "shop.py").write_text("print(2)")
-    assert not PARTS["examples"].is_unchanged(release, code)
-    (code / "examples" / "shop.py").unlink()
-    assert not PARTS["examples"].is_unchanged(release, code)
+def test_each_release_has_its_section_and_all_but_the_newest_a_commit():
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    assert [release for release in listed_releases() if f"\n## {release.number}\n" not in changelog] == []
+    assert set(listed_releases()[1:]) <= set(earlier_releases())

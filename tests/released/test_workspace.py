@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.released import workspace
-from tests.released.parts import SUITES, parts_of
+from tests.released.suites import Suite
 
-SUITE = """
-[sums]
-needs = "sums.py"
-arguments = "sum*.py"
-failure = '^seed (\\d+): '
-finished = '^done'
+pytestmark = pytest.mark.medium
 
-[absent]
-needs = "absent.py"
-arguments = "absent.py"
-failure = ''
-finished = ''
-"""
+SUMS = Suite("sums", arguments="sum*.py", failure=r"^seed (\d+): ", finished="^done")
 PROGRAM = """
 import subprocess, sys
 
@@ -35,18 +27,23 @@ def test_the_releases_programs_run_on_the_code_under_test(tmp_path):
             "zcluster/__main__.py": f"print({origin!r})",
             f"zcluster/only_in_{origin}.py": "",
             "bin/zcluster": "",
-            SUITES: SUITE if origin == "release" else "",
             "sums.py": PROGRAM if origin == "release" else "",
         }
         for name, text in files.items():
             (tmp_path / origin / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / origin / name).write_text(text)
-    place = workspace.build(tmp_path / "release", tmp_path / "code", tmp_path / "mixed")
+    tree = tmp_path / "release"
+    workspace.replace_code(tree, tmp_path / "code")
 
-    parts = {part.name: part for part in parts_of(place.release)}
-    outcome = parts["sums"].run(place)
+    outcome = SUMS.run(tree)
 
-    assert (outcome.is_finished, outcome.different) == (True, {"sums/7"}), outcome.output
-    assert "absent" not in parts
-    assert [path.name for path in place.mixed.glob("zcluster/only_in_*")] == ["only_in_code.py"]
-    assert place.python(["-P", "-m", "zcluster"], on_release=True).stdout == "release\n"
+    assert (outcome.is_finished, outcome.failed) == (True, {"sums/7"}), outcome.output
+    assert [path.name for path in tree.glob("zcluster/only_in_*")] == ["only_in_code.py"]
+
+
+def test_a_suite_whose_files_the_release_lacks_is_unfinished(tmp_path):
+    assert not SUMS.run(tmp_path).is_finished
+
+
+def test_this_tree_has_all_that_replaces_a_releases_files():
+    assert [pattern for pattern in workspace.FROM_THE_CODE if not any(workspace.ROOT.glob(pattern))] == []
