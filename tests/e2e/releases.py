@@ -52,6 +52,13 @@ class Shop:
     def version(self):
         return zcluster.__version__
 
+class Greeter:
+    def __init__(self, greeting):
+        self.greeting = greeting
+
+    def greet(self):
+        return f"{self.greeting} {zcluster.__version__}"
+
 @zcluster.consumer("clicks", group="tally")
 def tally(batch):
     with batch.transaction() as step:

@@ -1,10 +1,11 @@
-"""The upgrade steps of docs/upgrading.md, with a job, a service and a consumer deployed."""
+"""The procedures of docs/upgrading.md, with a job, a service and a consumer deployed, and a named actor."""
 
 from __future__ import annotations
 
 import json
 import pickle
 import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +14,7 @@ import msgspec
 import pytest
 
 import zcluster
-from tests.e2e.releases import Installation, Release, listed_releases
+from tests.e2e.releases import Installation, Release, earlier_releases
 from tests.polling import until
 from tests.protocols import recording
 from tests.protocols.inventory import PROTOCOLS
@@ -23,13 +24,29 @@ from zcluster.release import moved
 from zcluster.system import process as system
 from zcluster.tasks.actor_hosting.files import Recipe
 from zcluster.tasks.protocol import PROTOCOL, PYTHON
-from zcluster.version import UNKNOWN, is_older
+from zcluster.version import UNKNOWN, is_too_old
 
 WAIT_S = 120
-EARLIER = [release for release in listed_releases()[1:] if release.printed_version != UNKNOWN]
+EARLIER = [release for release in earlier_releases() if release.printed_version != UNKNOWN]
 """The releases from 0.4.0 on, which can deploy the whole application."""
-REPLACEABLE = [release for release in EARLIER if not is_older(release.number, "0.5.0")]
-"""The releases whose running processes outlast an installation in place."""
+ROLLING = [release for release in EARLIER if not is_too_old(release.number)]
+"""The releases that are upgraded while they run."""
+USE_SHOP = """
+import sys, time, zcluster
+number = int(sys.argv[1])
+client = zcluster.connect()
+client.stream("clicks").append(b"click", timeout=120)
+print(client.jobs.enqueue("shop:order", number).result(120), client.kv.get(f"orders/{number}").decode())
+print(client.service("Shop", timeout=120).version().result(120))
+while int(client.kv.get("clicks") or 0) < number:
+    time.sleep(0.02)
+print(client.kv.get("clicks").decode())
+"""
+CREATE_ACTOR = """
+import shop, zcluster
+print(zcluster.connect().options(name="greeter", restarts=10).actor(shop.Greeter, "hello").greet().result(120))
+"""
+USE_ACTOR = "import zcluster; print(zcluster.connect().actors.get('greeter').greet().result(120))"
 TASK_AND_ACTOR = """
 import collections, zcluster
 client = zcluster.connect()
@@ -66,19 +83,24 @@ def stopped_afterwards(private_home: Path) -> Iterator[None]:
     lifecycle.down("default", 0, purge=True)
 
 
-def start_shop(installation: Installation) -> Client:
-    installation.command("up", "--nodes", "1", "--workers", "1", "--wait", "2m")
+def start_shop(installation: Installation, nodes: int = 1) -> Client:
+    installation.command("up", "--nodes", str(nodes), "--workers", "1", "--wait", "2m")
     installation.command("deploy", "shop", "--timeout", "2m")
     return zcluster.connect()
 
 
-def check_shop(client: Client, number: int, version: str) -> None:
-    """Use each part for the `number`-th time. It must run on this version, and do its work once."""
-    client.stream("clicks").append(b"click", timeout=WAIT_S)
-    assert client.jobs.enqueue("shop:order", number).result(WAIT_S) == version
-    assert client.kv.get(f"orders/{number}") == b"1"
-    assert client.service("Shop", timeout=WAIT_S).version().result(WAIT_S) == version
-    until(lambda: client.kv.get("clicks") == str(number).encode(), WAIT_S)
+def check_shop(program: Installation | None, number: int, version: str) -> None:
+    """Use each part for the `number`-th time. It must run on this version, and do its work once.
+
+    The caller is a program of this installation, or else of the code under test.
+    """
+    arguments = ["-c", USE_SHOP, str(number)]
+    output = program.python(*arguments) if program else run_current(*arguments)
+    assert output.split() == [version, "1", version, str(number)]
+
+
+def run_current(*arguments: str) -> str:
+    return subprocess.check_output([sys.executable, *arguments], text=True, timeout=300).strip()
 
 
 def has_our_task_protocol(installation: Installation) -> bool:
@@ -97,8 +119,10 @@ def restart_across_task_protocols(installation: Installation, client: Client, re
     """Commands that would strand the deployed jobs are refused, and `restart` replaces the job runners too."""
     with pytest.raises(AssertionError, match="shop was not restarted"):
         installation.command("restart", "jobs")
-    with pytest.raises(AssertionError, match="would stop the deployed jobs"):
-        installation.command("config", "set", "queue_max", "5000")
+    for command in ("config set queue_max 5000", "config set leases_max 5000", "deploy shop"):
+        with pytest.raises(AssertionError, match="nothing was changed"):
+            installation.command(*command.split())
+    assert json.loads(installation.command("status", "--json"))["outdated"]["supervisor"] == release.printed_version
     assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == release.printed_version
     payment = client.jobs.enqueue("shop:pay")
     until(lambda: payment.info().progress, WAIT_S)
@@ -114,8 +138,7 @@ def restart_and_deploy(installation: Installation, client: Client, release: Rele
     installation.command("deploy", "shop", "--timeout", "2m")
 
 
-@pytest.mark.deep(keep=[EARLIER[0].number])
-@pytest.mark.parametrize("release", REPLACEABLE, ids=lambda release: release.number)
+@pytest.mark.parametrize("release", ROLLING, ids=lambda release: release.number)
 def test_a_released_cluster_is_upgraded_in_place_while_it_runs(
     tmp_path: Path, private_home: Path, release: Release
 ) -> None:
@@ -123,8 +146,9 @@ def test_a_released_cluster_is_upgraded_in_place_while_it_runs(
     installation.install_release(release)
     shares_tasks = has_our_task_protocol(installation)
     with start_shop(installation) as client:
+        check_shop(installation, 1, release.printed_version)
+        assert installation.python("-c", CREATE_ACTOR) == f"hello {release.printed_version}"
         installation.install_current()
-        check_shop(client, 1, release.printed_version)
         check_tasks_across_releases(installation, shares_tasks)
         if shares_tasks:
             restart_and_deploy(installation, client, release)
@@ -132,12 +156,13 @@ def test_a_released_cluster_is_upgraded_in_place_while_it_runs(
             restart_across_task_protocols(installation, client, release)
         installation.forget_unpickled_names()
         installation.install_unusable()  # this release, too, must outlast the next installation, and crashes after it
-        check_shop(client, 2, zcluster.__version__)
+        check_shop(None, 2, zcluster.__version__)
+        assert run_current("-c", USE_ACTOR) == f"hello {zcluster.__version__}"
         assert client.jobs.enqueue("shop:spawn").result(WAIT_S) == 0
         for pid, marks in system.find_processes(private_home / "default"):
             if marks.get("ZCLUSTER_PROCESS") != "supervisor":
                 system.kill_pid(pid)
-        check_shop(client, 3, zcluster.__version__)
+        check_shop(None, 3, zcluster.__version__)
 
         installation.install_release(release)
         outdated = json.loads(installation.command("status", "--json"))["outdated"]
@@ -152,15 +177,16 @@ def current_name(name: str) -> str:
     return moved._translate(name, moved.MOVES) or name
 
 
-@pytest.mark.deep(keep=[release.number for release in EARLIER[:3]])
-@pytest.mark.parametrize("release", EARLIER, ids=lambda release: release.number)
+@pytest.mark.medium(guide="upgrading.md")
+@pytest.mark.parametrize("release", ROLLING, ids=lambda release: release.number)
 def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, release: Release) -> None:
     old = Installation(tmp_path / "old")
     new = Installation(tmp_path / "new")
     old.install_release(release)
     shares_tasks = has_our_task_protocol(old)
-    with start_shop(old) as client:
-        check_shop(client, 1, release.printed_version)
+    with start_shop(old, nodes=3) as client:
+        check_shop(old, 1, release.printed_version)
+        assert old.python("-c", CREATE_ACTOR) == f"hello {release.printed_version}"
         new.install_current()
         check_tasks_across_releases(new, shares_tasks)
         if shares_tasks:
@@ -169,21 +195,23 @@ def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, r
             new.command("restart")
         check_tasks_across_releases(old, shares_tasks)
         old.install_unusable()
-        check_shop(client, 2, zcluster.__version__)
+        check_shop(new, 2, zcluster.__version__)
+        assert new.python("-c", USE_ACTOR) == f"hello {zcluster.__version__}"
+        assert json.loads(new.command("status", "--json"))["outdated"] == {}
 
 
-@pytest.mark.deep(keep=[EARLIER[0].number])
+@pytest.mark.deep(keep=[release.number for release in EARLIER[:2]])
 @pytest.mark.parametrize("release", EARLIER, ids=lambda release: release.number)
 def test_a_released_cluster_is_upgraded_in_place_while_it_is_down(tmp_path: Path, release: Release) -> None:
     installation = Installation(tmp_path / "env")
     installation.install_release(release)
     with start_shop(installation) as client:
-        check_shop(client, 1, release.printed_version)
+        check_shop(installation, 1, release.printed_version)
         waiting = client.jobs.enqueue("shop:order", 0)
         installation.command("down")
         installation.install_current()
         installation.command("up", "--wait", "2m")
-        check_shop(client, 2, zcluster.__version__)
+        check_shop(None, 2, zcluster.__version__)
         waiting.result(WAIT_S)
         assert client.kv.get("orders/0") == b"1"
 

@@ -117,6 +117,7 @@ def chaos(
             app.explain(f"{fault.number:4d} {fault.at_s:8.1f}s  {fault} for {seconds_text(fault.lasts_s)}")
         app.emit({"cluster": cluster.name, "seed": seed, "schedule": [_fault_fields(f) for f in planned.schedule]})
         return
+    cluster.control.refuse_old_release()
     app.say(
         f"chaos on {cluster.name}: {plural(len(cluster.nodes), 'node')} · seed {seed} · "
         f"a fault every {seconds_text(every)} for {seconds_text(span)} · "

@@ -36,6 +36,7 @@ def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
     from zcluster.admin.unrepeatable import interruption_warnings, upgrade_warnings
 
     cluster = app.running_cluster()
+    cluster.control.refuse_old_release()
     warn_of_unused(app)
     for warning in upgrade_warnings(cluster):
         app.say(escape(f"warning: {warning}"))
