@@ -496,27 +496,30 @@ def test_an_unreadable_reply_names_its_sender(spec: ClusterSpec) -> None:
         describe(spec, supervisor(), sent)
 
 
-OLD, NEW = "0.1.20260101.90000+gffffffff", "0.1.20260101.100000+g00000000"
+OLD, NEW = "0.12.0+20270106.90000.gffffffff", "0.12.0+20270106.100000.g00000000"
 
 
 @pytest.mark.parametrize(
     ("versions", "subjects", "fixes"),
     [
         ({}, [], []),
-        ({"n1": "0.2"}, [], []),
+        ({"n1": "0.13.0"}, [], []),
         (
-            dict.fromkeys(["n1", "n2", "n3", "router"]) | {"supervisor": "0.1.0"},
+            dict.fromkeys(["supervisor", "n1", "n2", "n3", "router"], "0.12.0"),
             ["supervisor", "n1", "n2", "n3", "router"],
-            [[]],
+            ["restart"],
         ),
-        ({"n2": OLD, "router": ""}, ["n2", "router"], [["n2", "router"]]),
-        ({"n3.w1": OLD, "jobs.1": OLD}, ["n3", "jobs"], [["n3"], ["jobs"]]),
-        ({"supervisor": OLD}, ["supervisor"], [["router"]]),
+        ({"n2": OLD, "router": OLD}, ["n2", "router"], ["restart n2 router"]),
+        ({"n3.w1": OLD, "jobs.1": OLD}, ["n3", "jobs"], ["restart n3", "restart jobs"]),
+        ({"supervisor": OLD}, ["supervisor"], ["restart router"]),
+        ({"n2": OLD, "jobs.1": "0.11.0+20270104.112048.g9d955790"}, ["n2", "jobs"], ["down", "up"]),
+        ({"n1": "0.1.20261227.135548+g28194d88"}, ["n1"], ["down", "up"]),
+        ({"n1": None, "router": ""}, ["n1", "router"], ["down", "up"]),
         ({"jobs.2": OLD}, [], []),  # it has its own Python
     ],
 )
 def test_processes_of_an_older_zcluster_are_a_warning(
-    spec: ClusterSpec, versions: dict[str, str | None], subjects: list[str], fixes: list[list[str]]
+    spec: ClusterSpec, versions: dict[str, str | None], subjects: list[str], fixes: list[str]
 ) -> None:
     told = supervisor() | {"name": "supervisor"}
     told["processes"].append({"name": "n3.w1", "kind": "worker", "node": "n3", "state": "up", "pid": 7})
@@ -529,4 +532,4 @@ def test_processes_of_an_older_zcluster_are_a_warning(
     assert [(problem.code, list(problem.nodes)) for problem in status.problem_details] == [
         ("code_outdated", subjects)
     ] * bool(subjects)
-    assert (status.state, [list(fix.args) for fix in status.fix_details]) == ("healthy", fixes)
+    assert (status.state, [" ".join([fix.verb, *fix.args]) for fix in status.fix_details]) == ("healthy", fixes)

@@ -196,6 +196,7 @@ class FakeCluster:
             leader_word="leader",
             worker_names=lambda node: [f"{node}.w1"],
         )
+        self.control = SimpleNamespace(refuse_old_release=lambda: None)
         self.client = FakeClient()
         self.absent: list[str] = []
         self.raises: BaseException | None = None
