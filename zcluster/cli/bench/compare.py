@@ -44,7 +44,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
 
     With --tolerance, B also fails if it is partial, or if its share of failed requests is over one percentage point
     higher than A's. --established also fails B if more of its kills ended without a recovery. Recovery times
-    are not judged against those of another --fault, or in files up to 0.10.0. The writes that --power-cut has lost are
+    are not judged against those of another --fault, or of 0.10.0 and earlier. The writes that --power-cut has lost are
     shown, but not judged.
     """
     from zcluster.bench import comparison

@@ -691,7 +691,7 @@ def _without_step_backoffs(record: JobRecord) -> JobRecord:
     wait = record.wait
     if wait is None or step_backoff(record) is None:
         return record
-    expired = retried_step(wait.step) is not None and not wait.deadline  # release 0.7.0 knows only this field
+    expired = retried_step(wait.step) is not None and not wait.deadline  # a stored wait of 0.7.0 has only this field
     return replace(record, wait=replace(wait, pending=False, expired=expired, ends_backoffs=True))
 
 
