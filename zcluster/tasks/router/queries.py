@@ -74,6 +74,7 @@ class Reporter:
             "name": "router",
             "pid": os.getpid(),
             queries.PROTOCOL_FIELD: PROTOCOL,
+            "can_record": True,  # a documented field of `zcluster tasks --json`
             "workers": workers,
             **self._dispatcher.describe(),
             "tasks_per_s": round(self._rate, 1),
