@@ -65,7 +65,7 @@ def test_sockets_are_made_in_one_place() -> None:
     carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
     carriers |= {"pool/__init__.py", "pool/results.py", "pool/outcomes.py", "shipping/calls.py"}  # the pool's types
     carriers |= {"executor.py", "tasks/worker/spawned.py", "tasks/worker/spawner.py"}  # `import_script`
-    users = {name for name in users if not name.startswith("multiprocessing/")}
+    users = {name for name in users if not name.startswith(("multiprocessing/", "futures/"))}
     observer = "adapters/dask.py"  # it only asks whether this process is a starting worker
     assert users == {"sim/prove.py", "bench/processes.py", "admin/deploying/job_program.py", observer, *carriers}
 

@@ -57,6 +57,22 @@ def restore() -> None:
     _set_newest(last_own)
 
 
+def forget_unfinished() -> None:
+    """In a fork, undo the imports that other threads had begun. The next import of such a module would wait for ever.
+
+    A client imports on first use, so its thread may well be importing when a pool forks.
+    """
+    locks = sys.modules["_frozen_importlib"]._module_locks
+    for name, reference in list(locks.items()):
+        lock = reference()
+        if lock is not None and lock.owner not in (None, get_ident()):
+            del locks[name]
+            if getattr(getattr(sys.modules.get(name), "__spec__", None), "_initializing", False):
+                del sys.modules[name]
+    _importing_threads.intersection_update([get_ident()])
+    _searches.clear()
+
+
 def _set_newest(name: str) -> None:
     global newest, _last_fakes
     _last_fakes = fakes.current()

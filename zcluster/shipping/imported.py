@@ -8,23 +8,30 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from zcluster import tracing
-from zcluster.shipping import calls
+from zcluster.shipping import calls, payload, traced
 from zcluster.shipping.definitions import Kind, UnpackedDefinition
 from zcluster.shipping.pickling.standard import StandardPickler
 from zcluster.tasks.cuts import Cursor
-from zcluster.tasks.protocol import TRACED, UNCOUNTED, Buffers, Context, Definition, Options
+from zcluster.tasks.forks import exit_fork
+from zcluster.tasks.protocol import KEYWORDS, RETURNED, TRACED, UNCOUNTED, Buffers, Context, Definition, Options
 from zcluster.tasks.shared_files import RunnerFiles
+from zcluster.transport import liveness
 
 _dump_result: Final = StandardPickler("result")
 
 
 class ImportedNamespace:
-    """Takes the place of `Namespace`, with the same attributes. The runner exits after `tasks_max` tasks."""
+    """Takes the place of `Namespace`, with the same attributes. The runner exits after `tasks_max` tasks.
 
-    def __init__(self, tasks_max: int | None) -> None:
+    Args:
+        can_break: follow the rules of `ProcessPoolExecutor`; see `_run_or_break`.
+    """
+
+    def __init__(self, tasks_max: int | None, can_break: bool = False) -> None:
+        self._can_break = can_break
         self.finished = False
         self.on_prepare: Callable[[], None] = lambda: None
         self.on_ready: Callable[[], None] = lambda: None
@@ -54,7 +61,11 @@ class ImportedNamespace:
         files: RunnerFiles | None = None,
         cursor: Cursor | None = None,
     ) -> calls.Outcome:
-        """Run one task. As in the standard pools, each task looks its function up again. Never raises."""
+        """Run one task. As in the standard pools, each task looks its function up again.
+
+        Raises:
+            BaseException: With `can_break`, the call cannot be unpickled. The error ends the runner.
+        """
         if self._tasks_left is not None and not flags & UNCOUNTED:
             self._tasks_left -= 1
             self.finished = self.finished or self._tasks_left <= 0
@@ -64,10 +75,47 @@ class ImportedNamespace:
         try:
             function = load()
         except BaseException as error:
+            if self._can_break:
+                raise
             return calls.failed_call(error, _dump_result)
         if flags & TRACED and tracing.active() is None:
             tracing.use_environment()
         self.on_ready()
+        if self._can_break:
+            return _run_or_break(function, data, buffers, flags, files)
         reload = load if definition.kind == Kind.FRESH else None
         failures = self.chunk_failures
         return calls.run_call(function, data, buffers, flags, _dump_result, files, failures, reload, cursor, options)
+
+
+def _run_or_break(
+    function: Callable[..., Any], data: bytes, buffers: Buffers, flags: int, files: RunnerFiles | None
+) -> calls.Outcome:
+    """Like `calls.run_call`, by the rules of `ProcessPoolExecutor`.
+
+    An error in unpickling the arguments is raised, and a coroutine is not run. If the result or the exception cannot be
+    pickled, the outcome is the pickler's own error.
+    """
+    if flags & TRACED and buffers and (spans := tracing.active()) is not None:
+        with spans.run_task(function, bytes(buffers[-1])) as span:
+            outcome = _run_or_break(function, data, buffers, flags & ~TRACED, files)
+            if outcome.status != RETURNED:
+                traced.note_failure(span, outcome.data)
+        return outcome
+    arguments = calls._load_arguments(data, buffers, files)
+    forks = liveness.forks
+    try:
+        value = function(*arguments[0], **arguments[1]) if flags & KEYWORDS else function(*arguments)
+        if liveness.forks != forks:
+            exit_fork()
+        del arguments  # their memory may be needed for the result
+        data, views = payload.dump_parts(value, _dump_result)
+        return calls.Outcome(RETURNED, data, None) if views is None else calls._large_outcome(data, views, flags, files)
+    except BaseException as error:
+        if liveness.forks != forks:
+            exit_fork(error)
+        try:
+            _dump_result(error)
+        except BaseException as refusal:
+            return calls.failed_call(refusal, _dump_result)
+        return calls.failed_call(error, _dump_result)

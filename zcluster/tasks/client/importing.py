@@ -1,8 +1,6 @@
-"""Start the runner processes for a `Pool` or an `Executor` that has `import_script=True`."""
+"""Start the runner processes for a port, or for a `Pool` or an `Executor` that has `import_script=True`."""
 
 from __future__ import annotations
-
-from copy import copy
 
 from zcluster import errors
 from zcluster.system import outsiders
@@ -21,15 +19,6 @@ def start_runners(spawner: Spawner, backend: TaskBackend) -> None:
         Exception: See `Spawner.start`.
     """
     assert isinstance(backend, ClusterTaskBackend)  # the other backends have already refused this program
-    link = backend.open()
-
-    def fail_all(error: errors.Error) -> None:
-        with link.channel.lock:
-            # Refused calls raise a copy. The spawner checks `error.__traceback__` to learn whether the program has seen
-            # `error` itself.
-            link.session.refused = copy(error)
-            link.fail_all(error)
-
     try:
         if outsiders.is_unseen_by(backend.spec.path, "router"):
             raise errors.NotSupported(
@@ -37,7 +26,9 @@ def start_runners(spawner: Spawner, backend: TaskBackend) -> None:
                 "container cannot see. Leave out that option, or use a private cluster"
             )
         spawner.start(backend.current_spec())
-        spawner.serve(fail_all)
+        backend.open()  # only now, because a connection has threads, and the children may be forks
+        spawner.serve(backend.fail)
     except BaseException as error:
-        fail_all(errors.InitializerFailed(f"the workers could not be started: {error!r}"))
+        backend.open()
+        backend.fail(errors.InitializerFailed(f"the workers could not be started: {error!r}"))
         raise

@@ -132,6 +132,10 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
     def _on_first_waiter(self) -> None:
         """React to the first use of the condition, by `wait`, `as_completed` or a callback."""
 
+    def _load_outcome(self, status: int, data: bytes, buffers: Buffers) -> tuple[Any, BaseException | None]:
+        """Return (result, None) or (None, exception) for the arguments of `settle`."""
+        return payload.outcome(status, data, buffers)
+
     def _is_held_up_here(self) -> bool:
         """Return whether waiting for the future in this thread would deadlock.
 
@@ -318,7 +322,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
                 # Two threads may decode at once. Copy the buffers, so that the slower thread does not read memory that
                 # the program is already changing through the faster thread's result.
                 buffers = list[Any](map(bytearray, buffers))
-            decoded = run_users_code(payload.outcome, status, data, buffers)
+            decoded = run_users_code(self._load_outcome, status, data, buffers)
             if before_use and decoded[1] is None:
                 for function in before_use:
                     run_users_code(function, decoded[0])
@@ -341,6 +345,13 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
     def _state_word(self) -> str:
         """Return "pending", "running", "cancelled" or "finished"."""
         return "running" if TaskFuture.running(self) else self._state.lower().split("_")[0]
+
+
+def standard_traceback(text: str) -> BaseException:
+    """Return the `__cause__` that `ProcessPoolExecutor` gives to an exception with this formatted traceback."""
+    from concurrent.futures.process import _RemoteTraceback
+
+    return _RemoteTraceback(f'\n"""\n{text}"""')
 
 
 def peek_error(future: TaskFuture[Any]) -> BaseException | None:

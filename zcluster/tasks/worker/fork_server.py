@@ -32,6 +32,7 @@ import msgspec
 
 from zcluster import platform
 from zcluster.errors import LimitReached
+from zcluster.guest import modules
 from zcluster.platform import peers
 from zcluster.shipping import payload
 from zcluster.tasks.worker import runner, zygote
@@ -115,6 +116,7 @@ def _serve(make_server: Callable[[], _Server]) -> NoReturn:
         os.setsid()  # leave the terminal's session: Ctrl-C should reach only the program, which then ends its tasks
         gc.freeze()  # the program's garbage is not finalized a second time, and its pages stay shared
         atexit._clear()
+        modules.forget_unfinished()
         signal.set_wakeup_fd(-1)  # the wakeup descriptor belongs to the program's event loop
         make_server().run()
     except BaseException:

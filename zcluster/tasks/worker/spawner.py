@@ -1,6 +1,6 @@
-"""Start a program's runners as `multiprocessing` processes, for `import_script=True`. The children run `spawned`.
+"""Start a program's runners as `multiprocessing` processes, for the ports and `import_script=True`; see `spawned`.
 
-    program: Spawner --Process.start--> a child for each worker, which imports the script and calls the initializer
+    program: Spawner --Process.start--> a child for each worker: a fork, or a process that imports the script
     worker --request--> Spawner --the same request and descriptors--> that child, which becomes the worker's runner
 
 A child is *unused* until its worker gets a task and therefore asks for a runner.
@@ -11,7 +11,10 @@ waits until the old child has exited.
 
 If a child exits before it is ready, a replacement would exit too. The spawner then fails permanently, and kills the
 other children. A child that dies from a signal may merely have been killed from outside, so the spawner tolerates a few
-such deaths in a row.
+such deaths in a row. A spawner that `can_break` tolerates no death at all, like `ProcessPoolExecutor`.
+
+With "fork", the thread that calls `start` forks the first children. As in the standard pool, a replacement is forked by
+another thread, from the program as it is then. Every fork of the program closes its copies of the spawners' files.
 
 One thread serves the requests and starts the replacements. From `serve` until `close`, only that thread changes
 `_children`.
@@ -24,6 +27,7 @@ import os
 import socket
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -41,7 +45,7 @@ from zcluster.platform.clock import monotonic
 from zcluster.shipping.pickling.plain import Evaluated
 from zcluster.tasks import interrupt
 from zcluster.tasks.running import worker_of
-from zcluster.tasks.worker import runner_start, spawned, startup, zygote
+from zcluster.tasks.worker import runner, runner_start, spawned, startup, zygote
 from zcluster.tasks.worker.runner_process import describe_exit
 from zcluster.text.notices import notify
 from zcluster.transport import liveness
@@ -112,7 +116,9 @@ class _Child:
         Exception: The process cannot be started, or its arguments cannot be pickled.
     """
 
-    def __init__(self, new_process: Callable[..., Any], initializer: spawned.Initializer, post: spawned.Post) -> None:
+    def __init__(
+        self, new_process: Callable[..., Any], forks: bool, initializer: spawned.Initializer, post: spawned.Post
+    ) -> None:
         self.worker = post.worker
         self.is_used = False
         self.is_killed = False
@@ -124,16 +130,19 @@ class _Child:
             for_child.enter_context(requests)
             self.report, report = os.pipe()
             for_child.callback(os.close, report)
-            kept.callback(os.close, self.report)
-            _reports.add(self.report)
-            kept.callback(_reports.discard, self.report)
-            file = platform.memory_file("zcluster-initializer")
-            for_child.callback(os.close, file)
-            arguments = _Inherited(requests.fileno()), _PickledToFile(initializer, file), post
-            self.process = process = new_process(target=spawned.main, args=arguments)
-            name = process.name = _StartingName(process.name)
-            name.process, name.report = process, report
+            _hold(self.report, kept)
+            if forks:
+                runner.flush_output()  # otherwise the child would write the C library's buffered text again
+                process = new_process(target=spawned.after_fork, args=(report, requests.fileno(), initializer, post))
+            else:
+                file = platform.memory_file("zcluster-initializer")
+                for_child.callback(os.close, file)
+                arguments = _Inherited(requests.fileno()), _PickledToFile(initializer, file), post
+                process = new_process(target=spawned.main, args=arguments)
+                name = process.name = _StartingName(process.name)
+                name.process, name.report = process, report
             process.start()
+            self.process = process
             self.pid: int = process.pid
             try:
                 self.exit = platform.open_process(self.pid)
@@ -158,25 +167,35 @@ class _Child:
         return -SIGKILL if code is None else code, report
 
 
-_reports: Final[set[int]] = set()
-"""The reading ends of the children's report pipes. A fork of the program must close them, or the children would outlive
-the program."""
+_pipes: Final[set[int]] = set()
+_spawners: Final[weakref.WeakSet[Spawner]] = weakref.WeakSet()
 
 
-def _disown_reports() -> None:
-    while _reports:
-        os.close(_reports.pop())
+def _hold(pipe: int, files: ExitStack) -> None:
+    """Keep an end of a pipe open until `files` is closed, but not in a fork of the program."""
+    files.callback(os.close, pipe)
+    _pipes.add(pipe)
+    files.callback(_pipes.discard, pipe)
 
 
-liveness.after_fork(_disown_reports)
+def _close_inherited() -> None:
+    """In a fork, close the files whose peers wait for their end. A child, for one, would outlive the program."""
+    while _pipes:
+        os.close(_pipes.pop())
+    for spawner in list(_spawners):
+        spawner.close_sockets()
+
+
+liveness.after_fork(_close_inherited)
 
 
 class Spawner(zygote.Forker):
     """The child processes of one pool. Only the process that created the spawner can end them.
 
     Args:
-        method: "spawn" or "forkserver".
+        method: the start method.
         new_process: returns a `Process` of the program's context, given `target` and `args`.
+        can_break: follow `ProcessPoolExecutor`. Any child's death is a failure, and the others then get SIGTERM.
 
     Attributes:
         address: where workers ask for runners.
@@ -184,13 +203,22 @@ class Spawner(zygote.Forker):
     """
 
     def __init__(
-        self, method: str, new_process: Callable[..., Any], initializer: spawned.Initializer, tasks_max: int | None
+        self,
+        method: str,
+        new_process: Callable[..., Any],
+        initializer: spawned.Initializer,
+        tasks_max: int | None,
+        *,
+        can_break: bool = False,
     ) -> None:
         super().__init__(inherits=True)
+        self.forks = method == "fork"
         self.address = peers.new_address("spawn")
         self.processes: list[Any] = []
         self._has_fork_server = method == "forkserver"
-        self._new_child = partial(_Child, new_process, initializer)
+        self._new_child = partial(_Child, new_process, self.forks, initializer)
+        self._can_break = can_break
+        self._listener: socket.socket | None = None
         self._tasks_max = tasks_max
         self._environment: dict[str, str] = {}
         self._workers: list[str] = []
@@ -206,6 +234,7 @@ class Spawner(zygote.Forker):
         # Whether exited children are replaced at once; if not, a child is started only for a request.
         self._replaces = True
         self._kill_at = 0.0  # set by `terminate`
+        _spawners.add(self)
 
     # -- for the program's threads ------------------------------------------------------------------------------------
     def start(self, spec: ClusterSpec) -> None:
@@ -221,13 +250,19 @@ class Spawner(zygote.Forker):
                 if worker not in self._workers:
                     self._start_child(worker)
 
+    def discard_children(self) -> None:
+        """Undo `start`, before `serve`."""
+        self._end_all()
+        self._workers.clear()
+        self.processes.clear()
+
     def serve(self, on_failure: Callable[[errors.Error], None]) -> None:
         """Start the spawner's thread.
 
         The thread calls `on_failure` at most once, with the `InitializerFailed` error that all calls must fail with.
         """
         self._on_failure = on_failure
-        listener = self._opened.enter_context(peers.listen(self.address))
+        listener = self._listener = self._opened.enter_context(peers.listen(self.address))
         stop = platform.Wakeup()
         self._opened.callback(stop.close)
         self._reactor.watch(listener.fileno(), partial(self._accept, listener))
@@ -266,9 +301,28 @@ class Spawner(zygote.Forker):
             self._opened.close()
             failure, self._failure = self._failure, None
         raised = sys.exception() or getattr(sys, "last_value", None)
-        if failure is not None and not failure.__traceback__ and type(raised) is not type(failure):
+        if failure is not None and not (self._can_break or failure.__traceback__ or type(raised) is type(failure)):
             # Warn here, because many programs never read their results, and so would not see the error.
             notify(f"the pool has failed, because {str(failure).rstrip('.')}")
+
+    def fail(self, text: str) -> None:
+        """Start no further child, report the failure, and end the children. Only the first call has an effect."""
+        if self._failure is None:
+            self._failure = errors.InitializerFailed(text)
+            self._on_failure(errors.WorkerDied(text) if self._can_break else self._failure)
+            for child in self._own_children():
+                if self._can_break:
+                    child.process.terminate()
+                else:
+                    child.kill()
+
+    def close_sockets(self) -> None:
+        """Close the connections to the workers, and the requests that wait."""
+        while self._requests:
+            self._requests.pop()[1].close()
+        for end in (*self._runners, self._listener):
+            if end is not None:
+                end.close()
 
     def _own_children(self) -> list[_Child]:
         return list(self._children.values()) if os.getpid() == self._pid else []
@@ -298,7 +352,7 @@ class Spawner(zygote.Forker):
         if self._has_fork_server:
             startup.preload_in_fork_server(spawned.__name__)
         try:
-            child = self._new_child(spawned.Post(worker, self._environment, self._tasks_max, own_id()))
+            child = self._new_child(spawned.Post(worker, self._environment, self._tasks_max, own_id(), self._can_break))
         except (EOFError, ConnectionError):
             if not self._has_fork_server:
                 raise
@@ -324,7 +378,7 @@ class Spawner(zygote.Forker):
         except OSError:
             raise
         except Exception as error:
-            self._fail(f"no further worker can be started: {error}")
+            self.fail(f"no further worker can be started: {error}")
             return None
 
     def _accept(self, listener: socket.socket) -> None:
@@ -349,7 +403,7 @@ class Spawner(zygote.Forker):
             raise OSError(errno.ECANCELED, "the pool has failed")
         # A worker treats closed pipes as a failed start, and requests another runner. Keep one pipe open, so that the
         # worker cannot do so before `_reap` has decided whether the spawner has failed.
-        child.files.callback(os.close, os.dup(descriptors.stdout))
+        _hold(os.dup(descriptors.stdout), child.files)
         with suppress(ConnectionError):  # the child has just died, which is reported as the runner's exit
             zygote.request_runner(child.requests, request, descriptors)
         child.is_used = True
@@ -369,8 +423,10 @@ class Spawner(zygote.Forker):
         child = self._children.pop(pid)
         with child.files:
             code, report = child.reap()
-            if report == spawned.READY:
+            if report.startswith(spawned.READY):
                 self._killed_starts = 0
+                if self._can_break and self._replaces and not report.endswith(spawned.LEAVING):
+                    self.fail(f"a worker has ended ({describe_exit(code)})")
             elif not self._kill_at and (report or not child.is_killed):
                 self._judge_failed_start(code, report)
         return code
@@ -379,16 +435,9 @@ class Spawner(zygote.Forker):
         self._killed_starts += 1
         has_exited = code >= 0 and not (self._has_fork_server and code == _UNKNOWN_CODE)
         if report:
-            self._fail(report.decode(errors="replace"))
-        elif has_exited or self._killed_starts >= len(self._workers) + KILLED_STARTS_MAX:
-            self._fail(f"a worker has ended ({describe_exit(code)}) in the script's import or in the initializer")
-
-    def _fail(self, text: str) -> None:
-        if self._failure is None:
-            self._failure = errors.InitializerFailed(text)
-            self._on_failure(self._failure)
-            for child in self._children.values():
-                child.kill()
+            self.fail(report.decode(errors="replace"))
+        elif has_exited or self._can_break or self._killed_starts >= len(self._workers) + KILLED_STARTS_MAX:
+            self.fail(f"a worker has ended ({describe_exit(code)}) in the script's import or in the initializer")
 
     def _end_all(self) -> None:
         while self._children:
@@ -396,9 +445,7 @@ class Spawner(zygote.Forker):
             with child.files:
                 if not platform.readable(child.exit, max(0.0, self._kill_at - monotonic())):
                     child.kill()
+                self._reactor.unwatch(child.exit)
                 os.close(child.exit)
                 child.reap()
-        for _, descriptors in self._requests:
-            descriptors.close()
-        for end in self._runners:
-            end.close()
+        self.close_sockets()

@@ -180,7 +180,7 @@ def an_executor_keeps_its_calls_or_refuses_them(cluster):
     with zcluster.Executor(cluster, import_script=True) as executor:
         assert list(executor.map(abs, range(-500, 0))) == list(range(500, 0, -1))
         assert executor.submit(sum, [executor.submit(len, bytes(1 << 20)), 1]).result() == (1 << 20) + 1
-        assert executor.submit(die_once).result() == "again"
+        assert executor.options(retries=1).submit(die_once).result() == "again"
         assert type(executor.options(timeout=0.1).submit(time.sleep, 60).exception()) is zcluster.TaskTimeout
         assert isinstance(executor.submit(lambda: 1).exception(), pickle.PicklingError)
         assert_raises(zcluster.NotSupported, executor.scatter, 1)
