@@ -12,6 +12,7 @@ from tests.unit.tasks.simulation.kernel import kernel
 from tests.unit.tasks.simulation.looping import MOMENTS, LoopScenario
 from tests.unit.tasks.simulation.pooled import PoolScenario
 from tests.unit.tasks.simulation.scenario import FAULTS, NO_FORKS_FROM, Scenario
+from tests.unit.tasks.simulation.stopping import StopScenario
 
 pytestmark = pytest.mark.medium
 
@@ -88,6 +89,13 @@ def test_seeds_with_the_loops_of_a_pool_keep_every_promise():
         if not missing and seed >= first + deep(100):
             break
     assert not missing
+
+
+@apart
+def test_a_clean_stop_of_the_router_or_a_worker_loses_no_call():
+    first = (SEED - 1) * 1_000_000
+    paths = {path for seed in range(first, first + deep(110)) for path in StopScenario(seed).run()}
+    assert paths >= {"a clean stop of a router", "a clean stop of a worker", "a loaned task is registered"}
 
 
 def test_seeds_reach_each_rare_path():

@@ -27,6 +27,7 @@ Of the modules below, only the first group and `tap` touch sockets, processes or
                        worker_death   which tasks run again after a worker has died
                        shortages      what follows when a worker cannot start a process
                        recovery       rebuilding the state after a router restart
+                       farewell       what a router tells its clients before a clean stop
                        outgoing       collects the `actions` of one loop iteration
                        invariants     the checks that the simulation runs after every step
     statistics         accounts       run time by function

@@ -37,6 +37,7 @@ class ToClient(msgspec.Struct):
     output: list[Output] = []
     cuts: list[Cut] = []
     paused: p.Paused | None = None
+    held: list[int] | None = None
 
 
 class Actions(msgspec.Struct):

@@ -213,7 +213,9 @@ class Frontend(PeerSocket):
     def _update(self, share: ToClient, output: list[p.Output]) -> Message:
         workers = len(self._backend.peers)
         of_tasks = share.results, share.cancelled, share.started
-        update = p.Update(share.granted, workers, *of_tasks, output, share.cuts, self._incarnation, share.paused)
+        update = p.Update(
+            share.granted, workers, *of_tasks, output, share.cuts, self._incarnation, share.paused, share.held
+        )
         return [p.pack(p.UPDATE, update), *share.buffers]
 
     def _send_waiting(self, peer: ClientPeer) -> None:

@@ -31,6 +31,7 @@ from zcluster.tasks import shared_files
 from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.dispatcher import Dispatcher
+from zcluster.tasks.router.farewell import LastRecall
 from zcluster.tasks.router.frontend import Frontend
 from zcluster.tasks.router.policy import make_policy
 from zcluster.tasks.router.sockets import Common
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
     from zcluster.tasks.router.user_policy import UserPolicy
 
 TICK_NS: Final = 1_000 * MS
+FAREWELL_NS: Final = 2_000 * MS
+"""A stopping router waits about this long for the workers to hand tasks back."""
 SWITCH_INTERVAL_S: Final = 0.0005
 
 
@@ -121,7 +124,19 @@ class Router:
             if not (clients.unread or workers.unread):
                 self._wait()
             self.turn()
+        self._take_leave()
         self.close()
+
+    def _take_leave(self) -> None:
+        """Take back the tasks that have not begun, and send the clients the `farewell`."""
+        recall, give_up_at = LastRecall(self.dispatcher), time.monotonic_ns() + FAREWELL_NS
+        while recall.advance() and time.monotonic_ns() < give_up_at:
+            self._send(time.monotonic_ns())
+            if not (self._clients.unread or self._workers.unread):
+                self._wait()
+            self.turn()
+        self.dispatcher.say_farewell()
+        self._send(time.monotonic_ns())
 
     def _wait(self) -> None:
         """Wait for an event or the next deadline. With at most one busy worker, spin briefly to reduce latency."""
@@ -155,6 +170,11 @@ class Router:
             workers.poll_running(now)
         if self._due <= now:
             dispatcher.deadline(now)
+        self._send(now)
+
+    def _send(self, now: Nanoseconds) -> None:
+        """End a loop iteration: assign tasks, and send what the dispatcher has decided."""
+        clients, workers, dispatcher = self._clients, self._workers, self.dispatcher
         actions = dispatcher.take_actions(now)
         if self._tap.is_on:
             self._tap.actions(actions)
