@@ -18,9 +18,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
+from zcluster.base.default_cluster import DefaultCluster, default_cluster
 from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded, shielded_with_undo
-from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, STREAMS_VARIABLE, ClusterSpec, find_directory
+from zcluster.config import STREAMS_VARIABLE, ClusterSpec, find_directory, has_ambiguous_store
 from zcluster.connecting import adapter_for, check_stream_address, holds_streams, is_address, job_store
 from zcluster.connecting.shared import with_shared_data
 from zcluster.connecting.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
@@ -609,7 +610,7 @@ class Client(metaclass=HidesInternals):
 
     def __repr__(self) -> str:
         store, tasks, streams = self.systems
-        streams_note = "" if streams is store else f", with streams on {streams.name}"
+        streams_note = "" if streams.name == store.name else f", with streams on {streams.name}"
         return f"<zcluster.Client of {tasks.name}{' (closed)' if self._closed else ''}{streams_note}>"
 
     def _repr_html_(self) -> str | None:
@@ -869,10 +870,18 @@ def connect(
 ) -> Client:
     """Return a client of a running cluster, or of PostgreSQL, Dask, Ray, etcd or NATS.
 
+    Inside a task, the default of `name` depends on where the task runs, unless the task has set $ZCLUSTER_NAME itself:
+
+    * In a port, such as `zcluster.multiprocessing`, it is the same as in the program.
+    * On a named cluster or a `LocalCluster` it is that cluster, and inside a job the job's own store.
+    * In a private `Pool` or `Executor`, tasks and unnamed actors stay on the pool. Keys, streams, jobs, named actors
+      and services belong to the cluster that the program's $ZCLUSTER_NAME names, which is opened at their first use.
+      Without that variable they belong to the pool, and end with it. But if the cluster "default" exists, they raise
+      Conflict instead, because either may be meant.
+
     Args:
         name: a cluster's name, the path of its directory, or an adapter address such as "dask://host:8786" (see
-            docs/several-hosts.md). Inside a task the default is the task's own cluster, and inside a job its own store.
-            Elsewhere it is $ZCLUSTER_NAME, which takes the same forms, or else "default".
+            docs/several-hosts.md). The default is $ZCLUSTER_NAME, which takes the same forms, or else "default".
         kv: with a Dask or Ray address, the key-value store to use: a PostgreSQL or etcd address, or a cluster's name.
         streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222". For an
             address in $ZCLUSTER_NAME, the default is $ZCLUSTER_STREAMS. PostgreSQL holds its own streams, and takes
@@ -892,11 +901,11 @@ def connect(
 
 def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_failure: ExitStack) -> Systems:
     """Connect to the systems in the order of their speed, so that a wrong address shows soon: streams, store, tasks."""
-    address = name
-    if name is None and not os.environ.get(DIRECTORY_VARIABLE):
-        address = os.environ.get(NAME_VARIABLE)
-        if streams is None and is_address(address) and not holds_streams(kv or address) and not job_store.current():
-            streams = os.environ.get(STREAMS_VARIABLE) or None
+    default = default_cluster() if name is None else DefaultCluster("")
+    address = default.name if name is None else name
+    takes_streams = name is None and streams is None and is_address(address) and not holds_streams(kv or address)
+    if takes_streams and not job_store.current():
+        streams = os.environ.get(STREAMS_VARIABLE) or None
     stream_system = None
     if streams is not None:
         check_stream_address(streams, kv or address)
@@ -914,8 +923,15 @@ def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_
             subject = "a cluster" if adapter is None else adapter.name
             raise InvalidInput(f"kv= only goes with a dask:// or ray:// address; leave it out for {subject}")
         store = _open_systems(kv, None, None, on_failure).store
-    main = running_cluster(find_directory(name)) if adapter is None else _open_external(str(address), on_failure)
-    return Systems(store=store or main, tasks=main, streams=stream_system or store or main)
+    if (default.pool and default.named) or has_ambiguous_store(default):
+        from zcluster.connecting.pool_task import systems_of_pool_task
+
+        main = systems_of_pool_task(default.pool, default.named)
+    elif adapter is None:
+        main = Systems.only(running_cluster(find_directory(address)))
+    else:
+        main = Systems.only(_open_external(str(address), on_failure))
+    return Systems(store=store or main.store, tasks=main.tasks, streams=stream_system or store or main.streams)
 
 
 def _open_external(address: str, on_failure: ExitStack) -> System:

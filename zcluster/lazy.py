@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster.api import AsyncClient, Client, connect
-from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, find_directory
+from zcluster.base.default_cluster import CLUSTER_VARIABLES, default_cluster
+from zcluster.config import find_directory
 from zcluster.connecting import holds_streams, is_address, job_store
 from zcluster.connecting.systems import Systems
 from zcluster.guest import modules
@@ -34,8 +35,8 @@ class _Connection(NamedTuple):
 
 def _place_of(name: str | os.PathLike[str] | None) -> Path | str:
     """Return the directory or the address to which an argument of `connect` leads."""
-    if name is None and not os.environ.get(DIRECTORY_VARIABLE):
-        name = os.environ.get(NAME_VARIABLE) or None
+    if name is None:
+        name = default_cluster().name
     return str(name) if is_address(name) else find_directory(name)
 
 
@@ -72,7 +73,7 @@ class LazyClient(Client):
         self._arguments = (name, kv, streams)
         self._variables = [_HOME_VARIABLE]
         if name is None:
-            self._variables += [DIRECTORY_VARIABLE, NAME_VARIABLE]
+            self._variables += CLUSTER_VARIABLES
         self._connection: _Connection | None = None
         self._of_jobs: dict[bytes, Client] = {}  # on Dask and Ray, by the store
         self._locks: dict[int, threading.RLock] = {}
@@ -94,11 +95,12 @@ class LazyClient(Client):
         with self._lock():
             earlier = self._connection
             name, kv, streams = self._arguments
-            places = [_place_of(name), _place_of(kv or name)]
+            pool = default_cluster().pool if name is None else ""
+            places = [_place_of(name), _place_of(kv or name), pool]
             if earlier is not None and earlier.places == places:
                 self._connection = earlier._replace(environment=environment)
                 return earlier.client
-            if is_for_jobs and holds_streams(places[0]) and kv is None and streams is None:
+            if is_for_jobs and holds_streams(places[0]) and kv is None and streams is None and not pool:
                 client = _lazy_postgres(str(places[0]))
             else:
                 client = connect(name, kv=kv, streams=streams)

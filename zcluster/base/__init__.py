@@ -17,4 +17,6 @@ histogram    durations in fixed buckets
 owned_files  descriptions of the files that a replicated service owns
 internals    members of public classes that `help()` and the reference omit
 permissions  who may use a cluster's files
+
+`default_cluster` has the rule for the cluster that is used if none is named.
 """

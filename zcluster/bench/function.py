@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 import cloudpickle
 from msgspec.structs import replace
 
+from zcluster.base.default_cluster import DIRECTORY_VARIABLE, NAME_VARIABLE
 from zcluster.bench.loops import UNDER_WAY_BYTES_MAX, Interrupted, Load, OnProgress, Result, drive, run_load
 from zcluster.bench.workload import run_settings, start_runners
-from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE
 from zcluster.errors import Error, InvalidInput
 from zcluster.guest.leaving import open_clients
 from zcluster.text.escaping import escape

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 import click
 
 import zcluster
+from zcluster.base.default_cluster import default_cluster
 from zcluster.cli.shared.app import INTERRUPTED, App, pass_app
 from zcluster.cli.shared.completion import offer
 from zcluster.cli.shared.suggestions import callers_hint, check_options, unknown_command
@@ -193,6 +194,24 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
     ]
 
 
+def _choose_in_pool_task(app: App, ctx: click.Context) -> None:
+    """In a task of a private pool, treat a command without -c as `connect()` treats tasks and data.
+
+    Raises:
+        Conflict: The command uses data, and may mean the pool's or that of the cluster "default".
+    """
+    default = default_cluster()
+    if not default.pool:
+        return
+    from zcluster.config import ambiguous_store, has_ambiguous_store
+
+    called = ctx.find_root().invoked_subcommand
+    if called in ("submit", "mapreduce", "tasks"):
+        app.cluster_given = default.pool
+    elif called in SECTIONS["Data"] | SECTIONS["Work"] and has_ambiguous_store(default):
+        raise ambiguous_store()
+
+
 class _TakesGlobals(click.Command):
     """A command that takes the global options too."""
 
@@ -211,6 +230,9 @@ class _TakesGlobals(click.Command):
                 ctx.params["streams"] = app.streams
         elif not isinstance(self, click.Group):  # the sub-command of a group may still bring -c
             app.check_streams()
+        has_sub_command = not set(getattr(self, "commands", ())).isdisjoint(ctx.meta["zcluster.arguments"])
+        if app.cluster_given is None and not has_sub_command:
+            _choose_in_pool_task(app, ctx)
         return super().invoke(ctx)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

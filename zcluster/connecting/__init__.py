@@ -2,6 +2,7 @@
 
     systems     the interface `System`, and its implementation for a zcluster cluster
     shared      the store and the streams of a cluster that was started with `up --kv`
+    pool_task   the systems that `connect()` reaches in a task of a private pool
     job_store   the store that `connect()` reaches in a job on Dask or Ray
 
 Not here: the code for PostgreSQL, Dask, Ray, etcd and NATS. It is in `zcluster.adapters`, which is imported when an

@@ -10,6 +10,7 @@ import threading
 from contextlib import suppress
 from typing import Final
 
+from zcluster.base.default_cluster import POOL_MARK
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error
 from zcluster.guest.unfaked import os, read_bytes
@@ -17,7 +18,6 @@ from zcluster.platform.clock import monotonic
 from zcluster.system import run_files
 from zcluster.system.node_failures import is_alive, read_failure
 
-_MARK: Final = "run/pool"
 _WITHOUT_ZYGOTE: Final = b"without a zygote"
 STORE_S: Final = 10.0
 FIRST_ENTRY_S: Final = 1.0
@@ -25,12 +25,12 @@ POLL_S: Final = 0.005
 
 
 def mark(spec: ClusterSpec, *, needs_zygote: bool) -> None:
-    run_files.write_file(spec.path / _MARK, b"" if needs_zygote else _WITHOUT_ZYGOTE)
+    run_files.write_file(spec.path / POOL_MARK, b"" if needs_zygote else _WITHOUT_ZYGOTE)
 
 
 def _read_mark(spec: ClusterSpec) -> bytes | None:
     with suppress(OSError):
-        return read_bytes(spec.path / _MARK)
+        return read_bytes(spec.path / POOL_MARK)
     return None
 
 

@@ -485,7 +485,7 @@ def child_environment(**variables: str) -> dict[str, str]:
     return {**environment, **variables}
 
 
-_MARKS: Final = frozenset(f"ZCLUSTER_{name}" for name in ("RUN_ID", "DIRECTORY", "PROCESS", "OWNER", "CLEANUP"))
+_MARKS: Final = frozenset(f"ZCLUSTER_{name}" for name in ("RUN_ID", "DIRECTORY", "TASK", "PROCESS", "OWNER", "CLEANUP"))
 
 
 def identify(pid: int, name: str, run_id: str) -> Identity | None:

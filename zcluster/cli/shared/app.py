@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 import click
 
 from zcluster import platform
+from zcluster.base.default_cluster import default_cluster
 from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets, hide_secrets_in
 from zcluster.text.escaping import escape, escape_json, escape_lines
 
@@ -106,11 +107,10 @@ class App:
     # -- the chosen cluster -------------------------------------------------------------------------------------------
     @property
     def name(self) -> str:
-        """The name or path given by -c; else, as for `zcluster.connect`, the cluster of the task or script that we are
-        called from, else ZCLUSTER_NAME, else "default"."""
+        """The name or path given by -c, or else the default of `zcluster.connect`."""
         if self.cluster_given is not None:  # empty: refused later; never taken for "default"
             return self.cluster_given
-        return os.environ.get("ZCLUSTER_DIRECTORY") or os.environ.get("ZCLUSTER_NAME") or "default"
+        return default_cluster().name
 
     @property
     def has_address(self) -> bool:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Cluster | None) -> None:
     """Make a plain `zcluster.connect()` in `environment` reach this cluster, or with None the command's address."""
+    environment.pop("ZCLUSTER_TASK", None)
     if cluster is None:
         environment.update(ZCLUSTER_NAME=app.name, ZCLUSTER_STREAMS=app.streams or "")
         environment.pop("ZCLUSTER_DIRECTORY", None)

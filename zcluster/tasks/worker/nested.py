@@ -1,9 +1,10 @@
 """Running a nested task that no worker has started, on behalf of the task that waits for it (see `client.futures`).
 
-Most nested tasks run in the waiting process itself. There are three exceptions: a task with a timeout must be killable,
-a task whose initializer has not run in the waiting process needs a process of its own, and an actor's process runs no
-tasks. In these cases the waiting process acts as a worker: it asks the node's zygote for an extra runner, gives that
-runner the one task, and then ends the runner. If the waiting process dies, the extra runner is killed too.
+Most nested tasks run in the waiting process itself. There are four exceptions: a task with a timeout must be killable,
+a task of another cluster needs that cluster's variables, a task whose initializer has not run in the waiting process
+needs a process of its own, and an actor's process runs no tasks. In these cases the waiting process acts as a worker:
+it asks the node's zygote for an extra runner, gives that runner the one task, and then ends the runner. If the waiting
+process dies, the extra runner is killed too.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ def run(
     retried = deaths = 0
     pauses_ns = iter(p.SHORTAGE_PAUSES_NS)
     while True:
-        if options.timeout_ns or startup.actor_id or _needs_initializer(prepared):
+        is_foreign = spec.directory != startup.directory
+        if options.timeout_ns or startup.actor_id or is_foreign or _needs_initializer(prepared):
             outcome = _run_in_extra_runner(spec, task_id, prepared, data, buffers, flags)
         else:
             outcome = Program.current().run_here(prepared, data, buffers, flags)
