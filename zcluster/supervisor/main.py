@@ -26,6 +26,7 @@ import gc
 if __name__ == "__main__":
     gc.disable()  # until the imports are done: they create no garbage, and collections take a tenth of their time
 
+import fcntl
 import os
 import signal
 import sys
@@ -71,6 +72,7 @@ class Supervisor:
         self.done = False
         self.successor_in: Path | None = None  # the directory in which a successor is to take over
         self._lock = lock
+        self._kept: list[int] = []  # see `keep_directories`
         self._creation: Any = None  # an `ask.Connections` to a new cluster's replicas, until all have answered
         self._creation_check = 0
         self._failures: dict[str, str] = {}  # maps an event to the reason that was last logged for it
@@ -114,6 +116,7 @@ class Supervisor:
         from zcluster.supervisor.requests import Requests
 
         requests = Requests(self.spec)
+        self.keep_directories()
         self.reconciler = Reconciler(self.fleet, requests, note=self.note, use=self.use)
         self.reconciler.wake_if_unsettled()
         self.handlers = RequestHandlers(self.fleet, requests, self.reconciler, note=self.note, start_due=self.start_due)
@@ -135,6 +138,8 @@ class Supervisor:
         if self.handlers is not None:
             self.handlers.requests.close()
         self.logs.close()
+        while self._kept:
+            os.close(self._kept.pop())
 
     def give_up(self) -> None:
         """Kill the processes that this supervisor started, because clients cannot reach the supervisor.
@@ -203,6 +208,21 @@ class Supervisor:
         if (path / "data").exists():
             repairs["cluster.json"] = lambda: save_spec(self.spec)
         return repairs
+
+    def keep_directories(self) -> None:
+        """Keep systemd-tmpfiles from removing the cluster's old files and sockets, which may lie in /tmp.
+
+        The cleaner skips a directory on which another process has a `flock`; see "Age" in tmpfiles.d(5). By itself it
+        spares only the sockets that it finds in /proc/net/unix, where a renamed socket has its first name. The locks
+        are renewed periodically, because a directory may have been made again, or been locked by the cleaner.
+        """
+        earlier, self._kept = self._kept, []
+        for directory in (self.spec.directory, self.spec.socket_directory):
+            with suppress(OSError):
+                self._kept.append(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
+                fcntl.flock(self._kept[-1], fcntl.LOCK_SH | fcntl.LOCK_NB)
+        for descriptor in earlier:
+            os.close(descriptor)
 
     def mend_sockets(self) -> None:
         """Restart the processes whose socket files were removed, as by a /tmp cleaner. The supervisor restarts last."""
@@ -314,6 +334,7 @@ class Supervisor:
         self.fleet.memory.sample(now)
         if now >= self.logs.next_look:
             self.logs.bound(now)
+            self.keep_directories()
             self.fleet.mend_run_files()
             self.mend_sockets()
         waited_for = self.handlers.requests.pending and self.successor_in is None
