@@ -25,7 +25,7 @@ from zcluster.errors import Unpicklable
 from zcluster.shipping import payload
 from zcluster.shipping.globals.references import Scattered
 from zcluster.shipping.inputs import Encoded, join
-from zcluster.shipping.pickling import classes, cloudpickle_internals, rebuild
+from zcluster.shipping.pickling import arrays, classes, cloudpickle_internals, rebuild
 from zcluster.shipping.pickling.copies import copying
 from zcluster.shipping.pickling.futures import collecting
 from zcluster.shipping.pickling.pickler import VALUE, Pickler
@@ -134,7 +134,7 @@ def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -
     data = None if kwargs else payload.dump_atoms(args)
     if data is not None:
         return Arguments(data, None)
-    with collecting() as futures:
+    with collecting() as futures, arrays.reducing_with(arrays.reduce_method_argument):
         data, buffers = run_users_code(_dump_objects, method, args, kwargs)
     return Arguments(data, buffers, {future: run_users_code(_pin_result, future) for future in futures})
 

@@ -41,7 +41,7 @@ from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.custody import HeldTask
 from zcluster.tasks.worker.limits import MEMORY_POLL_NS, over_memory, timed_out
-from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
+from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
 from zcluster.tasks.worker.runners import LEAVE_NS
 from zcluster.transport.reactor import Reactor
 
@@ -441,7 +441,7 @@ class OwnProcesses:
         """Read the last answers of an ended process, and remove it. If it never connected, fail the pending runs."""
         runner = process.runner
         self._receive(process)
-        ending = runner.ending or Ending(p.DIED, f"its process died ({describe_exit(runner.exit_code or 0)})")
+        ending = runner.ending or Ending(p.DIED, f"its process {runner.describe_death()}")
         if shortage := runner.shortage():
             ending = Ending(p.DIED, f"{p.NO_PROCESS}: {shortage}")
         if process.connection is None and not self._is_closing:

@@ -29,7 +29,7 @@ from zcluster.tasks.shared_files import Lent
 from zcluster.tasks.worker import startup, zygote
 from zcluster.tasks.worker.custody import HeldTask
 from zcluster.tasks.worker.limits import timed_out
-from zcluster.tasks.worker.runner_process import RunnerProcess, describe_exit
+from zcluster.tasks.worker.runner_process import RunnerProcess
 from zcluster.tasks.worker.runners import LEAVE_NS
 
 _POLL_MS: Final = 10
@@ -128,4 +128,4 @@ def _supervise(runner: RunnerProcess, record: RunningTask, timeout_ns: Nanosecon
         return Outcome(p.LOST, f"{p.NO_PROCESS}: {shortage}".encode(), None)
     if runner.ending is not None:
         return Outcome(runner.ending.status, runner.ending.text.encode(), None)
-    return Outcome(p.LOST, f"the process that ran it died ({describe_exit(runner.exit_code or 0)})".encode(), None)
+    return Outcome(p.LOST, f"the process that ran it {runner.describe_death()}".encode(), None)

@@ -1,4 +1,4 @@
-"""ProcessPoolExecutor passes a copy of a writable memmap. We share the file, and warn."""
+"""ProcessPoolExecutor passes a copy of a writable memmap. We pass it read-only, and the error names the remedy."""
 
 # refused: pass numpy.array(values)
 
