@@ -102,7 +102,7 @@ def test_task_of_private_pool_writes_to_the_cluster_that_the_program_names(start
 
 @pytest.mark.parametrize("variable", ["ZCLUSTER_NAME", "ZCLUSTER_DIRECTORY"])
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-@pytest.mark.parametrize("imports", [False])
+@pytest.mark.parametrize("imports", [False, True])
 def test_each_kind_of_pool_follows_either_variable(start, monkeypatch, variable, method, imports):
     shop = start("shop")
     monkeypatch.setenv(variable, shop.address)
@@ -197,6 +197,26 @@ def test_nested_tasks_need_no_running_cluster_but_data_does(monkeypatch):
             pool.submit(write, "connect", "key").result()
 
 
+def test_port_has_the_programs_variables(start, tmp_path):
+    default = start("default")
+    (tmp_path / "program.py").write_text("""
+import os, zcluster, zcluster.futures, zcluster.multiprocessing as multiprocessing
+def variables():
+    return {name: value for name, value in os.environ.items() if name.startswith("ZCLUSTER_")}
+def write(key):
+    zcluster.connect().kv.put(key, b"")
+    return variables()
+if __name__ == "__main__":
+    for method in ("fork", "spawn", "forkserver"):
+        with multiprocessing.get_context(method).Pool(1) as pool:
+            assert pool.apply(write, [method]) == variables()
+        with zcluster.futures.ProcessPoolExecutor(1, multiprocessing.get_context(method)) as executor:
+            assert executor.submit(write, method + " futures").result() == variables()
+""")
+    subprocess.run([sys.executable, tmp_path / "program.py"], check=True)
+    assert keys(default) == ["fork", "fork futures", "forkserver", "forkserver futures", "spawn", "spawn futures"]
+
+
 def write_to(name):
     command("put", "command", "", ZCLUSTER_NAME=name).check_returncode()
     os.environ["ZCLUSTER_NAME"] = name
@@ -218,7 +238,9 @@ def test_task_of_named_cluster_reaches_it_whatever_the_program_names(start, monk
     shop, other = start("shop", workers=1), start("other")
     monkeypatch.setenv("ZCLUSTER_NAME", "other")
     list(shop.map(write, WAYS, WAYS))
-    assert (keys(shop), keys(other)) == (sorted(WAYS), [])
+    with zcluster.Pool(cluster="shop", context=multiprocessing.get_context("spawn"), import_script=True) as pool:
+        pool.apply(write, ("connect", "imported"))
+    assert (keys(shop), keys(other)) == (sorted([*WAYS, "imported"]), [])
 
 
 def submit_to_shop():

@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, NoReturn
 
 from zcluster import platform, tracing
+from zcluster.base import default_cluster
 from zcluster.guest import modules
 from zcluster.platform import peers
 from zcluster.shipping.imported import ImportedNamespace
@@ -114,8 +115,10 @@ def load_initializer(file: int) -> Initializer:
 
 def main(requests: int, initializer: Initializer, post: Post) -> None:
     """Run this process as a runner. This function is the `target` of the runner's `Process`."""
-    os.environ.update(post.environment)
-    startup.join_worker(post.worker, post.environment["ZCLUSTER_DIRECTORY"], keep=True)
+    directory = post.environment["ZCLUSTER_DIRECTORY"]
+    if not default_cluster.is_pool(directory):  # otherwise tasks keep the program's variables, as in the standard pools
+        default_cluster.enter_cluster(directory, post.environment["ZCLUSTER_NAME"])
+    startup.join_worker(post.worker, directory, keep=True)
     startup.program = post.program
     runner.inside = True
     with peers.message_socket(requests) as connection:
