@@ -12,6 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 import zcluster
+from zcluster.futures import ProcessPoolExecutor
+from zcluster.multiprocessing import get_context
 
 numpy = pytest.importorskip("numpy")
 
@@ -121,6 +123,15 @@ def test_actor_cannot_change_a_map_and_a_method_gets_it_as_it_was(client, mapped
     check_explained(lambda: keeper.call(change).result(), mapped)
 
 
+def test_death_names_the_map(client, mapped):
+    check_explained(lambda: client.submit(change_through_c, mapped).result(), mapped, zcluster.WorkerDied)
+    check_explained(lambda: client.actor(Keeper, mapped).call(change_through_c).result(), mapped, zcluster.ActorDied)
+    with zcluster.Executor(1) as executor:
+        check_explained(lambda: list(executor.map(change_through_c, mapped)), mapped, zcluster.WorkerDied)
+    with zcluster.Pool(1, context=SPAWN) as pool:
+        check_explained(lambda: pool.map(change_through_c, mapped), mapped, zcluster.WorkerDied)
+
+
 @pytest.mark.parametrize("context", [FORK, SPAWN], ids=["fork", "spawn"])
 @pytest.mark.parametrize("make", [zcluster.Pool, zcluster.Executor])
 def test_initializer_shares_the_file(tmp_path, make, context):
@@ -151,6 +162,9 @@ for method in ("fork", "spawn"):
     assert numpy.fromfile(tmp_path / "data", int).tolist() == [2, 0]
 
 
-def test_port_copies_the_map(mapped):
-    with zcluster.Pool(1, context=SPAWN, import_script=True) as pool:
+@pytest.mark.parametrize("context", [FORK, SPAWN], ids=["fork", "spawn"])
+def test_port_copies_the_map(mapped, context):
+    with get_context(context.get_start_method()).Pool(1) as pool:
         assert pool.map(change, mapped) == [[1, 2], [3, 4]]
+    with ProcessPoolExecutor(1, context) as executor:
+        assert executor.submit(partial(change, mapped)).result() == [[1, 2], [3, 4]]

@@ -32,7 +32,7 @@ from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker.custody import HeldTask
 from zcluster.tasks.worker.outbox import Frames, ResultBuffer
 from zcluster.tasks.worker.output import OutputRelay
-from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
+from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, Runners
 from zcluster.transport.limits import SHORTAGES
 from zcluster.transport.reactor import Reactor
@@ -195,7 +195,7 @@ class Actors:
         if incarnation.last_report is not None:
             incarnation.report = msgspec.structs.replace(incarnation.last_report, pid=runner.pid)
         elif runner.pid:
-            cause = f"its process on {self._worker} died ({describe_exit(runner.exit_code or 0)})"
+            cause = f"its process on {self._worker} {runner.describe_death()}"
             incarnation.report = incarnation.with_exit(hosting.DIED, cause)
         elif shortage := runner.shortage():
             incarnation.report = incarnation.with_exit(hosting.DIED, f"{p.NO_PROCESS}: {shortage}")
