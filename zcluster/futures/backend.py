@@ -26,7 +26,7 @@ from zcluster.tasks.client.task_future import PENDING, standard_traceback
 from zcluster.tasks.protocol import ENDED, RAISED, RETURNED, Buffers
 
 if TYPE_CHECKING:
-    from zcluster.shipping.program import Program
+    from zcluster.shipping.basic import BasicProgram
     from zcluster.tasks.worker.spawner import Spawner
 
 T = TypeVar("T")
@@ -93,7 +93,7 @@ class PortedBackend(ClusterTaskBackend):
 
     future_class = PortedFuture
 
-    def __init__(self, spec: ClusterSpec, program: Program | None, spawner: Spawner | None) -> None:
+    def __init__(self, spec: ClusterSpec, program: BasicProgram | None, spawner: Spawner | None) -> None:
         super().__init__(spec, program)
         self.broken: BrokenProcessPool | None = None
         self.refusal: str | Literal[False] = False

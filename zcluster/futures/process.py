@@ -62,7 +62,7 @@ class ProcessPoolExecutor(_standard.ProcessPoolExecutor):
         _check_arguments(mp_context, initializer, max_tasks_per_child)
         self._max_workers = max_workers
         self._mp_context = mp_context
-        self._initializer = initializer
+        self._initializer: Any = initializer
         self._initargs = initargs
         self._max_tasks_per_child = max_tasks_per_child
         self._shutdown_thread = False
@@ -114,7 +114,7 @@ class ProcessPoolExecutor(_standard.ProcessPoolExecutor):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int = 1,
-        **buffersize: int | None,
+        **buffersize: Any,
     ) -> Iterator[T]:
         """Like the built-in `map`. Each chunk of `chunksize` calls goes through `submit`, and ends at its first error.
 

@@ -30,9 +30,10 @@ How a changed global reaches a worker:
 The layers, of which each imports only from those below it:
 
     unchanging            a program that sends nothing, because its runners are forks of it
-    importing, imported   a program that sends nothing, because its runners import its script; the runner's side
+    importing, imported   a program that sends nothing, because its runners have its script; the runner's side
     untracked             a program whose tasks see it as it was when its pool was created
     program, namespace    the entry points of client and runner
+    basic                 the base class of the programs, which needs none of the analysis
     description           the definition of the program itself, from which a runner is started
     bound                 recognizing partials and bound methods that match earlier submitted ones
     selection             the globals that go with a call

@@ -11,10 +11,11 @@ from functools import partial
 from typing import Any
 
 from zcluster.shipping import description, payload
+from zcluster.shipping.basic import TARGETS_MAX, Compared
 from zcluster.shipping.definitions import UNNAMED, Kind, PreparedCall, pack
 from zcluster.shipping.pickling.futures import Futures
 from zcluster.shipping.pickling.plain import plain_pickle
-from zcluster.shipping.program import TARGETS_MAX, Compared, Program
+from zcluster.shipping.program import Program
 from zcluster.shipping.setup.environment import Environment
 from zcluster.tasks.protocol import DEFAULT, Buffers, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles

@@ -19,9 +19,9 @@ from functools import partial
 from typing import Any, Final
 
 from zcluster.errors import Closed
+from zcluster.shipping.basic import BasicProgram
 from zcluster.shipping.calls import Outcome
 from zcluster.shipping.pickling.futures import Futures
-from zcluster.shipping.program import Program
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.futures import ClusterFuture
@@ -36,7 +36,9 @@ UNBOUNDED: Final = (
 )
 
 
-def put_dependant(link: RouterConnection, program: Program, call: Call, futures: Futures, gather: bool = False) -> None:
+def put_dependant(
+    link: RouterConnection, program: BasicProgram, call: Call, futures: Futures, gather: bool = False
+) -> None:
     """Like `RouterConnection.put`, for a call with inputs.
 
     With `gather`, the call is never completed before this function returns.
@@ -74,7 +76,7 @@ def put_dependant(link: RouterConnection, program: Program, call: Call, futures:
         raise
 
 
-def _outcome_of(link: RouterConnection, program: Program, future: Any) -> Ending:
+def _outcome_of(link: RouterConnection, program: BasicProgram, future: Any) -> Ending:
     """Return how a finished input has ended: its exception, or its outcome encoded for a task of `link`."""
     encoded = future.encoded_outcome() if type(future) is ClusterFuture else None
     shared = encoded[2] if encoded is not None and type(encoded[2]) is SharedResult else None
@@ -94,7 +96,7 @@ def _outcome_of(link: RouterConnection, program: Program, future: Any) -> Ending
     return outcome
 
 
-def _complete(link: RouterConnection, program: Program, call: Call, results: list[Outcome]) -> None:
+def _complete(link: RouterConnection, program: BasicProgram, call: Call, results: list[Outcome]) -> None:
     """Add the inputs' results to a call's arguments.
 
     A call with a large input is queued ahead of the others of its priority, so that the input is freed sooner.

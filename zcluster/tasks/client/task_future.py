@@ -349,9 +349,10 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
 def standard_traceback(text: str) -> BaseException:
     """Return the `__cause__` that `ProcessPoolExecutor` gives to an exception with this formatted traceback."""
-    from concurrent.futures.process import _RemoteTraceback
+    from concurrent.futures import process
 
-    return _RemoteTraceback(f'\n"""\n{text}"""')
+    cause: BaseException = vars(process)["_RemoteTraceback"](f'\n"""\n{text}"""')
+    return cause
 
 
 def peek_error(future: TaskFuture[Any]) -> BaseException | None:

@@ -42,6 +42,7 @@ from zcluster.client.shield import start_thread
 from zcluster.config import ClusterSpec
 from zcluster.platform import peers
 from zcluster.platform.clock import monotonic
+from zcluster.shipping.importing import ImportingProgram
 from zcluster.shipping.pickling.plain import Evaluated
 from zcluster.tasks import interrupt
 from zcluster.tasks.running import worker_of
@@ -198,7 +199,7 @@ class Spawner(zygote.Forker):
         can_break: follow `ProcessPoolExecutor`. Any child's death is a failure, and the others then get SIGTERM.
 
     Attributes:
-        address: where workers ask for runners.
+        program: pickles the calls. Its definition tells the workers to ask this spawner for runners.
         processes: the latest `Process` of each worker.
     """
 
@@ -213,7 +214,8 @@ class Spawner(zygote.Forker):
     ) -> None:
         super().__init__(inherits=True)
         self.forks = method == "fork"
-        self.address = peers.new_address("spawn")
+        self._address = peers.new_address("spawn")
+        self.program = ImportingProgram(self._address)
         self.processes: list[Any] = []
         self._has_fork_server = method == "forkserver"
         self._new_child = partial(_Child, new_process, self.forks, initializer)
@@ -262,7 +264,7 @@ class Spawner(zygote.Forker):
         The thread calls `on_failure` at most once, with the `InitializerFailed` error that all calls must fail with.
         """
         self._on_failure = on_failure
-        listener = self._listener = self._opened.enter_context(peers.listen(self.address))
+        listener = self._listener = self._opened.enter_context(peers.listen(self._address))
         stop = platform.Wakeup()
         self._opened.callback(stop.close)
         self._reactor.watch(listener.fileno(), partial(self._accept, listener))
