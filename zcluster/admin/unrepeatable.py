@@ -1,8 +1,9 @@
-"""Let the jobs and tasks with `rerun=False` end before their process is restarted, which would fail them.
+"""Let the jobs and tasks that must not run twice end before their process is restarted, which would fail them.
 
 The process is told to take no new work, so a busy queue cannot prolong the wait. If the command is interrupted, the
-process still finishes its work and exits, and the supervisor starts it again. An explicit `stop` or `restart` only
-warns, because it must also end a job that hangs.
+process still finishes its work and exits, and the supervisor starts it again. A change of a setting waits for
+tasks and jobs, and `restart` for tasks. `stop`, and `restart` with a timeout, only warn, because they must also end a
+task that hangs.
 
 The code of jobs is imported only for a job runner, so that the core can restart without it.
 """
@@ -10,6 +11,7 @@ The code of jobs is imported only for a job runner, so that the core can restart
 from __future__ import annotations
 
 import math
+import signal
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
@@ -22,11 +24,12 @@ from zcluster.platform.clock import monotonic
 from zcluster.system import deployments
 from zcluster.system.process import Identity, Process
 from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN, PROTOCOL
-from zcluster.tasks.running import FINISH, flags_of_running
+from zcluster.tasks.running import FINISH, flags_of_running, signal_runner
 
 if TYPE_CHECKING:
     from zcluster.jobs.calls import single_job
 
+UNREPEATABLE: Final = NO_RERUN | MUST_FINISH
 POLL_S: Final = 0.1
 LOOK_S: Final = 3.0
 """A store that does not answer must not hold up a restart, which may be its cure."""
@@ -37,15 +40,17 @@ OnWait = Callable[[str], None]
 """Called with a description of the work that is waited for."""
 
 
-def interruption_warnings(access: Access, name: str, stopping: str = "") -> list[str]:
-    """Return a warning for each job or task with `rerun=False` that a stop of this node or process would interrupt.
+def interruption_warnings(access: Access, name: str, stopping: str = "", *, of_tasks: bool = True) -> list[str]:
+    """Return a warning for each unrepeatable job or task that a stop of this node or process would interrupt.
 
     Args:
         stopping: what the warnings name as being stopped, if that is something on which the process depends.
+        of_tasks: with False, warn only of jobs.
     """
     stopping = stopping or name
     try:
-        return [f"{work}; it fails unless it ends before {stopping} stops" for work in _work_in_hand(access, name)]
+        in_hand = _work_in_hand(access, name, UNREPEATABLE if of_tasks else MUST_FINISH)
+        return [f"{work}; it fails unless it ends before {stopping} stops" for work in in_hand]
     except Error as error:
         return [f"cannot tell whether {name} runs a job with rerun=False, which would fail: {error}"]
 
@@ -61,14 +66,14 @@ def upgrade_warnings(access: Access) -> list[str]:
     return warnings
 
 
-def _work_in_hand(access: Access, name: str) -> Iterator[str]:
+def _work_in_hand(access: Access, name: str, flags: int) -> Iterator[str]:
     identity = access.identity(name)
     if identity is None:
         return
     if identity.kind == "replica":
         for worker in access.spec.worker_names(name):
-            yield from _work_in_hand(access, worker)
-    elif identity.kind == "worker" and _has_unrepeatable_task(access, identity):
+            yield from _work_in_hand(access, worker, flags)
+    elif identity.kind == "worker" and _has_unrepeatable_task(access, identity, flags):
         yield _describe_task(name)
     elif identity.kind == deployments.JOBS:
         report = deployments.read_report(access.directory, name)
@@ -81,19 +86,33 @@ def _work_in_hand(access: Access, name: str) -> Iterator[str]:
 
 
 def _describe_task(worker: str) -> str:
-    return f"{worker} is running a job or task with rerun=False"
+    return f"{worker} is running a job or task that must not run twice (rerun=False)"
 
 
 def _describe_job(job: single_job.StoredJob) -> str:
     return f"the job {job.id} of {job.record.function} has rerun=False"
 
 
-def _has_unrepeatable_task(access: Access, worker: Identity) -> bool:
-    flags = flags_of_running(access.directory / "run", worker.name, worker.pid) or 0
-    return bool(flags & (NO_RERUN | MUST_FINISH))
+def _has_unrepeatable_task(access: Access, worker: Identity, flags: int = UNREPEATABLE) -> bool:
+    return bool((flags_of_running(access.directory / "run", worker.name, worker.pid) or 0) & flags)
 
 
-def finish_unrepeatable(access: Access, name: str, on_wait: OnWait) -> bool:
+def workers_to_spare(access: Access, name: str) -> list[str]:
+    """Return the workers that this node or worker stands for, if one of them runs a task that must not run twice."""
+    workers = list(access.spec.worker_names(name)) if name in access.nodes else [name]
+    living = [identity for identity in map(access.identity, workers) if identity and identity.kind == "worker"]
+    return workers if any(_has_unrepeatable_task(access, identity, NO_RERUN) for identity in living) else []
+
+
+def restart_gently(access: Access, name: str, timeout: float, on_wait: OnWait) -> None:
+    """Restart one process once that fails no job or task. A node's name stands for its replica alone."""
+    if _finish_unrepeatable(access, name, on_wait):
+        access.control.call("start", targets=[name])
+    else:
+        access.control.call("restart", targets=[name], timeout_s=timeout, with_workers=False, timeout=timeout + 10)
+
+
+def _finish_unrepeatable(access: Access, name: str, on_wait: OnWait) -> bool:
     """Wait until a restart of this process would fail no job or task. Return whether it has exited by itself."""
     identity = access.identity(name)
     if identity is None or identity.kind not in ("worker", deployments.JOBS):
@@ -111,6 +130,8 @@ def finish_unrepeatable(access: Access, name: str, on_wait: OnWait) -> bool:
 
 def _finish_task(access: Access, worker: Process, on_wait: OnWait) -> None:
     worker.signal_leader(FINISH)
+    worker.signal(signal.SIGCONT)  # a paused worker would never finish
+    signal_runner(access.directory / "run", worker.identity.name, worker.pid, signal.SIGCONT)
     if worker.exited(SETTLE_S) or not _has_unrepeatable_task(access, worker.identity):
         return
     on_wait(_describe_task(worker.identity.name))

@@ -318,8 +318,8 @@ def test_terminating_the_workers_ends_running_calls(files: Path, cluster: LocalC
 
 
 @pytest.mark.medium(guide="tasks.md")
-def test_a_call_that_kills_its_worker_is_lost_alone(cluster: LocalCluster) -> None:
-    with Executor(cluster.directory) as executor:
+def test_with_rerun_a_call_that_kills_its_worker_is_lost_alone(cluster: LocalCluster) -> None:
+    with Executor(cluster.directory, rerun=True) as executor:
         results = executor.map(die_at, range(20), [13] * 20, chunksize=20)
         assert [next(results) for _ in range(13)] == list(range(13))
         with pytest.raises(BrokenProcessPool) as caught:  # as programs for a process pool expect it

@@ -213,7 +213,7 @@ def map_with_timeouts(program: Program) -> None:
 
 
 def executor_map(program: Program) -> None:
-    with zcluster.Executor(program.client) as pool:
+    with zcluster.Executor(program.client, rerun=True) as pool:
         _map(program, program.draw(1000), program.rng.choice(CHUNK_SIZES), pool=pool)
 
 
@@ -280,7 +280,7 @@ def error_after_quick_calls(program: Program) -> None:
 def unread_error_after_quick_calls(program: Program) -> None:
     """The consumer comes only after the executor has shut down, so the calls behind the error run too."""
     calls, failing = _draw_with_late_error(program)
-    with zcluster.Executor(program.client) as pool:
+    with zcluster.Executor(program.client, rerun=True) as pool:
         results = _start_map(program, calls, pool=pool)
     _read_and_close(program, calls[: failing + 1], results)
 

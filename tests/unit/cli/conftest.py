@@ -279,7 +279,7 @@ class FakeCluster:
     def transfer(self, selector: str, timeout: float) -> SimpleNamespace:
         return self.nodes[self._record("transfer", selector, timeout)[0]]
 
-    def restart(self, selector: str, *, timeout: float, progress: Callable[[str, float | None], None]) -> list[str]:
+    def restart(self, selector: str, *, timeout: float | None, progress: Callable, on_wait: Callable) -> list[str]:
         names = self._record("restart", selector, timeout)
         for name in names:
             progress(name, None)

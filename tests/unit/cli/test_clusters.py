@@ -397,7 +397,7 @@ def test_purge_asks_on_terminal(run: Run, downs: list[Any], monkeypatch: pytest.
         (["stop", "n1", "n2", "-t", "1m"], ("stop", "n1,n2", 60.0)),
         (["start"], ("start", "all")),
         (["start", "n2"], ("start", "n2")),
-        (["restart", "n2"], ("restart", "n2", 10.0)),
+        (["restart", "n2"], ("restart", "n2", None)),
         (["kill", "leader"], ("kill", "leader", "KILL")),
         (["kill", "n1", "n2", "--signal", "hup"], ("kill", "n1,n2", "hup")),
         (["pause", "followers"], ("pause", "followers")),
@@ -416,7 +416,7 @@ def test_verbs_call_cluster(run: Run, cluster: FakeCluster, arguments: list[str]
 
 def test_restart_one_by_one(run: Run, cluster: FakeCluster) -> None:
     done = run("restart")
-    assert cluster.calls == [("restart", "all", 10.0)]
+    assert cluster.calls == [("restart", "all", None)]
     assert done.stderr.splitlines()[2].startswith(" ✓ n3 restarted")
 
 
