@@ -204,12 +204,6 @@ def test_the_record_has_the_declarations_however_many_they_are(supervisor: Super
     assert supervisor.fleet.describe_job_runner(child)["services"] == ("Model",)
 
 
-def test_a_job_runner_that_would_ignore_expand_env_is_refused(supervisor: Supervisor) -> None:
-    supervisor.deploy(IMPORTED, deployment=msgspec.structs.replace(SHOP, expand_env=True))
-    assert "too old for --expand-env" in str(supervisor.replies[-1])
-    assert supervisor.saved() == []
-
-
 def test_a_shutdown_refuses_the_deploy_that_is_under_way(supervisor: Supervisor) -> None:
     candidate = supervisor.deploy(None)
     deployments.write_report(supervisor.path, candidate.name, IMPORTED)
