@@ -78,6 +78,7 @@ def upgrade(cluster: Cluster) -> None:
 
 
 @pytest.mark.deep(keep=NEWEST_AND_OLDEST)
+@pytest.mark.medium(only=[OLD[0].number])
 def test_every_change_is_refused_until_down_and_up(cluster: Cluster, tmp_path: Path) -> None:
     def observe() -> object:
         files = sorted(path.name for path in (*tmp_path.iterdir(), *cluster.directory.iterdir()))
