@@ -11,6 +11,7 @@ import tempfile
 import threading
 from pathlib import Path
 
+import psutil
 import pytest
 
 import zcluster
@@ -87,6 +88,15 @@ def test_executors_calls_fail_once_its_cluster_is_removed(private_home, tmp_path
         for future in futures:
             with pytest.raises(zcluster.NotRunning, match="Create a new pool"):
                 future.result(20)
+        with pytest.raises(zcluster.NotRunning):
+            pool.submit(int).result(20)
+
+
+def test_calls_fail_if_only_the_lock_is_removed(private_home):
+    with zcluster.Executor(1) as pool:
+        pid = pool.submit(os.getpid).result()
+        next(private_home.glob("*/lock")).unlink()
+        until(lambda: not psutil.pid_exists(pid))
         with pytest.raises(zcluster.NotRunning):
             pool.submit(int).result(20)
 
