@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal
 
-from zcluster.config import ClusterSpec, ambiguous_store, find_directory
+from zcluster.config import ambiguous_store, find_directory
 from zcluster.connecting import is_address
 from zcluster.connecting.shared import with_shared_data
 from zcluster.connecting.systems import System, Systems, running_cluster
@@ -88,6 +87,9 @@ class _ProgramsChoice:
 class _Deferred(System):
     """One part of the program's choice."""
 
+    spec: Any = property(lambda self: self._system().spec)  # plain attributes in other systems
+    address: Any = property(lambda self: self._system().address)
+
     def __init__(self, choice: _ProgramsChoice, part: Literal["store", "tasks", "streams"]) -> None:
         self.name = repr(hide_secrets(choice.address)) if choice.address else "a private pool"
         self._choice = choice
@@ -96,14 +98,6 @@ class _Deferred(System):
     def _system(self) -> System:
         system: System = getattr(self._choice.systems(), self._part)
         return system
-
-    @cached_property
-    def spec(self) -> ClusterSpec | None:
-        return self._system().spec
-
-    @cached_property
-    def address(self) -> str:
-        return self._system().address
 
     def open_kv(self) -> KV:
         return self._system().open_kv()
