@@ -42,7 +42,7 @@ FROM_CLIENTS = [
     p.pack(p.CANCEL, ([1, 2, 3], True)),
     p.pack(p.BYE),
     p.pack(p.PING),
-    p.pack(p.OUTPUT_READ),
+    p.pack(p.OUTPUT_READ, 1),
     wire.pack_head(wire.STATUS, 3),
     b"",
 ]

@@ -34,6 +34,7 @@ from zcluster.shipping.program import Program
 from zcluster.tasks.actor_hosting.files import ActorFiles, Recipe
 from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.client.cluster import ClusterTaskBackend
+from zcluster.tasks.client.retirement import wait_for_output
 from zcluster.tasks.hosting import ProcessId
 from zcluster.tasks.protocol import KEYWORDS, NAME_MAX, Assignment, Options, TaskId
 from zcluster.tasks.worker import startup
@@ -42,8 +43,6 @@ from zcluster.transport import liveness, marks
 ID_BYTES: Final = 6
 CLOSE_S: Final = 2.0
 """How long closing and exiting wait for a router. Without one, the actors end when their creator has exited."""
-LAST_OUTPUT_S: Final = 0.02
-"""Time at exit for the last output of the actors, which the router has sent already."""
 
 
 class _Owned(NamedTuple):
@@ -53,6 +52,8 @@ class _Owned(NamedTuple):
 
 _owned: Final[dict[str, _Owned]] = {}
 """The actors without a name whose creator is this process, by id."""
+_creators: Final[weakref.WeakSet[ClusterTaskBackend]] = weakref.WeakSet()
+"""The backends whose connections receive the output of actors."""
 _ownerships: Final[weakref.WeakSet[Ownership]] = weakref.WeakSet()
 
 
@@ -126,6 +127,7 @@ def launch(backend: ClusterTaskBackend, cls: type, entry: Entry, options: Option
             f"{command(spec.path)} scale --workers 1"
         )
     link.wait_for_room()  # the router then knows where to send the actor's output
+    _creators.add(backend)
     if link.refused is not None:
         raise link.refused
     own = ProcessId(*marks.own_id())
@@ -223,13 +225,18 @@ def _register(spec: ClusterSpec, wanted: ActorRecord, recipe: Recipe) -> ActorRe
 
 # -- ending -----------------------------------------------------------------------------------------------------------
 def end_owned(backend: ClusterTaskBackend, cause: str = "the client that created it was closed") -> None:
-    """End the actors without a name that this process has created through `backend`, and wait for their clean-up."""
+    """End the actors without a name that this process has created through `backend`.
+
+    Wait for their clean-up, and for the output of all actors that were created through `backend`.
+    """
     owned = {actor_id: entry.spec for actor_id, entry in list(_owned.items()) if entry.backend is backend}
     for actor_id in owned:
         _owned.pop(actor_id, None)
     for spec in list(owned.values())[:1]:
         with suppress(Error, OSError):
             control.end_all(spec, owned.keys(), cause, timeout_s=CLOSE_S)
+    if backend in _creators and backend.link is not None:
+        wait_for_output(backend.link)
 
 
 def _end_in_background(spec: ClusterSpec, actor_id: str) -> None:
@@ -246,11 +253,8 @@ def _end_in_background(spec: ClusterSpec, actor_id: str) -> None:
 
 @atexit.register
 def _end_at_exit() -> None:
-    for backend in {entry.backend for entry in list(_owned.values())}:
+    for backend in list(_creators):
         end_owned(backend, "the program that created it has ended")
-        if backend.link is not None:
-            with suppress(Error):
-                backend.link.channel.wait(lambda: False, LAST_OUTPUT_S)
 
 
 def _share_all() -> None:

@@ -30,6 +30,7 @@ from zcluster.tasks.protocol import (
     ENDED,
     LOST,
     OVER_MEMORY,
+    OVER_OUTPUT,
     RAISED,
     RETURNED,
     TIMED_OUT,
@@ -58,6 +59,7 @@ OUTCOMES: Final = {
     TIMED_OUT: "terminated: it exceeded its time limit",
     ENDED: "cancelled",
     OVER_MEMORY: "terminated: it exceeded its memory limit",
+    OVER_OUTPUT: "terminated: too much of its program's output was unread",
     UNPREPARED: "not run: its initializer failed",
 }
 BY_ITSELF: Final = "run for a program that has borrowed the worker"

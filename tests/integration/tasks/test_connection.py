@@ -6,7 +6,6 @@ import asyncio
 import gc
 import logging
 import os
-import re
 import sys
 import tempfile
 import threading
@@ -323,9 +322,7 @@ def test_output_is_there_before_the_result(link: RouterConnection, worker: HandW
     assert seen == [("w", 1, b"one\n", False), ("w", 2, b"two\n", False)]
 
 
-def test_a_client_that_does_not_read_loses_the_oldest_output_but_no_result(
-    link: RouterConnection, worker: HandWorker
-) -> None:
+def test_a_client_that_does_not_read_loses_no_output_and_no_result(link: RouterConnection, worker: HandWorker) -> None:
     seen: list[bytes] = []
     going_on = threading.Event()
 
@@ -346,13 +343,7 @@ def test_a_client_that_does_not_read_loses_the_oldest_output_but_no_result(
     worker.receive_until(lambda: worker.acknowledged > 0)
     going_on.set()
     wait(link, lambda: all(call.done() for call in calls))
-    notes = [lines for lines in seen if b"dropped" in lines]
-    lines = [lines for lines in seen if b"dropped" not in lines]
-    assert notes
-    assert lines == sorted(lines)
-    assert lines[-1].startswith(b"2  99 ")
-    lost = sum(int(re.sub(rb"\D", b"", note)) for note in notes)
-    assert lost + sum(map(len, lines)) == 200 * len(lines[0])
+    assert [(int(line[:1]), int(line[2:5])) for line in seen] == [(n, count) for n in (1, 2) for count in range(100)]
 
 
 def test_finished_calls_leave_no_arguments_behind(link: RouterConnection, worker: HandWorker) -> None:

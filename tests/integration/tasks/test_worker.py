@@ -24,6 +24,7 @@ from zcluster.shipping.program import Program
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import FINISH, RunningTask, flags_of_running
 from zcluster.tasks.worker import runner_protocol as rp
+from zcluster.tasks.worker.outbox import OUTPUT_BYTES_MAX
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
 from zcluster.transport.liveness import start_ticks
 
@@ -253,6 +254,42 @@ def test_output_stays_in_the_log_if_asked(router: FakeRouter, processes: Process
     assert "quiet\n" in processes.log("n1.w1")
 
 
+def print_when_released(started: str, release: str, size_bytes: int, done: str) -> None:
+    touch_and_wait(started, release)
+    for _ in range(size_bytes // 1000):
+        print("x" * 999)
+    Path(done).touch()
+
+
+def test_a_task_is_ended_if_it_prints_while_its_clients_backlog_is_full(router: FakeRouter, tmp_path: Path) -> None:
+    started, release, done = (tmp_path / name for name in ("started", "release", "done"))
+    router.give(1, print_when_released, str(started), str(release), 1 << 40, str(done))
+    until(started.exists)
+    router.say(p.WORK, p.Work(0, unread=[CLIENT]))
+    release.touch()
+    while not (message := router.wait_for(p.DONE)).results:
+        router.say(p.WORK, p.Work(message.sequence, unread=[CLIENT]))
+    assert message.results[0].status == p.OVER_OUTPUT and b'output="log"' in message.results[0].payload
+
+
+def test_a_task_waits_while_the_router_takes_no_output(router: FakeRouter, tmp_path: Path) -> None:
+    size_bytes, done = 3 * OUTPUT_BYTES_MAX // 1000 * 1000, tmp_path / "done"
+    router.give(1, print_when_released, str(tmp_path / "started"), str(tmp_path), size_bytes, str(done))
+    received = 0
+    while received <= OUTPUT_BYTES_MAX:
+        message = router.wait_for(p.DONE)
+        received += sum(len(piece.output.lines) for piece in message.output)
+    for _ in range(200):  # each round would let the worker read the pipe once more
+        router.say(p.PING, p.Empty())
+        router.hear(p.PONG)
+    assert not done.exists()
+    while not message.results:
+        router.say(p.WORK, p.Work(message.sequence))
+        message = router.wait_for(p.DONE)
+        received += sum(len(piece.output.lines) for piece in message.output)
+    assert received == size_bytes
+
+
 def test_a_runner_ends_when_its_program_is_forgotten(router: FakeRouter) -> None:
     program = Program()
     router.give(1, os.getpid, program=program)
@@ -477,9 +514,7 @@ def test_a_runner_that_is_killed_before_it_is_known_dies_when_it_is(tmp_path: Pa
 
 
 # -- upgrades ---------------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize(
-    ("refusal", "ends"), [(["older", 7], True), (["another cluster", p.PROTOCOL], False)]
-)
+@pytest.mark.parametrize(("refusal", "ends"), [(["older", 7], True), (["another cluster", p.PROTOCOL], False)])
 def test_a_router_of_an_older_version_makes_room_for_a_new_one(
     processes: Processes, refusal: list[Any], ends: bool
 ) -> None:

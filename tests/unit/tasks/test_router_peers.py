@@ -16,7 +16,7 @@ from zcluster.tasks.failures import FailedRun, Failure
 from zcluster.tasks.hosting import Hosted
 from zcluster.tasks.router import loop, sockets
 from zcluster.tasks.router.backend import Backend
-from zcluster.tasks.router.frontend import ClientPeer, Frontend
+from zcluster.tasks.router.frontend import Frontend
 from zcluster.tasks.running import record_path
 
 both_kinds = pytest.mark.parametrize("kind", [Client, Worker])
@@ -145,10 +145,10 @@ def test_neither_a_dead_workers_record_nor_a_damaged_one_delays_resubmitted_task
 # -- workers ----------------------------------------------------------------------------------------------------------
 def test_a_repeated_message_of_a_worker_counts_once(bench):
     client, worker = bench.client(), bench.worker()
-    output = p.Output("w1", 1, b"once\n")
+    output = p.Output("w1", 1, b"once\n", 1)
     for _ in range(2):
         worker.send(p.DONE, p.Done(1, output=[p.ClientOutput(A, output)]))
-    assert [piece for update in client.read(p.UPDATE) for piece in update.output] == [output]
+    assert [piece for printed in client.read(p.PRINTED) for piece in printed.output] == [output]
 
 
 @pytest.mark.parametrize(
@@ -274,24 +274,6 @@ def test_a_client_that_has_disconnected_without_a_word_is_dropped_with_its_tasks
     assert (bench.ask()["clients"], bench.ask()["queued"]) == (1, 1)
     bench.wait(2 * SECOND)
     assert (bench.ask()["clients"], bench.ask()["queued"]) == (0, 0)
-
-
-def test_unread_output_is_bounded_and_comes_before_the_result_with_a_notice_of_the_loss(bench, monkeypatch):
-    monkeypatch.setattr(ClientPeer, "OUTPUT_BYTES_MAX", 10)
-    client, worker = bench.client(), bench.worker()
-    client.submit(1)
-    for line in (b"first\n", b"lost\n", b"kept\n", b"last\n"):
-        worker.done(output=[p.ClientOutput(A, p.Output("w1", 1, line))])
-    worker.done(1)
-    bench.wait(2 * Frontend.GONE_NS)
-    updates = client.read(p.UPDATE)
-    assert [piece.lines for update in updates for piece in update.output] == [b"first\n"]
-    assert not any(update.results for update in updates)
-    client.send(p.OUTPUT_READ)
-    held, *later = client.read(p.UPDATE)
-    notice, *lines = (piece.lines for piece in held.output)
-    assert notice.startswith(b"[5 bytes that tasks wrote were dropped") and lines == [b"kept\n", b"last\n"]
-    assert later[-1].results == [p.Result(1, p.RETURNED, b"")]
 
 
 # -- the loop ---------------------------------------------------------------------------------------------------------

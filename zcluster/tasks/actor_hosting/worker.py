@@ -31,7 +31,7 @@ from zcluster.tasks.hosting import Hosted, Placement
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker.custody import HeldTask
 from zcluster.tasks.worker.outbox import Frames, ResultBuffer
-from zcluster.tasks.worker.output import OutputRelay
+from zcluster.tasks.worker.output import OVER_OUTPUT, OutputRelay
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, Runners
 from zcluster.transport.limits import SHORTAGES
@@ -154,7 +154,12 @@ class Actors:
                 self._reactor.watch(runner.parent, partial(self._give_up, incarnation, runner))
         if runner.constructed and before.phase == hosting.CONSTRUCTING:
             incarnation.report = msgspec.structs.replace(incarnation.report, phase=hosting.SERVING)
-        if output := runner.output.read(partial=bool(finished) or runner.exit_code is not None):
+        if self._relay.is_over_limit(runner.output):
+            self._end(incarnation, hosting.DIED, f"it {OVER_OUTPUT}")
+        has_ended = bool(finished) or runner.exit_code is not None
+        on_event = partial(self._on_event, incarnation, runner)
+        must_wait = not has_ended and self._relay.maybe_pause(runner.output, on_event, runner.ending is not None)
+        if not must_wait and (output := runner.output.read(partial=has_ended)):
             self._relay.forward(runner.output, output, None)
             self._outbox.flush()  # replies to calls bypass the worker, and the output should not lag far behind them
         while runner.output.hung_up:

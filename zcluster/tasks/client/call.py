@@ -81,18 +81,20 @@ class AwaitedNumbers:
 class CallTable:
     """The unfinished calls of a connection. Needs the channel's lock.
 
-    Its two containers are changed in place and never replaced, so other objects may keep references to them.
+    Its containers are changed in place and never replaced, so other objects may keep references to them.
 
     Attributes:
         unfinished: the calls, by task number. Each keeps its payload until it has a result, so that it can be submitted
             again.
         outbox: calls to be sent, in order. A removed call stays here until `pop_batch` skips it or a compaction drops
             it.
+        answered: the numbers of the unfinished calls whose results have arrived, and wait for the output before them.
     """
 
     def __init__(self) -> None:
         self.unfinished: dict[int, Call] = {}
         self.outbox: deque[Call] = deque()
+        self.answered: set[int] = set()
         self._removed = 0  # calls in `outbox` that are not in `unfinished`
 
     def count_unsent(self) -> int:

@@ -1,90 +1,141 @@
 """Showing the output of tasks before their results, without holding the channel's lock.
 
-Showing output can block and can run user code, so it happens outside the lock. A router update that carries output is
-applied only after that output has been shown, and all later updates are queued behind that update.
+    PRINTED --> receive --> shown, a few lines at a time --> OUTPUT_READ, and the results that have waited for it
+
+Showing output can run user code, so it happens outside the lock. While the program's reader is slow, the thread that
+shows output returns to the channel after each SLICE_NS. So timeouts, cancellations and a change of router take their
+usual time. Only a line that is longer than a pipe's atomic write can block that thread, because it is never cut.
+
+After a restart, routers and workers send again whatever was not acknowledged. The serial numbers reveal the repeats.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from typing import Final, Protocol
 
+from msgspec.structs import replace
+
+from zcluster.base.types import MS, SECOND, Nanoseconds
 from zcluster.client.channel import Channel
-from zcluster.client.shield import interruptible, suppress_own_errors
+from zcluster.client.shield import interruptible, run_deferred, suppress_own_errors
+from zcluster.platform.clock import monotonic_ns
 from zcluster.tasks import protocol as p
+from zcluster.tasks.client.printing import room_in
 
 ShowOutput = Callable[[str, int, bytes], None]
 """Takes a worker's name, a stream number and whole lines."""
+SLICE_NS: Final = 20 * MS
+
+
+class OutputOwner(Protocol):
+    """The parts of a `RouterConnection` that its output queue uses."""
+
+    channel: Channel
+    closed: bool
+    alarms: dict[Callable[[], None], Nanoseconds]
+    on_output: ShowOutput | None
+
+    def send(self, message: bytes) -> bool: ...
+    def apply_held(self, update: p.Update, buffers: Iterable[p.Buffers]) -> None: ...
+    def fail_writer(self, number: int, error: OSError) -> None: ...
 
 
 class OutputQueue:
-    """The updates of one connection that wait for output to be shown.
-
-    Args:
-        show: called without the lock, in one thread at a time.
-        apply: applies an update and the buffers of its results; called with the lock.
-        send: sends one frame to the router.
+    """The output that one connection has received, and the results that wait for it. Methods need the channel's lock.
 
     Attributes:
-        active: output is being shown, so every update must go through `put`.
+        active: output is being shown.
         on_active: called with the lock, before a waiting thread is asked to show output.
+        shown_at: when a task's output was last shown, or last waited for its reader.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        show: ShowOutput,
-        apply: Callable[[p.Update, Iterable[p.Buffers]], None],
-        send: Callable[[bytes], bool],
-    ) -> None:
+    def __init__(self, link: OutputOwner) -> None:
         self.active = False
         self.on_active: Callable[[], None] = lambda: None
-        self._channel = channel
-        self._show = show
-        self._apply = apply
-        self._send = send
-        self._updates: deque[tuple[p.Update, Iterable[p.Buffers]]] = deque()
-        self._unacknowledged_bytes = 0  # the bytes of output shown since the last OUTPUT_READ
+        self.shown_at: Nanoseconds = 0
+        self._link = link
+        self._unshown: deque[p.Output | int] = deque()  # a number is the position behind the output before it
+        self._offset = 0  # the bytes of the first output that have been shown
+        self._position = 0  # everything before it has been shown
+        self._serials: dict[str, int] = {}  # the last one of each worker
+        self._held: deque[tuple[p.Update, Iterable[p.Buffers]]] = deque()
 
-    def put(self, update: p.Update, buffers: Iterable[p.Buffers]) -> None:
-        """Show the update's output and then apply it, after all earlier ones. Needs the lock."""
-        self._updates.append((update, buffers))
+    def receive(self, printed: p.Printed) -> None:
+        """Have output shown, unless it has been received before."""
+        for output in printed.output:
+            if output.serial > self._serials.get(output.worker, 0):
+                self._serials[output.worker] = output.serial
+                self._unshown.append(output)
+        self._unshown.append(printed.end)
         if not self.active:
             self.active = True
             self.on_active()
-            self._channel.after(self._drain)
+            self._resume()
 
-    def apply_all(self) -> None:
-        """Apply the waiting updates without showing their output, so that closing loses no result. Needs the lock."""
-        while self._updates:
-            self._apply(*self._updates.popleft())
+    def must_hold(self, update: p.Update) -> bool:
+        """Return whether an update comes after output that has not been shown."""
+        return update.after > self._position or bool(self._held)
 
-    def _drain(self) -> None:
-        """Show the output of each queued update without the lock, and then apply the update with the lock held."""
-        channel = self._channel
-        while True:
-            with channel.lock:
-                if not self._updates:
-                    self.active = False
-                    return
-                update, buffers = self._updates.popleft()
-            shown = False
+    def hold(self, update: p.Update, buffers: Iterable[p.Buffers]) -> p.Update:
+        """Keep the results of an update until the output before them has been shown. Return the rest of the update."""
+        if self._held and not update.after:  # a new router has none of that output, so no more of it will come
+            self.receive(p.Printed(max(held.after for held, _ in self._held), []))
+        if update.results or update.paused:
+            self._held.append((replace(update, started=[], cancelled=[], held=None), buffers))
+        return replace(update, results=[], paused=None)
+
+    def _resume(self) -> None:
+        self._link.channel.after(self._show_slice)
+
+    def _show_slice(self) -> None:
+        """Without the lock, show output for SLICE_NS at most. Have the rest shown later, also after Ctrl-C."""
+        link, unshown, until = self._link, self._unshown, monotonic_ns() + SLICE_NS
+        try:
+            while unshown and not link.closed and (left_ns := until - monotonic_ns()) > 0:
+                if isinstance(first := unshown[0], int):
+                    self._reach(first)
+                else:
+                    self._show_lines(first, left_ns)
+        finally:
+            with link.channel.lock:
+                self.active = bool(unshown)
+                if unshown:
+                    link.alarms[self._resume] = monotonic_ns() + MS
+                link.channel.kick(recheck=True)
+
+    def _show_lines(self, output: p.Output, timeout_ns: Nanoseconds) -> None:
+        """Show as many lines of the first output as its stream takes without blocking."""
+        if output.stream < p.RETIRING:
+            self.shown_at = monotonic_ns()
+        lines, start = output.lines, self._offset
+        room = room_in(output.stream, timeout_ns / SECOND)
+        run_deferred()  # now, while a handler that raises costs no line
+        if not room:
+            return
+        end = len(lines)
+        if end - start > room:
+            end = lines.rfind(b"\n", start, start + room) + 1 or lines.find(b"\n", start) + 1 or end
+        self._offset = end
+        if end == len(lines):
+            self._offset = 0
+            self._unshown.popleft()
+        failure = None
+        with suppress_own_errors():  # for example, the program has closed the stream
             try:
-                for output in update.output:
-                    with suppress_own_errors():  # a failure to print must not lose the results
-                        interruptible(self._show, output.worker, output.stream, output.lines)
-                shown = True
-            finally:
-                with channel.lock:
-                    self._apply(update, buffers)
-                    self._acknowledge(update.output)
-                    channel.kick(recheck=True)
-                    if not shown:  # Ctrl-C: continue with the other updates later
-                        channel.after(self._drain)
+                if self._link.on_output is not None:
+                    interruptible(self._link.on_output, output.worker, output.stream, lines[start:end])
+            except OSError as error:
+                failure = error.with_traceback(None)
+        if failure is not None:
+            self._link.fail_writer(output.task, failure)
 
-    def _acknowledge(self, shown: list[p.Output]) -> None:
-        """Count the output that was shown, and send OUTPUT_READ after every OUTPUT_READ_BYTES."""
-        self._unacknowledged_bytes += sum(len(output.lines) for output in shown)
-        if self._unacknowledged_bytes >= p.OUTPUT_READ_BYTES:
-            self._unacknowledged_bytes = 0
-            self._send(p.pack(p.OUTPUT_READ))
+    def _reach(self, position: int) -> None:
+        """Acknowledge the output before a position, and apply the results that have waited for it."""
+        with self._link.channel.lock:
+            self._unshown.popleft()
+            self._position = max(self._position, position)
+            self._link.send(p.pack(p.OUTPUT_READ, position))
+            while self._held and self._held[0][0].after <= self._position:
+                self._link.apply_held(*self._held.popleft())

@@ -5,8 +5,22 @@ The streams are looked up for every write, so that notebooks and `redirect_stdou
 
 from __future__ import annotations
 
+import io
+import select
 import sys
+from contextlib import suppress
 from typing import Any
+
+
+def room_in(stream: int, timeout_s: float) -> int:
+    """Return how many bytes a stream of this program takes without blocking. Wait up to `timeout_s` for its reader."""
+    target = {1: sys.stdout, 2: sys.stderr}.get(stream)
+    with suppress(OSError, ValueError):  # the stream is closed, or has no descriptor
+        if type(target) is io.TextIOWrapper and not target.seekable():
+            poll = select.poll()
+            poll.register(target.fileno(), select.POLLOUT)
+            return select.PIPE_BUF if poll.poll(timeout_s * 1000) else 0
+    return sys.maxsize
 
 
 def show_output(worker: str, stream: int, lines: bytes) -> None:
@@ -24,6 +38,8 @@ def _write(target: Any, lines: bytes) -> None:
         return
     try:
         target.write(lines.decode())
+    except UnicodeEncodeError:  # the stream's encoding lacks a character
+        target.write(lines.decode().encode(target.encoding, "backslashreplace").decode(target.encoding))
     except UnicodeDecodeError:  # a task has written binary data, or text in another encoding
         if hasattr(target, "buffer"):
             target.flush()

@@ -6,19 +6,22 @@
 
 The router keeps no state for this. The client repeats its request every second, and each answer replaces the client's
 list of workers to wait for, so a worker that has died or is stopped drops out. Runners that another client of the
-program uses keep running.
+program uses keep running. The answers queue behind the program's output, so a slow reader of that output suspends all
+time limits.
 """
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from typing import Final
 
 from zcluster.errors import Closed
-from zcluster.platform.clock import monotonic
+from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import RouterConnection
 from zcluster.text.notices import notify
+from zcluster.transport import liveness
 
 REPEAT_S: Final = 1.0
 UNANSWERED_MAX: Final = 3
@@ -57,8 +60,22 @@ def retire(link: RouterConnection, *, unlimited: bool, briefly: bool = False) ->
         briefly: wait only REPEAT_S, and give no notice.
     """
     program = link.program_to_retire()
-    if program is None:
-        return
+    if program is not None:
+        _ask(link, program, unlimited, briefly)
+
+
+def wait_for_output(link: RouterConnection) -> None:
+    """Wait until the output that has reached the router has been shown, unless Ctrl-C is ending the program."""
+    if link.forks == liveness.forks and not link.closed and not link.channel.is_entered() and not _is_interrupted():
+        _ask(link, b"", False, False)  # no worker has such a program, so only the router answers
+
+
+def _is_interrupted() -> bool:
+    uncaught = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)  # at a prompt it may be an old one
+    return isinstance(sys.exception() or uncaught, KeyboardInterrupt)
+
+
+def _ask(link: RouterConnection, program: bytes, unlimited: bool, briefly: bool) -> None:
     answers = _Answers(link)
     link.on_output = answers.on_output
     notice_at = monotonic() + NOTICE_S
@@ -66,8 +83,14 @@ def retire(link: RouterConnection, *, unlimited: bool, briefly: bool = False) ->
     with suppress(Closed):
         while answers.unanswered < UNANSWERED_MAX:
             answers.unanswered += 1
+            waited_at = monotonic_ns()
             if not link.send(request) or link.channel.wait(answers.complete, REPEAT_S) or briefly:
                 return
+            # The router's answer is still behind output. A clean-up that prints without end gets no further time.
+            while answers.unanswered and link.output.shown_at > waited_at and not _is_interrupted():
+                waited_at, answers.unanswered, notice_at = monotonic_ns(), 1, notice_at + REPEAT_S
+                if link.channel.wait(answers.complete, REPEAT_S):
+                    return
             if monotonic() >= notice_at:
                 notice_at = float("inf")
                 _notify(", ".join(sorted((answers.asked or set()) - answers.retired)), unlimited)

@@ -8,6 +8,7 @@ Of the modules below, only the first group and `tap` touch sockets, processes or
 
     input and output   loop           one thread: poll, receive, decide, send
                        frontend       the socket for clients
+                       backlog        the files in which output waits for its client
                        backend        the socket for workers, and the evidence of their death
                        sockets        what the two sockets share: admission and refusal
                        queries        answers to status requests and queries

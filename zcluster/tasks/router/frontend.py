@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 from zcluster.base import wire
@@ -16,7 +17,9 @@ from zcluster.tasks.direct import CLIENT_NAME, remove_endpoint
 from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.router.actions import ToClient
 from zcluster.tasks.router.backend import Backend
+from zcluster.tasks.router.backlog import OutputBacklog, find_backlogs
 from zcluster.tasks.router.queries import Reporter
+from zcluster.tasks.router.recovery import ORPHAN_NS
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
 from zcluster.transport import marks
 from zcluster.transport.datagrams import remove_abandoned
@@ -28,62 +31,18 @@ _CLIENT_KINDS: Final = frozenset({p.SUBMIT, p.CANCEL, p.OUTPUT_READ, p.RETIRE, p
 class ClientPeer:
     """The process and connection of one client. A client is one pool, so a process may have several.
 
-    Messages that the client cannot take now are buffered until it reads again or has gone. Task output has a separate
-    buffer, which drops its oldest output when it is full. Buffered output is sent before the results that came after
-    it.
+    Updates that the client cannot take now are buffered until it reads again or has gone.
     """
 
-    OUTPUT_BYTES_MAX: Final = 1 << 20
-    """The size of the output buffer. Output is sent only while at most half this amount is unacknowledged."""
-
-    __slots__ = (
-        "id",
-        "identity",
-        "lost_bytes",
-        "output",
-        "output_bytes",
-        "stalled_since",
-        "unread_bytes",
-        "unsent",
-        "watch",
-    )
+    __slots__ = ("granted", "id", "identity", "stalled_since", "unsent", "watch")
 
     def __init__(self, client_id: int, watch: ProcessWatch) -> None:
         self.id = client_id
         self.watch = watch
         self.identity = b""
+        self.granted = -1  # the credit in the last update for this connection
         self.unsent: deque[Message] = deque()
-        self.output: deque[p.Output] = deque()
-        self.output_bytes = 0
-        self.lost_bytes = 0  # the amount that was dropped from the front of `output`
-        self.unread_bytes = 0  # output sent since the client's last OUTPUT_READ
-        self.stalled_since: Nanoseconds = NEVER  # the time since which `unsent` has not been empty
-
-    def keep(self, output: Iterable[p.Output]) -> None:
-        """Queue output for sending, and drop the oldest output while the buffer exceeds OUTPUT_BYTES_MAX."""
-        for piece in output:
-            self.output.append(piece)
-            self.output_bytes += len(piece.lines)
-        while self.output_bytes > self.OUTPUT_BYTES_MAX:
-            lost = len(self.output.popleft().lines)
-            self.output_bytes -= lost
-            self.lost_bytes += lost
-
-    def kept(self) -> list[p.Output]:
-        """Return the output to send, preceded by a notice if some was dropped."""
-        if not self.lost_bytes:
-            return list(self.output)
-        text = f"[{self.lost_bytes:,} bytes that tasks wrote were dropped: this program did not take them in time]\n"
-        return [p.Output("zcluster", 2, text.encode()), *self.output]
-
-    def output_sent(self) -> None:
-        self.unread_bytes += self.output_bytes
-        self.output.clear()
-        self.output_bytes = self.lost_bytes = 0
-
-    def is_reading(self) -> bool:
-        """Return whether so little of the client's output is unacknowledged that more may be sent."""
-        return self.unread_bytes <= self.OUTPUT_BYTES_MAX // 2
+        self.stalled_since: Nanoseconds = NEVER  # the time since which the client has refused messages
 
 
 class Frontend(PeerSocket):
@@ -103,6 +62,11 @@ class Frontend(PeerSocket):
         self._peers: dict[int, ClientPeer] = {}  # by client id
         self._sweep_at: Nanoseconds = 0
         self._workers_reported = 0
+        self._backlogs = find_backlogs(self.spec.path / "run")  # by client id
+        self._backlog_bytes_max = p.PRIVATE_BACKLOG_BYTES_MAX if self.spec.ephemeral else p.BACKLOG_BYTES_MAX
+        self._expects_until = time.monotonic_ns() + ORPHAN_NS  # until then, an earlier router's clients may return
+        self._left: set[int] = set()  # the clients that have gone before `_expects_until`
+        backend.on_stray_output = self._keep_stray
 
     # -- receiving ----------------------------------------------------------------------------------------------------
     def handle(self, identity: bytes, message: Message) -> None:
@@ -128,13 +92,13 @@ class Frontend(PeerSocket):
             self.dispatcher.canceller.cancel(peer.id, body.numbers, body.running, body.cuts)
             self.dispatcher.canceller.pause_or_resume(peer.id, body.pause, body.resume)
         elif kind == p.OUTPUT_READ:
-            peer.unread_bytes = 0
+            self._backlogs[peer.id].acknowledge(body)
             self._send_waiting(peer)
         elif kind == p.PING:
             self.send(peer.identity, [p.pack(p.PONG)])
         elif kind == p.RETIRE:
             asked = " ".join(self._backend.retire(peer.id, body.program, body.join_threads))
-            peer.keep([p.Output("", p.RETIRING, asked.encode())])
+            self._backlogs[peer.id].add([p.Output("", p.RETIRING, asked.encode())], time.monotonic_ns())
             self._send_waiting(peer)
         elif kind == p.BYE:
             self._gone(peer)
@@ -171,7 +135,8 @@ class Frontend(PeerSocket):
         peer.identity = identity
         self.by_identity[identity] = peer
         self.dispatcher.client_joined(peer.id, (hello.namespace, hello.pid))
-        peer.unread_bytes = 0
+        peer.granted = -1
+        self._backlog(peer.id).sent = 0
         self._send_waiting(peer)
 
     def _gone(self, peer: ClientPeer) -> None:
@@ -179,6 +144,9 @@ class Frontend(PeerSocket):
         peer.watch.close()
         self.by_identity.pop(peer.identity, None)
         self._peers.pop(peer.id, None)
+        self._drop_backlog(peer.id)
+        if time.monotonic_ns() < self._expects_until:
+            self._left.add(peer.id)
         self.dispatcher.client_gone(peer.id, time.monotonic_ns())
         remove_endpoint(self.spec, peer.id)
 
@@ -193,13 +161,16 @@ class Frontend(PeerSocket):
 
     # -- sending ------------------------------------------------------------------------------------------------------
     def deliver(self, share: ToClient) -> None:
-        """Send a client its update of this loop iteration, after any output and messages that are still buffered."""
+        """Send a client its output and its update of this loop iteration, after anything that is still buffered."""
         peer = self._peers[share.client]
         if share.output:
-            peer.keep(share.output)
+            self._backlogs[peer.id].add(share.output, time.monotonic_ns())
             self._send_waiting(peer)
-        update = self._update(share, [])
-        if peer.unsent or peer.output or not self.send(peer.identity, update):
+            if share == ToClient(peer.id, peer.granted, output=share.output):
+                return
+        peer.granted = share.granted
+        update = self._update(share)
+        if peer.unsent or not self.send(peer.identity, update):
             peer.unsent.append(update)
             self._send_waiting(peer)
 
@@ -208,25 +179,56 @@ class Frontend(PeerSocket):
         if len(self._backend.peers) != self._workers_reported:
             self._workers_reported = len(self._backend.peers)
             for peer in self._peers.values():
-                self.send(peer.identity, self._update(ToClient(peer.id, 0), []))
+                self.send(peer.identity, self._update(ToClient(peer.id, 0)))
 
-    def _update(self, share: ToClient, output: list[p.Output]) -> Message:
-        workers = len(self._backend.peers)
+    def _update(self, share: ToClient) -> Message:
+        workers, after = len(self._backend.peers), self._backlogs[share.client].end
         of_tasks = share.results, share.cancelled, share.started
         update = p.Update(
-            share.granted, workers, *of_tasks, output, share.cuts, self._incarnation, share.paused, share.held
+            share.granted, workers, *of_tasks, after, share.cuts, self._incarnation, share.paused, share.held
         )
         return [p.pack(p.UPDATE, update), *share.buffers]
 
-    def _send_waiting(self, peer: ClientPeer) -> None:
-        """Send a client's buffered output, and then its unsent updates. No update is sent while output is waiting."""
-        if peer.output:
-            if not peer.is_reading() or not self.send(peer.identity, self._update(ToClient(peer.id, 0), peer.kept())):
-                return
-            peer.output_sent()
+    def _send_waiting(self, peer: ClientPeer) -> bool:
+        """Send a client the output that it has room for, and its unsent updates. Return False if it refuses some."""
+        backlog = self._backlogs[peer.id]
+        self._report_level(peer.id)
         while peer.unsent and self.send(peer.identity, peer.unsent[0]):
             peer.unsent.popleft()
+        with suppress(OSError):  # the next tick tries again
+            for printed in backlog.unsent():
+                if not self.send(peer.identity, [p.pack(p.PRINTED, printed)]):
+                    return False
+                backlog.sent = printed.end
+        return not peer.unsent
 
+    # -- backlogs of output -------------------------------------------------------------------------------------------
+    def _backlog(self, client: int) -> OutputBacklog:
+        return self._backlogs.setdefault(client, OutputBacklog(self.spec.path / "run", client))
+
+    def _keep_stray(self, client: int, output: p.Output, now: Nanoseconds) -> None:
+        """Keep the output for a client that is not connected, if it may be an earlier router's."""
+        if now < self._expects_until and client not in self._left:
+            self._backlog(client).add([output], now)
+            self._report_level(client)
+
+    def _drop_backlog(self, client: int) -> None:
+        backlog = self._backlogs[client]
+        backlog.acknowledge(backlog.end)
+        self._report_level(client)
+        del self._backlogs[client]
+
+    def _report_level(self, client: int) -> None:
+        """While a client's backlog is full, start no task of its program, and have the workers stop its output."""
+        is_full = self._backlogs[client].is_full(self._backlog_bytes_max)
+        self._backend.set_unread(client, is_full)
+        unread = self.dispatcher.queue.unread
+        if is_full and client in self.dispatcher.clients:
+            unread[client] = self.dispatcher.clients[client].process
+        else:
+            unread.pop(client, None)
+
+    # -- timers -------------------------------------------------------------------------------------------------------
     def tick(self, now: Nanoseconds) -> None:
         """Retry unsent messages, and drop clients that have disconnected without BYE. Called once a second."""
         self.reporter.measure_rate(now)
@@ -235,9 +237,12 @@ class Frontend(PeerSocket):
         if now >= self._sweep_at:
             self._sweep_at = now + self.SWEEP_NS
             remove_abandoned(self.spec.socket_directory, (CLIENT_NAME, "items-"))
+        if now >= self._expects_until:
+            self._left.clear()
+            for client in self._backlogs.keys() - self._peers.keys():
+                self._drop_backlog(client)
         for peer in list(self._peers.values()):
-            self._send_waiting(peer)
-            if not peer.unsent:
+            if self._send_waiting(peer):
                 peer.stalled_since = NEVER
             elif peer.stalled_since == NEVER:
                 peer.stalled_since = now
@@ -247,7 +252,7 @@ class Frontend(PeerSocket):
 
     def _is_connected(self, peer: ClientPeer) -> bool:
         """Return whether a client is still connected, by trying to send it an empty update."""
-        return self.is_connected(peer.identity, self._update(ToClient(peer.id, 0), []))
+        return self.is_connected(peer.identity, self._update(ToClient(peer.id, 0)))
 
     def close(self) -> None:
         super().close()

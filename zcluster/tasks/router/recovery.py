@@ -6,7 +6,7 @@
                                                              reported or died, or REPORT_WAIT_NS has passed
                                                              (see `RouterRecovery.expect`)
     a worker reports a task      the client came first       the task leaves `awaiting_reports`
-                                 the client has not come     `reported`; its result and output are kept, within bounds
+                                 the client has not come     `reported`; its result is kept, within bounds
 
 The dispatcher decides what happens to a task that no worker reports.
 """
@@ -20,13 +20,12 @@ from typing import Final
 import msgspec
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
-from zcluster.tasks.protocol import DIED, RETURNED, Buffers, Output, TaskId
+from zcluster.tasks.protocol import DIED, RETURNED, Buffers, TaskId
 from zcluster.tasks.router.task import TaskRecord, WorkerRecord
 
 REPORT_WAIT_NS: Final = 3_000 * MS
 ORPHANS_MAX: Final = 10_000
 ORPHAN_BYTES_MAX: Final = 64 << 20
-OUTPUT_BYTES_MAX: Final = 1 << 20
 ORPHAN_NS: Final = 60_000 * MS
 """Orphans are discarded this long after the last one arrived."""
 
@@ -46,7 +45,7 @@ class Orphan(msgspec.Struct, frozen=True):
 
 
 class RouterRecovery:
-    """The tasks, results and output that wait for a client to reconnect, or for a worker to report.
+    """The tasks and results that wait for a client to reconnect, or for a worker to report.
 
     Attributes:
         reported: tasks that a worker holds and no client has resubmitted yet.
@@ -61,8 +60,6 @@ class RouterRecovery:
         self._expected: dict[str, TaskId | None] = {}  # workers that have not reported yet -> the task that each runs
         self._orphans: OrderedDict[TaskId, Orphan] = OrderedDict()
         self._orphan_bytes = 0
-        self._output: dict[int, list[Output]] = {}  # by client
-        self._output_bytes = 0
 
     @property
     def deadline(self) -> Nanoseconds:
@@ -124,19 +121,6 @@ class RouterRecovery:
         if orphan is not None:
             self._orphan_bytes -= orphan.size_bytes
         return orphan
-
-    def keep_output(self, client: int, output: Output) -> None:
-        """Keep task output for a client that may reconnect."""
-        self._output_bytes += len(output.lines)
-        if self._output_bytes <= OUTPUT_BYTES_MAX:
-            self._output.setdefault(client, []).append(output)
-
-    def pop_output(self, client: int) -> list[Output]:
-        return self._output.pop(client, [])
-
-    def forget_output(self) -> None:
-        self._output.clear()
-        self._output_bytes = 0
 
     def client_gone(self, client: int) -> None:
         for task_id in [task_id for task_id in self._orphans if task_id.client == client]:

@@ -36,6 +36,7 @@ FAILURES: Final = {
     p.TIMED_OUT: "timed out",
     p.ENDED: "cancelled while running",
     p.OVER_MEMORY: "over the memory limit",
+    p.OVER_OUTPUT: "over the limit of unread output",
     p.UNPREPARED: "the initializer failed",
 }
 

@@ -117,7 +117,9 @@ def _supervise(runner: RunnerProcess, record: RunningTask, timeout_ns: Nanosecon
             runner.give_up()
         for stream, lines in runner.output.read(partial=runner.exit_code is not None):
             with suppress(OSError):
-                os.write(stream, lines)
+                written = 0
+                while written < len(lines):  # a signal cuts a write that waits for the reader
+                    written += os.write(stream, lines[written:])
         run = record.run()
         if timeout_ns and outcome is None and runner.ending is None and run and now >= run.began + timeout_ns:
             runner.interrupt(timed_out(timeout_ns))

@@ -75,6 +75,9 @@ class Path(PurePosixPath):
     def unlink(self, missing_ok=False):
         kernel.paths.pop(str(self), None)
 
+    def stat(self):
+        return SimpleNamespace(st_size=len(look_up(self).data))
+
     def absolute(self):
         return self
 
