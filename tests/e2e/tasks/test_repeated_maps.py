@@ -33,9 +33,14 @@ def borrow(pool, step, is_dealt=True):
     def bypasses_router():
         routed = sender._submitted
         for _ in range(4): step()
-        return sender._submitted == routed and (pool._traffic.quick_map or not is_dealt)
+        return sender._submitted == routed and (pool._traffic.dealer.quick_map or not is_dealt)
     until(bypasses_router)
 def borrow_for_maps(pool, function): borrow(pool, lambda: pool.map(function, [None] * 4 * pool._processes))
+def burst(pool, function, items, **options): return [pool.apply_async(function, (item,), **options) for item in items]
+def outcomes(results): return [error_of(result.get, 60) or result.get() for result in results]
+def borrow_for_calls(pool, function): borrow(pool, lambda: outcomes(burst(pool, function, [None] * 40)), False)
+def hold_calls():
+    zcluster.pool.loops.HOLD_NS = zcluster.pool.loops.GAP_NS = 3600 * 10**9
 """
 
 
@@ -64,8 +69,10 @@ def test_loops_wake_no_other_thread_and_need_no_router(loop):
         def total(row): return row.sum()
         def check_map(): assert pool.map(total, rows) == list(rows.sum(1))
         def check_apply(): assert pool.apply(divmod, (7, 2)) == (3, 1)
+        def check_arrays(): assert (numpy.hstack(pool.map(numpy.transpose, numpy.split(rows, 4))) == rows.T).all()
         with Pool(2) as pool, mock.patch.multiple(pool._traffic, decode=None, start_reader=None):
             borrow(pool, check_map)
+            borrow(pool, check_arrays)
             borrow(pool, check_apply, is_dealt=False)
     """)
 
@@ -325,4 +332,185 @@ def test_a_subclass_may_have_a_helper_that_is_named_like_a_method(loop):
             def _apply(self, function, argument): return self.apply(function, [argument])
         with Helping(1) as pool:
             assert pool._apply(abs, -1) == pool.apply_async(abs, [-1]).get() == 1
+    """)
+
+
+@pytest.mark.medium
+def test_a_loop_of_calls_needs_no_router_and_each_call_keeps_its_own_arguments_and_outcome(loop):
+    assert not loop("""
+        def work(items, power=1):
+            items.append(1 / items[0])
+            return items[0] ** power, len(items)
+        def generation():
+            items, results, seen = [0], [], []
+            for number in range(60):
+                items[0] = number % 20
+                keywords = {"power": 2} if number % 3 else {}
+                results.append(pool.apply_async(work, (items,), keywords, seen.append, seen.append))
+            found = outcomes(results)
+            assert seen == found, "one worker must keep the order"
+            for number, one in enumerate(found):
+                if number % 20: assert one == ((number % 20) ** (2 if number % 3 else 1), 2)
+                else: assert type(one) is ZeroDivisionError and "1 / items[0]" in str(one.__cause__)
+        with Pool(1) as pool:
+            borrow(pool, generation, is_dealt=False)
+    """)
+
+
+@pytest.mark.medium
+def test_a_slow_call_in_a_loop_delays_neither_earlier_results_nor_later_calls_and_requests(loop):
+    assert not loop("""
+        def work(number):
+            if number == 20: until(lambda: len(runs()) == 61)
+            return number
+        with Pool(2) as pool:
+            borrow_for_calls(pool, work)
+            results = burst(pool, work, range(60), callback=note)
+            assert pool.map(note, ["first", "second"]) == [None, None]
+            assert outcomes(results) == list(range(60))
+    """)
+
+
+@pytest.mark.medium
+def test_a_call_in_a_loop_that_kills_its_runner_is_lost_alone(loop):
+    notice = loop("""
+        def work(number):
+            if number is not None: note(number)
+            if number == 20: os._exit(1)
+            return number
+        with Pool(2) as pool:
+            borrow_for_calls(pool, work)
+            found = outcomes(burst(pool, work, range(60)))
+        assert type(found.pop(20)) is zcluster.WorkerDied and found == [*range(20), *range(21, 60)]
+        assert sorted(map(int, runs())) == list(range(60))
+    """)
+    assert "was lost" in notice
+
+
+@pytest.mark.medium
+def test_held_calls_leave_when_the_program_needs_them_but_not_from_its_fork_or_after_terminate(loop):
+    assert not loop("""
+        def held(pool, name):
+            outcomes(burst(pool, abs, range(9)))
+            results = burst(pool, note, [name] * 9)
+            assert pool._traffic.dealer.waiting
+            return results[-1]
+        with Pool(2) as pool:
+            hold_calls()
+            pool.apply_async(abs, (0,)).get()
+            until(held(pool, "ready").ready)
+            held(pool, "map"), pool.map(abs, [0])
+            last = held(pool, "fork")
+            if not (child := os.fork()):
+                last.wait(0)
+                os._exit(0)
+            os.waitpid(child, 0)
+            assert pool._traffic.dealer.waiting
+            last.wait()
+            last = held(pool, "close")
+            pool.close(), pool.join()
+            assert last.ready() and sorted(runs()) == sorted(["ready", "map", "fork", "close"] * 9)
+        with Pool(2) as pool:
+            pool.apply_async(abs, (0,)).get()
+            last = held(pool, "terminate")
+        assert not last.ready() and runs().count("terminate") <= 2
+    """)
+
+
+def test_held_calls_leave_if_the_program_waits_by_other_means(loop):
+    assert not loop("""
+        import queue
+        with Pool(2) as pool:
+            for _ in range(3):
+                borrow_for_calls(pool, str)
+                found = queue.Queue()
+                burst(pool, str, range(40), callback=found.put)
+                assert sorted(int(found.get(timeout=60)) for _ in range(40)) == list(range(40))
+    """)
+
+
+def test_held_calls_fail_if_the_connection_is_closed_under_the_pool(loop):
+    assert not loop("""
+        with Pool(2) as pool:
+            hold_calls()
+            outcomes(burst(pool, abs, range(9)))
+            errors = []
+            burst(pool, abs, range(9), error_callback=errors.append)
+            pool._traffic.link.close()
+            until(lambda: len(errors) >= 7)
+            assert {type(error) for error in errors} == {zcluster.Closed}
+    """)
+
+
+def test_a_loop_pickles_only_a_bounded_size_ahead_of_stuck_workers(loop):
+    assert not loop("""
+        from zcluster.pool.traffic import FLIGHT_BYTES
+        pickled = []
+        class Load:
+            def __reduce__(self):
+                pickled.append(1)
+                return bytes, (bytes(20_000),)
+        def work(item):
+            if item is not None: until(lambda: os.path.exists("open"))
+            return len(item or "")
+        with Pool(2) as pool:
+            borrow_for_calls(pool, work)
+            results = burst(pool, work, [Load()] * 2000)
+            assert len(pickled) * 20_000 < 2 * FLIGHT_BYTES
+            Path("open").touch()
+            assert outcomes(results) == [20_000] * 2000
+    """)
+
+
+def test_the_output_of_a_call_in_a_loop_precedes_its_result(loop):
+    assert not loop("""
+        import contextlib, io
+        def work(number):
+            if number is not None: print(f"<{number}>")
+            if number == 20: until(lambda: len(runs()) == 59)
+            return number
+        with contextlib.redirect_stdout(io.StringIO()) as output, Pool(2) as pool:
+            borrow_for_calls(pool, work)
+            outcomes(burst(pool, work, range(60), callback=lambda number: note(f"<{number}>" in output.getvalue())))
+        assert runs() == ["True"] * 60
+    """)
+
+
+def test_each_call_of_a_loop_counts_towards_maxtasksperchild(loop):
+    assert not loop("""
+        from collections import Counter
+        def work(_): return os.getpid()
+        with Pool(2, maxtasksperchild=100) as pool:
+            pids = [pid for _ in range(15) for pid in outcomes(burst(pool, work, range(40)))]
+        assert max(Counter(pids).values()) == 100
+    """)
+
+
+def test_handlers_and_finalizers_can_interrupt_a_loop_and_submit_calls(loop):
+    assert not loop("""
+        import gc, itertools
+        numbers, results = itertools.count(), {}
+        def submit():
+            number = next(numbers)
+            results[number] = pool.apply_async(note, (number,))
+            return results[number]
+        def on_alarm(*_):
+            submit().ready()
+        class Cycle:
+            def __init__(self): self.me = self
+            def __del__(self): on_alarm()
+        with Pool(2) as pool:
+            submit()
+            gc.set_threshold(37)
+            signal.signal(signal.SIGALRM, on_alarm)
+            for _ in range(60):
+                signal.setitimer(signal.ITIMER_REAL, 0.0005)
+                for step in range(40):
+                    submit()
+                    if step % 20 == 5: Cycle()
+                outcomes(list(results.copy().values())[-50:])
+            signal.signal(signal.SIGALRM, signal.SIG_IGN)
+            gc.collect()
+            pool.close(), pool.join()
+        assert set(outcomes(results.values())) == {None} and sorted(map(int, runs())) == sorted(results)
     """)

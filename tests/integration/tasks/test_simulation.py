@@ -8,8 +8,9 @@ import pytest
 
 from tests.depth import SEED, deep
 from tests.unit.tasks.simulation.apart import apart, end_child  # noqa: F401
+from tests.unit.tasks.simulation.executing import ExecutorScenario
 from tests.unit.tasks.simulation.kernel import kernel
-from tests.unit.tasks.simulation.looping import MOMENTS, LoopScenario
+from tests.unit.tasks.simulation.looping import MOMENTS, BurstScenario, LoopScenario
 from tests.unit.tasks.simulation.pooled import PoolScenario
 from tests.unit.tasks.simulation.scenario import FAULTS, NO_FORKS_FROM, Scenario
 from tests.unit.tasks.simulation.stopping import StopScenario
@@ -79,16 +80,30 @@ def test_seeds_with_the_tasks_of_a_pool_keep_every_promise():
     assert paths >= {"a cut is lost", "a poison call is given up", "outcomes leave before their chunk"}
 
 
-@apart
-def test_seeds_with_the_loops_of_a_pool_keep_every_promise():
-    missing = {f"kill a {role} {moment}" for role in ("runner", "worker", "router") for moment in MOMENTS}
-    missing |= {"a share has several chunks", "a share is cut", "a call waits for an earlier one"}
+def run_loans(scenario, seeds_min, *paths):
+    """Run seeds until they have reached these paths, and a kill of each process at each moment of a loan."""
+    missing = {*paths, *(f"kill a {role} {moment}" for role in ("runner", "worker", "router") for moment in MOMENTS)}
     first = (SEED - 1) * 1_000_000
     for seed in range(first, first + deep(1000)):
-        missing -= LoopScenario(seed).run().keys()
-        if not missing and seed >= first + deep(100):
+        missing -= scenario(seed).run().keys()
+        if not missing and seed >= first + deep(seeds_min):
             break
     assert not missing
+
+
+@apart
+def test_seeds_with_the_loops_of_a_pool_keep_every_promise():
+    run_loans(LoopScenario, 100, "a share has several chunks", "a share is cut", "a call waits for an earlier one")
+
+
+@apart
+def test_seeds_with_loops_of_apply_async_keep_every_promise():
+    run_loans(BurstScenario, 60, "outcomes leave before their share", "a call waits for an earlier one")
+
+
+@apart
+def test_seeds_with_executors_run_no_call_twice():
+    run_loans(ExecutorScenario, 60, "a loaned call of a map", "a chunk is divided", "stop a worker")
 
 
 @apart

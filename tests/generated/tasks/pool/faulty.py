@@ -35,3 +35,10 @@ def gated_call(path, item):
     if is_gated:
         until(lambda: os.path.exists(f"{path}.open"))
     return number
+
+
+def uneven_call(path, number, delay_s):
+    ledger.note_start(path, number)
+    if delay_s:
+        time.sleep(delay_s)
+    return number

@@ -1,4 +1,4 @@
-"""A seeded program that repeats small maps of one function. Most are quick, so that the others meet loans and shares.
+"""A seeded program that repeats small maps or loops of calls. Most are quick, so that the others meet loans and shares.
 
     python -m tests.generated.tasks.pool.loops SEED KIND WORKERS|CLUSTER
 
@@ -88,6 +88,17 @@ def check_map(pool, function, items, workers):
     return made
 
 
+def check_calls(pool, function, items, workers):
+    """Like `check_map`, for a loop of `apply_async`, in which each call has its own outcome and its own callable."""
+    results = [pool.apply_async(function, *([(), {"item": item}] if item[0] % 3 else [(item,)])) for item in items]
+    for item, result in zip(items, results, strict=True):
+        try:
+            assert result.get() == result_of(item, 1) and item[1] != "fail", items
+        except Planned as error:
+            assert (error.args, item[1]) == ((item[0],), "fail"), items
+    return [item[0] for item in items]
+
+
 def open_pool(kind, place):
     if kind == "executor":
         return zcluster.Executor(int(place) if place.isdigit() else place)
@@ -108,13 +119,13 @@ def main(seed, kind, place):
             workers = pool._processes if is_pool else pool._max_workers
             link = pool._traffic.link if is_pool else pool._pool.backend.open()
             function = Stepper(file.name, 0 if is_pool else 0.0006)
-            for _ in range(ROUNDS):
+            for check in [check_map] * ROUNDS + [check_calls] * (ROUNDS if is_pool else 0):
                 length = rng.choice([4 * workers, 8 * workers, rng.randint(1, 12 * workers)])
                 for step in range(QUICK_MAPS + 1):
                     drawn = [next(numbers) for _ in range(length)]
                     items = [(one, None, None) for one in drawn] if step < QUICK_MAPS else draw_surprise(rng, drawn)
                     lent_maps += bool(link.sender.loans.by_worker)
-                    made += check_map(pool, function, items, workers)
+                    made += check(pool, function, items, workers)
         started = [run.call for run in ledger.read_runs(file.name)]
     assert not [number for number, runs in Counter(started).items() if runs > 1], "calls ran twice"
     assert set(started) == set(made) if is_pool else set(started) >= set(made)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import random
 import signal
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -19,7 +21,7 @@ import pytest
 from tests.depth import SEED, deep
 from tests.e2e.conftest import private_home  # noqa: F401
 from tests.generated.runs import ledger
-from tests.generated.tasks.pool.faulty import gated_call
+from tests.generated.tasks.pool.faulty import gated_call, uneven_call
 from tests.generated.tasks.pool.loops import KINDS
 from tests.generated.tasks.pool.observing import attempt
 from tests.polling import eventually, until
@@ -30,6 +32,7 @@ from zcluster.tasks import protocol as p
 ROOT = Path(__file__).parents[4]
 HOUR_NS = 3600 * 10**9
 WAIT_S = 60
+STEP_CALLS = {"apply": 1, "map": 8, "apply_async": 40}
 
 
 def run_program(seed, kind, place):
@@ -49,7 +52,7 @@ def test_quick_and_slow_maps_of_one_function_keep_their_chunks_and_run_each_call
 
 
 class Loop:
-    """Repeats `apply` or `map`, with new numbers for the calls."""
+    """Repeats `apply`, `map` or a loop of `apply_async`, with new numbers for the calls."""
 
     def __init__(self, pool, method, path):
         self.link = pool._traffic.link
@@ -59,12 +62,17 @@ class Loop:
         self._function = partial(gated_call, str(path))
 
     def draw(self):
-        return [next(self._numbers) for _ in range(8 if self._method == "map" else 1)]
+        return [next(self._numbers) for _ in range(STEP_CALLS[self._method])]
 
     def step(self, numbers, gated=None):
         items = [(number, number == gated) for number in numbers]
         if self._method == "map":
             return self._pool.map(self._function, items)
+        if self._method == "apply_async":
+            results = [self._pool.apply_async(gated_call, (*self._function.args, item)) for item in items]
+            for result in results:
+                result.wait()
+            return [result.get() for result in results]
         return [self._pool.apply(gated_call, (*self._function.args, *items))]
 
     def borrow(self):
@@ -77,18 +85,23 @@ class Loop:
                     assert not isinstance(attempt(self.step, self.draw()), WorkerDied)
                 assert self.link.sender._submitted == routed and self.link.sender.loans.by_worker
 
+    def is_struck_after(self, answer):
+        """Return whether to kill just after this answer. The first calls of a loop travel alone, so skip those."""
+        call = self.link.calls.get(answer.number)
+        return self._method != "apply_async" or getattr(call, "may_return_parts", False)
+
     def register(self):
         with self.link.channel.lock:
             self.link.sender.loans.register(list(self.link.sender.loans.in_flight))
             self.link.flush()
 
 
-def withhold_answers(link, patch):
+def withhold_answers(loop, patch):
     """Keep the direct answers from a link, as if it were slow to read them. Return the list that gets them."""
-    withheld = []
+    link, withheld = loop.link, []
 
     def on_message(key, frames, now):
-        if frames[0][0] == p.ANSWER:
+        if frames[0][0] == p.ANSWER and loop.is_struck_after(p.unpack(frames[0])[1]):
             withheld.append(frames)
         else:
             link._on_message(key, frames, now)
@@ -120,7 +133,7 @@ def strike_one_step(cluster, loop, path, victim, moment):
     with ThreadPoolExecutor(1) as thread, pytest.MonkeyPatch.context() as patch:
         for name in ("loan.REGISTER_NS", "loan.REGISTER_CHUNK_NS"):
             patch.setattr(f"zcluster.tasks.client.{name}", HOUR_NS)
-        withheld = [] if moment == "during" else withhold_answers(loop.link, patch)
+        withheld = [] if moment == "during" else withhold_answers(loop, patch)
         signal_all(runners if moment == "before" else [], signal.SIGSTOP)
         outcome = thread.submit(attempt, loop.step, numbers, gated)
         try:
@@ -141,8 +154,8 @@ def strike_one_step(cluster, loop, path, victim, moment):
 
 
 @linux_only("loans")
-@pytest.mark.medium(only=["runner-map"])
-@pytest.mark.parametrize("method", ["apply", "map"])
+@pytest.mark.medium(only=["runner-map", "runner-apply_async"])
+@pytest.mark.parametrize("method", STEP_CALLS)
 @pytest.mark.parametrize("victim", ["runner", "worker", "router"])
 def test_no_call_runs_twice_after_a_kill_before_during_or_just_after_its_answer(tmp_path, victim, method):
     path = tmp_path / "ledger"
@@ -159,6 +172,46 @@ def test_no_call_runs_twice_after_a_kill_before_during_or_just_after_its_answer(
         loop.borrow()
         pool.close()
         pool.join()
+    started = [run.call for run in ledger.read_runs(path)]
+    assert sorted(started) == sorted(set(started))
+    assert set(started) >= set(returned)
+
+
+def run_uneven_loop(pool, path, numbers, rng):
+    """Make a loop of calls, of which a few take longer. Return the numbers of those that have returned."""
+    delays = rng.choices([0, 0.0005, 0.003, 0.025], [200, 8, 2, 1], k=rng.choice([20, 60, 150]))
+    results = {
+        number: pool.apply_async(uneven_call, (path, number, delay_s))
+        for delay_s, number in zip(delays, numbers, strict=False)
+    }
+    outcomes = {number: attempt(result.get, WAIT_S) for number, result in results.items()}
+    assert not [one for number, one in outcomes.items() if one != number and not isinstance(one, WorkerDied)]
+    return [number for number, one in outcomes.items() if one == number]
+
+
+@linux_only("loans")
+@pytest.mark.parametrize("number", range(deep(1)))
+def test_no_call_of_uneven_loops_runs_twice_under_kills(tmp_path, number):
+    rng = random.Random(f"{SEED} {number}")
+    path, numbers, returned = str(tmp_path / "ledger"), count(), []
+    Path(path).touch()
+    spawn = multiprocessing.get_context("spawn")
+    with LocalCluster(nodes=1, workers=2) as cluster, Pool(cluster=cluster.directory, context=spawn) as pool:
+        loans = pool._traffic.link.sender.loans
+        for victim in rng.sample(["runner", "worker", "router"], 8, counts=[6, 1, 1]):
+            for trial in eventually():
+                with trial:
+                    returned += run_uneven_loop(pool, path, numbers, rng)
+                    assert len(loans.by_worker) == 2
+            handles = {"runner": [], "worker": cluster.workers, "router": cluster.routers}[victim]
+            runners = {run.worker: run.pid for run in ledger.read_runs(path)}.values()
+            pid = rng.choice([handle.pid for handle in handles] or list(runners))
+            killer = threading.Timer(rng.uniform(0, 0.004), signal_all, ([pid], signal.SIGKILL))
+            killer.start()
+            while killer.is_alive():
+                returned += run_uneven_loop(pool, path, numbers, rng)
+            until(lambda pid=pid: not psutil.pid_exists(pid))
+            cluster.wait_healthy(WAIT_S)
     started = [run.call for run in ledger.read_runs(path)]
     assert sorted(started) == sorted(set(started))
     assert set(started) >= set(returned)

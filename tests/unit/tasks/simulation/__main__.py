@@ -9,10 +9,18 @@ import time
 from collections import Counter, defaultdict
 
 from tests.unit.tasks.simulation import system
+from tests.unit.tasks.simulation.executing import ExecutorScenario
 from tests.unit.tasks.simulation.kernel import Violation
-from tests.unit.tasks.simulation.looping import LoopScenario
+from tests.unit.tasks.simulation.looping import BurstScenario, LoopScenario
 from tests.unit.tasks.simulation.pooled import PoolScenario
 from tests.unit.tasks.simulation.scenario import Scenario
+
+KINDS = {
+    "--pool": (PoolScenario, "the tasks of a Pool"),
+    "--loops": (LoopScenario, "the loops of a Pool's apply and map, which earn loans"),
+    "--bursts": (BurstScenario, "the loops of a Pool's apply_async, which travel as shares"),
+    "--executors": (ExecutorScenario, "the submits and maps of executors"),
+}
 
 
 def main():
@@ -21,8 +29,8 @@ def main():
     parser.add_argument("--trace", type=int, metavar="SEED", help="run one seed, and show all that happens")
     parser.add_argument("--paths", action="store_true", help="show how many seeds have reached each path")
     parser.add_argument("--first", action="store_true", help="stop at the first failure")
-    parser.add_argument("--pool", action="store_true", help="run the tasks of a Pool")
-    parser.add_argument("--loops", action="store_true", help="run the loops of a Pool, which earn loans")
+    for flag, (kind, subject) in KINDS.items():
+        parser.add_argument(flag, dest="kind", action="store_const", const=kind, help=f"run {subject}")
     options = parser.parse_args()
     is_traced = options.trace is not None
     seeds = [options.trace] if is_traced else range(*map(int, options.seeds.split(":")))
@@ -32,7 +40,7 @@ def main():
     failures = defaultdict(list)
     began = time.process_time()
     for done, seed in enumerate(seeds, 1):
-        scenario = (LoopScenario if options.loops else PoolScenario if options.pool else Scenario)(seed)
+        scenario = (options.kind or Scenario)(seed)
         try:
             reached.update(scenario.run(is_traced).keys())
         except Violation as violation:

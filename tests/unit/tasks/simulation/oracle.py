@@ -107,7 +107,7 @@ class Oracle:
 
     def getrandbits(self, bits):
         """Number the clients and routers, which is easier to read in a trace."""
-        self._identities += 10_000  # a client needs a range of tickets
+        self._identities += 1_000_000  # a client needs a range of tickets
         return self._identities
 
     def add(self, call):
@@ -286,6 +286,8 @@ class Oracle:
             faults += routers
         if call.flags & p.POOLED and not call.runs:  # it may have been on its way to a worker that was exiting
             faults += self.reached["stop a worker"]
+        if call.flags & p.BATCHED and call.is_mapped:  # it is lost with its chunk
+            faults += sum(run.call.is_poison and run.call.is_mapped for run in self.runs)
         own = sum(call.is_poison or run.has_failed or run.is_interrupted for run in call.runs)
         if own + faults < attempts:
             kernel.fail("an innocent call is given up", f"{call}: {error}")
@@ -333,6 +335,7 @@ class Oracle:
         if receiver.path.endswith(".loan"):
             flags = runner_protocol.decode_loaned_task(data).flags
             self.reached["a loaned task"] += 1
+            self.reached["a share of calls"] += flags & (p.SHARE | p.CHUNK) == p.SHARE
             self.reached["a loaned call of a map"] += bool(flags & p.WANTS_LOAN and not flags & p.POOLED)
             self.on_moment("before a loaned task", None)
             kernel.log("->", receiver.path, _shown(data))
@@ -358,6 +361,7 @@ class Oracle:
                 self.reached["a recall succeeds" if reply.returned else "a recall is too late"] += 1
                 self.reached["a running chunk is cut"] += bool(reply.calls)
                 self.reached["a share is cut"] += len(reply.outcomes) == 1
+                self.reached["outcomes leave before their share"] += not reply.calls and b"<run" in reply.outcomes
         elif kind == p.WORK:
             self._calls_in.update((task.id, calls_of(task.flags)) for task in body.tasks)
             self.reached["a task is revoked"] += bool(body.revoked)

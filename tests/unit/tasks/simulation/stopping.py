@@ -14,15 +14,6 @@ STOP_GAP_NS = 400 * MS
 """As in a rolling restart, a process is back before the next one stops."""
 
 
-class OnceClient(Client):
-    """A client whose maps have the flags of an `Executor`."""
-
-    def __init__(self, program):
-        super().__init__(program)
-        start_map = self._backend.map
-        self._backend.map = lambda request: start_map(request._replace(flags=p.AT_MOST_ONCE))
-
-
 class StopScenario(Scenario):
     def __init__(self, seed):
         super().__init__(seed)
@@ -42,7 +33,7 @@ class StopScenario(Scenario):
         return calls
 
     def program(self, name):
-        client = OnceClient(name)
+        client = Client(name)
         for _ in range(self.rng.randint(2, 4)):
             self.rng.choice(self.phases)(client)
             if self.rng.random() < 0.6:

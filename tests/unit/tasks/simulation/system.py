@@ -39,6 +39,9 @@ from zcluster.transport import sockets as transport
 
 ZYGOTE_PID = 2
 OTHER_MODULES = (
+    "pool.loops",
+    "pool.requests",
+    "pool.shares",
     "pool.traffic",
     "shipping.calls",
     "transport.datagrams",

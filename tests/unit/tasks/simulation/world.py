@@ -144,9 +144,8 @@ class Client:
                 call.submitted_at = kernel.now
         kernel.log(f"maps {calls[0]} to {calls[-1]}, {chunksize=}, {wanted=}, {is_lazy=}")
         numbers = [call.number for call in calls]
-        request = MapRequest(
-            calls[0].function, (iter(numbers) if is_lazy else numbers,), calls[0].options, None, chunksize
-        )
+        inputs = iter(numbers) if is_lazy else numbers
+        request = MapRequest(calls[0].function, (inputs,), calls[0].options, None, chunksize, flags=calls[0].flags)
         with closing(self._backend.map(request).results()) as results:
             for call in calls[:wanted]:
                 try:
