@@ -19,7 +19,7 @@ from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
 
-from verdict import DASK, NOTICE, REFERENCES, Outcome, Program, judge
+from verdict import DASK, NOTICE, PORTED, REFERENCES, Outcome, Program, judge
 
 import zcluster
 from zcluster import platform
@@ -116,7 +116,7 @@ class Lane:
             variables |= self._dask_variables()
         elif private or program.private:
             modules = ""
-        elif mode in REFERENCES:
+        elif mode.removeprefix(PORTED) in REFERENCES:
             modules = STANDARD_MODULES
         else:
             modules = OUR_MODULES
@@ -150,10 +150,13 @@ def main() -> int:
     parser.add_argument("--private", action="store_true")
     parser.add_argument("--verbose", action="store_true")
     parser.add_argument("--dask", action="store_true")
+    parser.add_argument("--ports", action="store_true")
     options = parser.parse_args()
     programs = select(options.k, *options.share)
     if options.dask:
         programs = [program.on_dask() for program in programs]
+    elif options.ports:
+        programs = [ported for program in programs if (ported := program.on_ports()).modes]
     version = f"Python {sys.version.split()[0]}{sys.abiflags}"
     began, failed = time.monotonic(), []
     lanes: queue.LifoQueue[Lane] = queue.LifoQueue()

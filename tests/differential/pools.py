@@ -6,13 +6,19 @@ import textwrap
 
 MODE = os.environ.get("DIFFERENTIAL_MODE", "default")
 
-context = multiprocessing.get_context({"fork": "fork", "spawn": "spawn", "forked": "fork"}.get(MODE))
+context = multiprocessing.get_context(
+    {"fork": "fork", "spawn": "spawn", "forked": "fork"}.get(MODE.removeprefix("ported_"))
+)
 """For the program's locks, queues and values."""
 
 
 def executor_class():
     if MODE in ("fork", "spawn"):
         from concurrent.futures import ProcessPoolExecutor
+
+        return ProcessPoolExecutor
+    if MODE.startswith("ported_"):
+        from zcluster.futures import ProcessPoolExecutor
 
         return ProcessPoolExecutor
     from zcluster import Executor

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 REFERENCES = ("fork", "spawn", "loky")
 DASK = "dask"
+PORTED = "ported_"
 NOTICE = "zcluster: on Dask, "
 _DIRECTIVE = re.compile(r"^# (python|modes|cluster|refused(?: in \w+)?): (.+)$", re.MULTILINE)
 
@@ -58,6 +59,11 @@ class Program:
             if self.path.stem in names:
                 remedies[DASK] = f"zcluster.errors.{text}" if text[0].isupper() else NOTICE + text
         return replace(self, modes=(reference, DASK), remedies=remedies)
+
+    def on_ports(self) -> Program:
+        """Return the program with a run on `zcluster.futures` for each of its start methods. None may be refused."""
+        methods = [mode for mode in self.modes if mode in ("fork", "spawn")]
+        return replace(self, modes=(*methods, *(PORTED + method for method in methods)), remedies={})
 
 
 def judge(program: Program, outcomes: dict[str, Outcome]) -> list[str]:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import assert_type
 
 import zcluster
+import zcluster.futures
 import zcluster.multiprocessing as mp
 from zcluster.coordination import (
     AsyncElection,
@@ -234,6 +235,16 @@ def ported_module() -> None:
     mp.get_context("fork").Pool(2, clutser="default")  # rejected
     mp.Procses()  # rejected
     zcluster.Executor(2, import_script=True)
+
+
+def ported_executor() -> concurrent.futures.ProcessPoolExecutor:
+    with zcluster.futures.ProcessPoolExecutor(2, mp.get_context("spawn"), max_tasks_per_child=5) as pool:
+        future = assert_type(pool.submit(square, 3), concurrent.futures.Future[int])
+        assert_type(next(zcluster.futures.as_completed([future])).result(), int)
+        assert_type(next(pool.map(square, range(5), chunksize=2)), int)
+        pool.submit(square, "3")  # rejected
+    zcluster.futures.ProcessPoolExecuter()  # rejected
+    return pool
 
 
 async def executors(client: zcluster.Client) -> None:

@@ -6,7 +6,8 @@ Every other name and submodule is the standard object itself.
 
 The standard library starts the workers, with the start method in force. They are the program's children, and calls
 travel by the standard's pickle rules. Nothing of the program is analysed or sent, so lambdas need `zcluster.Executor`.
-No call runs twice, and a dead worker breaks the pool. Only the following differences remain.
+A `numpy.memmap` argument arrives as a copy, workers print to the program's own streams, no call runs twice, and a dead
+worker breaks the pool. Only the following differences remain.
 
 Calls:
 
@@ -14,7 +15,7 @@ Calls:
   first `submit` also waits for the start of a private cluster.
 * A result is unpickled when the program first asks for it. So a result that cannot be unpickled breaks the pool only
   then.
-* Calls use pickle's protocol 5. An array arrives writable and in its own byte order, and a `numpy.memmap` as a copy.
+* Calls use pickle's protocol 5. An array arrives writable and in its own byte order.
 * A worker may get several calls in advance. If one is slow, those behind it are taken back. Until then, another worker
   may begin later calls first.
 * The futures are `zcluster.TaskFuture` objects. The oldest `max_workers + 1` unfinished calls count as running, and so
@@ -28,7 +29,9 @@ Processes:
   running calls get SystemExit, and the others are cancelled.
 * When a worker ends or the program dies, the worker's process group is killed.
 * If a worker cannot import the script, its traceback is not printed, but is the cause of `BrokenProcessPool`.
-* A worker flushes its standard streams after each call, and imports a part of zcluster.
+* A worker flushes its standard streams after each call, and imports a part of zcluster. With "forkserver", the fork
+  server imports that part once for all workers. Under gevent, a forked worker has an event loop of its own, so it
+  cannot use the sockets that it has inherited.
 * More than 64 workers are divided among at most nine nodes of equal size, so the pool may have fewer workers than
   requested, and then prints a notice.
 * The private cluster and two threads stay for three seconds after the shutdown, so that the next pool can reuse them.

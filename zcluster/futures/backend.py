@@ -99,6 +99,7 @@ class PortedBackend(ClusterTaskBackend):
         self.refusal: str | Literal[False] = False
         self.has_ended_cleanly = False
         self._spawner = spawner
+        self._first_death: Error | None = None
 
     @shielded
     def first_in_line(self) -> list[int]:
@@ -125,7 +126,14 @@ class PortedBackend(ClusterTaskBackend):
         cancel_calls(link, calls, running)
 
     def fail(self, error: Error) -> None:
-        self.break_pool(error)
+        """Break the pool, because a child has died.
+
+        The first submit takes so long that a child may fail meanwhile. Yet it must return a future, as in the standard
+        pool. So the pool then breaks only when that call is lost.
+        """
+        self._first_death = error
+        if self.link is not None and self.link.sender.definitions.program is not None:
+            self.break_pool(error)
 
     @shielded
     def break_pool(self, cause: BaseException | None) -> BrokenProcessPool:
@@ -134,7 +142,7 @@ class PortedBackend(ClusterTaskBackend):
         with self.link.channel.lock:
             if self.broken is None:
                 self.broken, self.refusal = BrokenProcessPool(_LOST), _REFUSED
-                self.broken.__cause__ = cause
+                self.broken.__cause__ = self._first_death or cause
                 self.link.session.refused = cast("Error", BrokenProcessPool(_REFUSED))
                 start_thread(threading.Thread(target=self._end_calls, name="zcluster-executor", daemon=True))
             return self.broken

@@ -100,7 +100,9 @@ class ProcessPoolExecutor(_standard.ProcessPoolExecutor):
             if not threading.main_thread().is_alive():
                 raise RuntimeError("cannot schedule new futures after interpreter shutdown")
             from zcluster import _keep_release
+            from zcluster.tasks.worker import startup
 
+            startup.start_servers(self._mp_context.get_start_method())
             _keep_release()
             from zcluster.futures.ported import PortedExecutor
 

@@ -14,8 +14,8 @@ Single features start these daemon threads in a program:
     zcluster-find-actor      while an actor starts
     zcluster-end-actor       while an actor ends
     zcluster-close           to close a client that was dropped
-    zcluster-executor        to close an executor that was dropped
-    zcluster-spawner         while a pool with `import_script=True` has processes
+    zcluster-executor        to close an executor that was dropped, or to end the calls of a broken one
+    zcluster-spawner         while a port, or a pool with `import_script=True`, has processes
     zcluster-services        until no service has been called for a while
     zcluster-waiting-calls   likewise
     zcluster-error-log       in a replica, for ten seconds after an error

@@ -4,8 +4,7 @@
 attributes.
 
 On a private cluster, the runner also gets the program's standard output and error, unless the program has replaced
-those streams. A slow reader of the streams then applies backpressure to the calls, whereas the router would drop their
-output.
+those streams. The calls then write to them directly, as in the standard pool.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from zcluster import platform, tracing
 from zcluster.base import default_cluster
 from zcluster.guest import modules
-from zcluster.platform import peers
+from zcluster.platform import green, peers
 from zcluster.shipping.imported import ImportedNamespace
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.worker import runner, startup, zygote
@@ -99,8 +99,9 @@ def before_script(pipe: int) -> None:
 def after_fork(pipe: int, requests: int, initializer: Initializer, post: Post) -> None:
     """Do `main` in a fork of the program, for which nothing is unpickled. This is the `target` of such a `Process`."""
     os.setsid()
-    before_script(pipe)
+    green.stop_other_greenlets()
     modules.forget_unfinished()
+    before_script(pipe)
     main(requests, initializer, post)
 
 

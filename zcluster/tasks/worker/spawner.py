@@ -218,7 +218,8 @@ class Spawner(zygote.Forker):
         self.program = ImportingProgram(self._address)
         self.processes: list[Any] = []
         self._has_fork_server = method == "forkserver"
-        self._new_child = partial(_Child, new_process, self.forks, initializer)
+        self._new_child = partial(_Child, new_process, self.forks)
+        self._initializer = initializer
         self._can_break = can_break
         self._listener: socket.socket | None = None
         self._tasks_max = tasks_max
@@ -301,6 +302,7 @@ class Spawner(zygote.Forker):
         with self._closing:
             self._is_open = False
             self._opened.close()
+            self._initializer = None, ()  # reference cycles would keep its locks and queues until a collection
             failure, self._failure = self._failure, None
         raised = sys.exception() or getattr(sys, "last_value", None)
         if failure is not None and not (self._can_break or failure.__traceback__ or type(raised) is type(failure)):
@@ -351,10 +353,12 @@ class Spawner(zygote.Forker):
         return next((child for child in self._children.values() if child.worker == worker), None)
 
     def _start_child(self, worker: str) -> _Child:
-        if self._has_fork_server:
-            startup.preload_in_fork_server(spawned.__name__)
         try:
-            child = self._new_child(spawned.Post(worker, self._environment, self._tasks_max, own_id(), self._can_break))
+            if self._has_fork_server:
+                startup.check_fork_server()
+                startup.preload_in_fork_server()
+            post = spawned.Post(worker, self._environment, self._tasks_max, own_id(), self._can_break)
+            child = self._new_child(self._initializer, post)
         except (EOFError, ConnectionError):
             if not self._has_fork_server:
                 raise

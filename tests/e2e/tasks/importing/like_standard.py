@@ -109,7 +109,8 @@ def memory_maps():
 
 
 def log_to(queue):
-    logging.basicConfig(handlers=[logging.handlers.QueueHandler(queue)], level=logging.INFO, format="%(message)s")
+    handlers = [logging.handlers.QueueHandler(queue)]
+    logging.basicConfig(handlers=handlers, level=logging.INFO, format="%(message)s", force=True)
 
 
 def logging_through_a_queue():
@@ -191,7 +192,19 @@ def own_process_class():
     pool.join()
 
 
+def has_parent(pid):
+    return os.getppid() == pid, os.getpid()
+
+
+def own_children():
+    with mp.Pool(1, maxtasksperchild=2) as pool:
+        (first,) = mp.active_children()
+        (is_child, pid), _, (is_replacement_child, next_pid) = pool.map(has_parent, [os.getpid()] * 3, 1)
+        print(is_child, is_replacement_child, pid == first.pid, [next_pid] == [one.pid for one in mp.active_children()])
+
+
 PROGRAMS = [
+    own_children,
     state_at_the_creation,
     pickle_rules,
     descriptors_in_the_function,

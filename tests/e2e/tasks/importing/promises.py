@@ -150,6 +150,8 @@ def the_option_is_off_by_default(cluster):
         assert (default.apply(read_rate), importing.apply(read_rate)) == (rate, "set at the top")
     with mp.get_context("fork").Pool(cluster=cluster) as forked:
         assert forked.apply(read_rate) == rate
+    with zcluster.Pool(context=mp.get_context("fork"), cluster=cluster, import_script=True) as forked:
+        assert forked.apply(lambda: rate) == rate
     with zcluster.Executor(cluster) as default, zcluster.Executor(cluster, import_script=True) as importing:
         assert (default.submit(read_rate).result(), importing.submit(read_rate).result()) == (rate, "set at the top")
 

@@ -1,4 +1,4 @@
-"""With `import_script=True`, the standard library starts the runners, and nothing of the program is sent."""
+"""In a port and with `import_script`, the standard library starts the runners, and nothing of the program is sent."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from zcluster import LocalCluster
 
 HERE = Path(__file__).parent
 methods = pytest.mark.parametrize("method", ["spawn", "forkserver"])
+all_methods = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 
 
 def programs_of(file):
@@ -60,8 +61,10 @@ def is_running(pid):
     return False
 
 
-@pytest.mark.medium(only=["state_at_the_creation-forkserver", "memory_maps-spawn", "replacements-forkserver"])
-@methods
+@pytest.mark.medium(
+    only=["state_at_the_creation-forkserver", "memory_maps-spawn", "replacements-forkserver", "own_children-fork"]
+)
+@all_methods
 @pytest.mark.parametrize("name", programs_of("like_standard.py"))
 def test_program_prints_what_it_prints_with_the_standard_module(tmp_path, name, method):
     standard, ours = (
@@ -70,6 +73,35 @@ def test_program_prints_what_it_prints_with_the_standard_module(tmp_path, name, 
     )
     assert standard[0]
     assert ours == standard
+
+
+@pytest.mark.medium(
+    only=[
+        "state_at_the_first_submit-fork",
+        "rules_of_calls-fork",
+        "an_idle_worker_dies-spawn",
+        "what_breaks_the_pool-fork",
+    ]
+)
+@all_methods
+@pytest.mark.parametrize("name", programs_of("like_standard_futures.py"))
+def test_program_prints_what_it_prints_with_concurrent_futures(tmp_path, name, method):
+    (standard, standard_errors), (ours, our_errors) = (
+        run(tmp_path / module, HERE / "like_standard_futures.py", module, method, name)
+        for module in ("concurrent.futures", "zcluster.futures")
+    )
+    assert standard
+    assert ours == standard
+    for text in "Traceback", "Exception in initializer", "zcluster: ":
+        assert our_errors.count(text) == standard_errors.count(text), our_errors
+
+
+@pytest.mark.medium(only=["nothing_of_the_analysis_is_imported-fork", "no_call_runs_twice_under_kills-fork"])
+@all_methods
+@pytest.mark.parametrize("name", programs_of("port_promises.py"))
+def test_promise_of_the_ports(tmp_path, name, method):
+    _, errors = run(tmp_path, HERE / "port_promises.py", method, name)
+    assert "Traceback" not in errors
 
 
 @pytest.mark.medium(
@@ -117,6 +149,25 @@ def test_a_fork_server_that_cannot_import_its_preload_gives_an_error(tmp_path, c
     assert errors.count("LookupError: no settings") == errors.count("InitializerFailed: the fork server") == 1
 
 
+def test_the_fork_servers_on_error_stays(tmp_path):
+    """Before Python 3.15, the stand-in shows that the function which resets `on_error` is not called."""
+    (tmp_path / "program.py").write_text(
+        "import multiprocessing.forkserver, sys, zcluster.multiprocessing as mp\n"
+        "if __name__ == '__main__':\n"
+        "    if sys.version_info >= (3, 15):\n"
+        "        mp.set_forkserver_preload(['absent'], on_error='warn')\n"
+        "    multiprocessing.forkserver.set_forkserver_preload = None\n"
+        "    mp.get_context('forkserver').Pool(1).apply(int)"
+    )
+    _, errors = run(tmp_path, "program.py")
+    assert ("absent" in errors) == (sys.version_info >= (3, 15))
+
+
+@pytest.mark.parametrize("use", ["pool", "fork"])
+def test_forked_runners_and_their_children_end_with_a_killed_program(tmp_path, cluster, use):
+    test_runners_and_their_children_end_with_a_killed_program(tmp_path, cluster, True, "call hangs", use, "fork")
+
+
 @pytest.mark.medium(only=["True-import hangs-fork-forkserver", "True-call hangs-pool-spawn"])
 @methods
 @pytest.mark.parametrize("use", ["pool", "executor", "fork"])
@@ -151,7 +202,7 @@ def test_ctrl_c_reaches_only_the_program(tmp_path, trouble, use, method):
     until(lambda: not any(map(is_running, noted(tmp_path / "hanging"))))
 
 
-@methods
+@all_methods
 def test_without_a_script_the_pool_sends_the_programs_functions(tmp_path, cluster, method):
     program = f"""if True:
         import zcluster, zcluster.multiprocessing as mp
@@ -160,6 +211,26 @@ def test_without_a_script_the_pool_sends_the_programs_functions(tmp_path, cluste
             print(pool.apply(lambda: rate), executor.submit(lambda: rate).result())
     """
     assert run(tmp_path, "-c", program) == ("3 3\n", "")
+
+
+@all_methods
+def test_without_a_script_the_ported_executor_sends_functions_and_breaks(tmp_path, method):
+    program = f"""if True:
+        import multiprocessing, os, zcluster, zcluster.futures
+        rate = 3
+        with zcluster.futures.ProcessPoolExecutor(1, multiprocessing.get_context({method!r})) as executor:
+            print(executor.submit(lambda: rate).result())
+            try:
+                executor._processes
+            except zcluster.NotSupported:
+                print(type(executor.submit(os._exit, 1).exception()).__name__, bool(executor._broken))
+    """
+    assert run(tmp_path, "-c", program) == ("3\nBrokenProcessPool True\n", "")
+
+
+@pytest.mark.medium(guide="tasks.md")
+def test_futures_has_the_standard_objects_and_loads_no_executor_or_import_hook(tmp_path):
+    run(tmp_path, HERE / "names_of_futures.py")
 
 
 @pytest.mark.medium(guide="tasks.md")
