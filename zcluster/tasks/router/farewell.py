@@ -6,7 +6,7 @@ says what it knows:
 1. It assigns no further task, and recalls the NO_RERUN tasks from the workers. A worker then holds only tasks that have
    begun, and no reply of a worker is lost.
 2. Its last update, the *farewell*, tells each client which tasks a worker may hold. All results precede that update, so
-   the client's other tasks have not begun, even if the router has never read them (`client.sender`).
+   the client's other tasks have not begun, even if the router has never read them. Each client confirms it.
 
 The client sends those to the next router as new tasks, and resubmits the others with SPLITS_KNOWN. A client that gets
 no farewell resubmits its tasks as it does after a crash.

@@ -25,7 +25,7 @@ from zcluster.transport import marks
 from zcluster.transport.datagrams import remove_abandoned
 from zcluster.transport.liveness import ProcessWatch
 
-_CLIENT_KINDS: Final = frozenset({p.SUBMIT, p.CANCEL, p.OUTPUT_READ, p.RETIRE, p.PING, p.BYE})
+_CLIENT_KINDS: Final = frozenset({p.SUBMIT, p.CANCEL, p.OUTPUT_READ, p.RETIRE, p.PING, p.BYE, p.FAREWELL_READ})
 
 
 class ClientPeer:
@@ -66,6 +66,8 @@ class Frontend(PeerSocket):
         self._backlog_bytes_max = p.PRIVATE_BACKLOG_BYTES_MAX if self.spec.ephemeral else p.BACKLOG_BYTES_MAX
         self._expects_until = time.monotonic_ns() + ORPHAN_NS  # until then, an earlier router's clients may return
         self._left: set[int] = set()  # the clients that have gone before `_expects_until`
+        self._has_left = False
+        self._farewells: set[int] = set()  # the clients that have yet to confirm theirs
         backend.on_stray_output = self._keep_stray
 
     # -- receiving ----------------------------------------------------------------------------------------------------
@@ -76,7 +78,10 @@ class Frontend(PeerSocket):
             return
         kind, body = p.unpack(frame)
         peer = self.by_identity.get(identity)
-        if kind == p.HELLO:
+        if self._has_left:  # any other message would contradict the farewell
+            if kind in (p.FAREWELL_READ, p.BYE) and peer is not None:
+                self._farewells.discard(peer.id)
+        elif kind == p.HELLO:
             self._hello(identity, body)
         elif kind not in _CLIENT_KINDS:
             raise ValueError("not a client's message")
@@ -144,6 +149,7 @@ class Frontend(PeerSocket):
         peer.watch.close()
         self.by_identity.pop(peer.identity, None)
         self._peers.pop(peer.id, None)
+        self._farewells.discard(peer.id)
         self._drop_backlog(peer.id)
         if time.monotonic_ns() < self._expects_until:
             self._left.add(peer.id)
@@ -169,6 +175,8 @@ class Frontend(PeerSocket):
             if share == ToClient(peer.id, peer.granted, output=share.output):
                 return
         peer.granted = share.granted
+        if share.held is not None:
+            self._farewells.add(peer.id)
         update = self._update(share)
         if peer.unsent or not self.send(peer.identity, update):
             peer.unsent.append(update)
@@ -253,6 +261,17 @@ class Frontend(PeerSocket):
     def _is_connected(self, peer: ClientPeer) -> bool:
         """Return whether a client is still connected, by trying to send it an empty update."""
         return self.is_connected(peer.identity, self._update(ToClient(peer.id, 0)))
+
+    def awaits_confirmation(self) -> bool:
+        """After the farewells, read only their confirmations. Return whether one is still missing.
+
+        ZeroMQ drops the messages that a client has not read when its connection ends.
+        """
+        self._has_left = True
+        self.receive()
+        for client in self._farewells:
+            self._send_waiting(self._peers[client])
+        return bool(self._farewells)
 
     def close(self) -> None:
         super().close()

@@ -46,8 +46,9 @@ if TYPE_CHECKING:
     from zcluster.tasks.router.user_policy import UserPolicy
 
 TICK_NS: Final = 1_000 * MS
-FAREWELL_NS: Final = 2_000 * MS
-"""A stopping router waits about this long for the workers to hand tasks back."""
+RECALL_NS: Final = 2_000 * MS
+CONFIRMATION_NS: Final = 3_000 * MS
+"""A stopping router waits this long for the workers to hand tasks back, and this much longer for the clients."""
 SWITCH_INTERVAL_S: Final = 0.0005
 
 
@@ -129,7 +130,7 @@ class Router:
 
     def _take_leave(self) -> None:
         """Take back the tasks that have not begun, and send the clients the `farewell`."""
-        recall, give_up_at = LastRecall(self.dispatcher), time.monotonic_ns() + FAREWELL_NS
+        recall, give_up_at = LastRecall(self.dispatcher), time.monotonic_ns() + RECALL_NS
         while recall.advance() and time.monotonic_ns() < give_up_at:
             self._send(time.monotonic_ns())
             if not (self._clients.unread or self._workers.unread):
@@ -137,6 +138,9 @@ class Router:
             self.turn()
         self.dispatcher.say_farewell()
         self._send(time.monotonic_ns())
+        while self._clients.awaits_confirmation() and time.monotonic_ns() < give_up_at + CONFIRMATION_NS:
+            time.sleep(0.001)  # the workers' socket stays unread, so a wait for events would return at once
+            self._reactor.wait_until(0)  # a client may have died
 
     def _wait(self) -> None:
         """Wait for an event or the next deadline. With at most one busy worker, spin briefly to reduce latency."""
