@@ -1,5 +1,5 @@
-"""Stored pickles name this module: `Executor`, among the globals of a stored function."""
+"""Stored pickles name this module: `Executor` and its objects, among the globals of a stored function."""
 
-from zcluster.executor import Executor
+from zcluster.executor import Executor, _reopen
 
-__all__ = ["Executor"]
+__all__ = ["Executor", "_reopen"]

@@ -21,11 +21,11 @@ def test_progress_extends_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     news: list[tuple[ChangeStep, ...]] = []
     answers = [None, (True, {"nodes": 1})]  # the first supervisor dies
 
-    def exchange(spec: Any, supervisor: Any, body: bytes, give_up: float, heard: Callable[[str], float]) -> Any:
+    def exchange(spec: Any, supervisor: Any, body: bytes, give_up: float, heard: Callable[..., float]) -> Any:
         nonlocal now
         for text in ("n2 ends", ""):
             now = give_up - 1
-            give_up = heard(text)
+            give_up = heard(text, [{"code": "reported", "facts": {"reason": text}}] if text else [])
         return answers.pop(0)
 
     monkeypatch.setattr(access, "monotonic", lambda: now)
@@ -35,7 +35,7 @@ def test_progress_extends_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(asked, "_is_cut_off", lambda spec: False)
     monkeypatch.setattr(asked, "_exchange", exchange)
     assert asked.call("scale", timeout=70, progress=news.append) == {"nodes": 1}
-    assert news == [(ChangeStep("reported", facts={"reason": "n2 ends"}),)] * 2, "of an earlier supervisor"
+    assert news == [(ChangeStep("reported", facts={"reason": "n2 ends"}),)] * 2
 
 
 def test_supervisor_dies_before_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
