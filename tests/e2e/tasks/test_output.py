@@ -147,13 +147,25 @@ def test_a_slow_reader_gets_every_line(cluster, start, tmp_path, way, seed):
 
 
 @pytest.mark.parametrize("cluster", ["shared"], indirect=True)
-@pytest.mark.parametrize("way", ["executor", "map"])
-def test_a_restart_loses_and_repeats_no_line_that_waits(cluster, start, tmp_path, way):
-    parts = [[100] * 4000] * 12
-    program = start(program_for(way, parts, tmp_path))
-    until(lambda: backlog_bytes(cluster) > 8_000_000)  # several tasks have finished
+@pytest.mark.parametrize("opening", ["Executor", "connect"])
+def test_a_restart_repeats_no_task_whose_result_waits_for_its_output(cluster, start, tmp_path, opening):
+    program = start(f"""
+        def count_and_export(part):
+            with open("runs", "a") as file:
+                file.write(".")
+            export(part, [100] * 2000)
+        with zcluster.{opening}(CLUSTER) as pool:
+            for future in [pool.submit(count_and_export, part) for part in range(12)]:
+                future.result()
+    """)
+    runs = tmp_path / "runs"
+    until(lambda: runs.exists() and len(runs.read_text()) == 12)
+    router = cluster.routers[0].pid
+    cluster.restart("router")
     cluster.restart()
-    check_lines(program, program.stdout.read(), parts)
+    assert cluster.routers[0].pid != router
+    check_lines(program, program.stdout.read(), [[100] * 2000] * 12)
+    assert len(runs.read_text()) == 12
 
 
 @both_kinds
