@@ -22,7 +22,7 @@ from zcluster.errors import Closed, Error, Unpicklable
 from zcluster.shipping import payload
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.futures import ClusterFuture, cancel_calls
-from zcluster.tasks.client.task_future import PENDING, standard_traceback
+from zcluster.tasks.client.task_future import PENDING, TaskFuture, standard_traceback
 from zcluster.tasks.protocol import ENDED, RAISED, RETURNED, Buffers
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class PortedFuture(ClusterFuture[T]):
 
     def settle(self, status: int, data: bytes, buffers: list[Any] | None) -> None:
         if status in (RETURNED, RAISED, ENDED):
-            super().settle(status, data, buffers)
+            TaskFuture.settle(self, status, data, buffers)
         else:
             super().settle_error(self.backend.break_pool(payload.outcome(status, data, buffers)[1]))
 

@@ -71,18 +71,18 @@ class ImportedNamespace:
             self.finished = self.finished or self._tasks_left <= 0
         definition, options = self._functions[function_key], self._options[context_key]
         load = partial(pickle.loads, definition.data)
+        if flags & TRACED and tracing.active() is None:
+            self.on_prepare()
+            tracing.use_environment()
+            self.on_ready()
+        if self._can_break:  # such a call has no timeout to suspend
+            return _run_or_break(load(), data, buffers, flags, files)
         self.on_prepare()  # loading may import a module
         try:
             function = load()
         except BaseException as error:
-            if self._can_break:
-                raise
             return calls.failed_call(error, _dump_result)
-        if flags & TRACED and tracing.active() is None:
-            tracing.use_environment()
         self.on_ready()
-        if self._can_break:
-            return _run_or_break(function, data, buffers, flags, files)
         reload = load if definition.kind == Kind.FRESH else None
         failures = self.chunk_failures
         return calls.run_call(function, data, buffers, flags, _dump_result, files, failures, reload, cursor, options)
