@@ -121,6 +121,8 @@ class PortedBackend(ClusterTaskBackend):
         link = self._live_link()
         if link is None or link.channel.postpones(self.cancel, running):
             return
+        if running and self._spawner is not None:
+            self._spawner.terminate()  # so that the exit of an interrupted child is no failure
         with link.channel.lock:
             calls = list(link.calls.values())[0 if running else len(self.first_in_line()) :]
         cancel_calls(link, calls, running)

@@ -31,7 +31,7 @@ class PortedExecutor(Executor):
     def __init__(
         self,
         workers: int,
-        context: BaseContext | None,
+        context: BaseContext,
         initializer: Callable[..., object] | None,
         initargs: tuple[Any, ...],
         tasks_max: int | None,

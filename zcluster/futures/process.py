@@ -61,7 +61,7 @@ class ProcessPoolExecutor(_standard.ProcessPoolExecutor):
             mp_context = multiprocessing.get_context(None if max_tasks_per_child is None else "spawn")
         _check_arguments(mp_context, initializer, max_tasks_per_child)
         self._max_workers = max_workers
-        self._mp_context = mp_context
+        self._mp_context: BaseContext = mp_context
         self._initializer: Any = initializer
         self._initargs = initargs
         self._max_tasks_per_child = max_tasks_per_child

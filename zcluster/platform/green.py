@@ -1,4 +1,4 @@
-"""An epoll object, and forks, for programs that gevent has patched.
+"""An epoll object for programs that gevent has patched.
 
 `gevent.monkey.patch_all()` makes threads greenlets and removes `select.epoll`, whose wait would stop all of them. An
 epoll descriptor can itself be waited for, so a greenlet leaves the waiting to gevent and then reads the events.
@@ -56,15 +56,3 @@ class _GreenEpoll:
             if self._pid != os.getpid():  # unlike threads, greenlets survive a fork; the sockets are the parent's
                 threading.Event().wait()
         return self._epoll.poll(0, events_max)
-
-
-def stop_other_greenlets() -> None:
-    """In a fork, give this greenlet an event loop of its own. Unlike threads, the program's greenlets would go on."""
-    hubs = sys.modules.get("gevent.hub")
-    if hubs is None or "gevent.monkey" not in sys.modules:
-        return
-    hub, current = hubs.get_hub(), hubs.getcurrent()
-    if current is not hub.parent:  # a hub that ends switches to its parent, which would be the main greenlet
-        current.parent, hub.parent = hub.parent, current
-    hub.destroy(destroy_loop=True)
-    hubs.get_hub()

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from zcluster import platform, tracing
 from zcluster.base import default_cluster
 from zcluster.guest import modules
-from zcluster.platform import green, peers
+from zcluster.platform import peers
 from zcluster.shipping.imported import ImportedNamespace
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.worker import runner, startup, zygote
@@ -99,10 +99,22 @@ def before_script(pipe: int) -> None:
 def after_fork(pipe: int, requests: int, initializer: Initializer, post: Post) -> None:
     """Do `main` in a fork of the program, for which nothing is unpickled. This is the `target` of such a `Process`."""
     os.setsid()
-    green.stop_other_greenlets()
+    _stop_other_greenlets()
     modules.forget_unfinished()
     before_script(pipe)
     main(requests, initializer, post)
+
+
+def _stop_other_greenlets() -> None:
+    """Under gevent, give this fork an event loop of its own. Unlike threads, the program's greenlets would go on."""
+    hubs = sys.modules.get("gevent.hub")
+    if hubs is None or "gevent.monkey" not in sys.modules:
+        return
+    hub, current = hubs.get_hub(), hubs.getcurrent()
+    if current is not hub.parent:  # a hub that ends switches to its parent, which would be the main greenlet
+        current.parent, hub.parent = hub.parent, current
+    hub.destroy(destroy_loop=True)
+    hubs.get_hub()
 
 
 def load_initializer(file: int) -> Initializer:

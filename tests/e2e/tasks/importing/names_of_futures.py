@@ -10,7 +10,8 @@ import sys
 hooks, modules = list(sys.meta_path), set(sys.modules)
 ours = importlib.import_module("zcluster.futures")
 ours.ProcessPoolExecutor(1).shutdown()
-assert set(sys.modules) - modules <= {"__future__", "zcluster", ours.__name__, f"{ours.__name__}.process"}
+loaded = {name for name in set(sys.modules) - modules if name.partition(".")[0] not in sys.stdlib_module_names}
+assert loaded == {"zcluster", "zcluster.futures", "zcluster.futures.process"}
 
 assert ours.__all__ == list(standard.__all__)
 assert {name for name in ours.__all__ if getattr(ours, name) is not getattr(standard, name)} == {"ProcessPoolExecutor"}
