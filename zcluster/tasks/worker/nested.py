@@ -43,7 +43,7 @@ def run(
     retried = deaths = 0
     pauses_ns = iter(p.SHORTAGE_PAUSES_NS)
     while True:
-        is_foreign = spec.directory != startup.directory
+        is_foreign = startup.directory not in ("", spec.directory)
         if options.timeout_ns or startup.actor_id or is_foreign or _needs_initializer(prepared):
             outcome = _run_in_extra_runner(spec, task_id, prepared, data, buffers, flags)
         else:
