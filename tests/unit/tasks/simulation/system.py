@@ -277,6 +277,7 @@ BY_NAME = {
     "channels": stubs,
     "load_spec": lambda directory: kernel.machine.spec,
     "os": OS,
+    "room_in": lambda stream, timeout_s: sys.maxsize,
     "start_ticks": lambda pid: 1,
 }
 BY_PLACE = {
