@@ -197,7 +197,7 @@ def test_on_a_private_cluster_the_task_waits_until_its_timeout(cluster, start, t
 @pytest.mark.parametrize("cluster", ["shared"], indirect=True)
 @pytest.mark.parametrize("call", ["submit(flood, 999)", "actor(Printer).flood()"], ids=["task", "actor"])
 def test_on_a_shared_cluster_printing_fails_beyond_the_limit(cluster, start, call):
-    program = start(f"print(repr(zcluster.connect(CLUSTER).{call}.exception()), file=sys.stderr)")
+    program = start(f"client = zcluster.connect(CLUSTER)\nprint(repr(client.{call}.exception()), file=sys.stderr)")
     until(lambda: backlog_bytes(cluster) > p.BACKLOG_BYTES_MAX, TIMEOUT_S)
     with cluster.connect() as client:
         until(lambda: len(set(client.map(lambda _: time.sleep(0.02) or os.getpid(), range(8)))) == 2)
