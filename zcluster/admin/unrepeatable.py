@@ -99,7 +99,8 @@ def _has_unrepeatable_task(access: Access, worker: Identity, flags: int = UNREPE
 
 def workers_to_spare(access: Access, name: str) -> list[str]:
     """Return the workers that this node or worker stands for, if one of them runs a task that must not run twice."""
-    workers = list(access.spec.worker_names(name)) if name in access.nodes else [name]
+    is_node = any(node.name == name for node in access.spec.nodes)
+    workers = list(access.spec.worker_names(name)) if is_node else [name]
     living = [identity for identity in map(access.identity, workers) if identity and identity.kind == "worker"]
     return workers if any(_has_unrepeatable_task(access, identity, NO_RERUN) for identity in living) else []
 
