@@ -390,10 +390,11 @@ def test_a_call_in_a_loop_that_kills_its_runner_is_lost_alone(loop):
 @pytest.mark.medium
 def test_held_calls_leave_when_the_program_needs_them_but_not_from_its_fork_or_after_terminate(loop):
     assert not loop("""
+        import time
         def held(pool, name):
             outcomes(burst(pool, abs, range(9)))
             results = burst(pool, note, [name] * 9)
-            assert pool._traffic.dealer.waiting
+            assert pool._traffic.dealer.due_at > zcluster.pool.loops.HOLD_NS / 2 + time.monotonic_ns()
             return results[-1]
         with Pool(2) as pool:
             hold_calls()
