@@ -34,7 +34,7 @@ from zcluster.adapters.results import (
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
 from zcluster.platform.clock import monotonic
 from zcluster.shipping import payload
-from zcluster.shipping.program import Program
+from zcluster.shipping.basic import BasicProgram
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
 from zcluster.tasks.client.chunks import Chunker
 from zcluster.tasks.client.inputs import Dependencies, Ending
@@ -252,7 +252,7 @@ class AdapterBackend:
     def count_workers(self) -> int:
         return self.adapter.workers()
 
-    def sibling(self, program: Program | None) -> AdapterBackend:
+    def sibling(self, program: BasicProgram | None) -> AdapterBackend:
         """Return a backend on the same adapter that tracks its own calls. Closing it leaves the adapter open."""
         if program is not None:
             raise NotSupported(

@@ -215,7 +215,7 @@ def test_a_late_task_sees_modules_and_settings_as_at_its_submit(tmp_path: Path) 
 def test_scattered_objects_and_later_chunks_reach_their_modules(tmp_path: Path) -> None:
     module = "RATE = 1\nclass Item:\n def rate(self): return RATE\ndef call(item): return item.rate()"
     text = """
-        from zcluster.shipping.program import Compared
+        from zcluster.shipping.basic import Compared
         program, compared = runner.program, Compared()
         handle = program.scatter(shop.Item())
         for rate in (2, 3):

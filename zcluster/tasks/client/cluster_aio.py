@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import CancelledError
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar
 
 from zcluster import tracing
 from zcluster.base.awaiting import for_future
 from zcluster.shipping import payload
 from zcluster.shipping.definitions import PreparedCall
 from zcluster.shipping.pickling.futures import Futures
-from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.cluster import ClusterTaskBackend
@@ -197,7 +196,7 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
 
     async def map_async(self, request: MapRequest) -> AsyncGenerator[Any, None]:
         link, signal = self.open(), ChunkSignal(self._current_inbox())
-        running = Map(link, cast("Program", self._program), request, on_chunk_done=signal.notify)
+        running = Map(link, self._program, request, on_chunk_done=signal.notify)
         try:
             while (chunk := running.next_chunk()) is not None:
                 if runner.inside:
