@@ -161,8 +161,8 @@ class ProcessPoolExecutor(_standard.ProcessPoolExecutor):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Call `shutdown`. After Ctrl-C, which the workers do not get, first stop their calls."""
-        if self.__executor is not None and isinstance(error, KeyboardInterrupt):
+        """Call `shutdown`. After Ctrl-C, first stop the calls of workers that do not get it, for lack of a script."""
+        if isinstance(error, KeyboardInterrupt) and self.__executor and self.__executor._resources.spawner is None:
             self.__executor.__exit__(kind, error, trace)
         self.shutdown(wait=True)
 

@@ -34,11 +34,11 @@ from functools import partial
 from importlib import import_module
 from multiprocessing import reduction
 from operator import getitem, methodcaller
-from signal import SIGKILL
+from signal import SIGINT, SIGKILL
 from typing import Any, Final
 
 from zcluster import errors, platform
-from zcluster.client.shield import start_thread
+from zcluster.client.shield import interrupt_listeners, start_thread
 from zcluster.config import ClusterSpec
 from zcluster.platform import peers
 from zcluster.platform.clock import monotonic
@@ -179,6 +179,11 @@ def _hold(pipe: int, files: ExitStack) -> None:
     files.callback(_pipes.discard, pipe)
 
 
+def _pass_on_interrupt() -> None:
+    for spawner in list(_spawners):
+        spawner.pass_on_interrupt()
+
+
 def _close_inherited() -> None:
     """In a fork, close the files whose peers wait for their end. A child, for one, would outlive the program."""
     while _pipes:
@@ -188,6 +193,7 @@ def _close_inherited() -> None:
 
 
 liveness.after_fork(_close_inherited)
+interrupt_listeners.append(_pass_on_interrupt)
 
 
 class Spawner(zygote.Forker):
@@ -319,6 +325,12 @@ class Spawner(zygote.Forker):
                     child.process.terminate()
                 else:
                     child.kill()
+
+    def pass_on_interrupt(self) -> None:
+        """Give an executor's children the Ctrl-C that they miss, because they are not in the program's session."""
+        for child in self._own_children() if self._can_break else ():
+            with suppress(OSError):
+                os.killpg(child.pid, SIGINT)
 
     def close_sockets(self) -> None:
         """Close the connections to the workers, and the requests that wait."""

@@ -217,7 +217,35 @@ def dropped_and_at_exit():
     kept.submit(print, "finished at exit")
 
 
+def wait_for_word(name):
+    Path(name).touch()
+    until(Path("go").exists)
+    return "finished"
+
+
+def give_word_at_shutdown(pool):
+    until(lambda: pool._shutdown_thread)
+    Path("go").touch()
+
+
+def ctrl_c_reaches_the_workers():
+    """Workers that ignore it finish their calls."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    for handler in signal.default_int_handler, signal.SIG_IGN:
+        try:
+            with futures.ProcessPoolExecutor(1, None, signal.signal, (signal.SIGINT, handler)) as pool:
+                future = pool.submit(wait_for_word, name := f"begun {callable(handler)}")
+                until(Path(name).exists)
+                if not callable(handler):
+                    threading.Thread(target=give_word_at_shutdown, args=(pool,)).start()
+                os.killpg(0, signal.SIGINT)
+                until(lambda: False)
+        except KeyboardInterrupt:
+            print(attempt(future.result))
+
+
 PROGRAMS = [
+    ctrl_c_reaches_the_workers,
     state_at_the_first_submit,
     invalid_arguments,
     rules_of_calls,

@@ -155,16 +155,6 @@ def hang(name):
         Path(f"{name} cleaned up").touch()
 
 
-def ctrl_c_stops_the_executors_calls():
-    with suppress(KeyboardInterrupt), ProcessPoolExecutor(2) as executor:
-        calls = [executor.submit(hang, str(number)) for number in range(5)]
-        until(lambda: Path("0").exists() and Path("1").exists())
-        raise KeyboardInterrupt
-    assert all(call.cancelled() for call in calls)
-    assert sorted(path.name for path in Path().glob("* cleaned up")) == ["0 cleaned up", "1 cleaned up"]
-    assert mp.active_children() == []
-
-
 def the_executor_ends_its_workers():
     for method, code in ("terminate_workers", -15), ("kill_workers", -9):
         with ProcessPoolExecutor(1) as executor:
@@ -185,7 +175,6 @@ PROGRAMS = [
     a_fork_can_import_what_another_thread_was_importing,
     no_call_runs_twice_under_kills,
     the_executor_ends_its_workers,
-    ctrl_c_stops_the_executors_calls,
 ]
 
 if __name__ == "__main__":

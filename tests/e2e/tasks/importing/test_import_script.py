@@ -80,6 +80,7 @@ def test_program_prints_what_it_prints_with_the_standard_module(tmp_path, name, 
         "state_at_the_first_submit-fork",
         "rules_of_calls-fork",
         "an_idle_worker_dies-spawn",
+        "ctrl_c_reaches_the_workers-fork",
         "what_breaks_the_pool-fork",
     ]
 )
