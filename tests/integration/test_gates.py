@@ -398,6 +398,8 @@ def test_examples_in_docstrings_are_true() -> None:
     for found in pkgutil.walk_packages(zcluster.__path__, "zcluster."):
         if found.name.endswith("__main__") or (found.name == "zcluster.platform.linux" and sys.platform != "linux"):
             continue
+        if found.name == "zcluster.futures.interpreter" and sys.version_info < (3, 14):
+            continue
         try:
             module = importlib.import_module(found.name)
         except ModuleNotFoundError as error:  # of an extra

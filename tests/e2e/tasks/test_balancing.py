@@ -24,8 +24,7 @@ def test_round_robin_takes_over_from_a_loan_and_survives_a_backup(tmp_path: Path
             65536,
             120,
         )
-        assert "config set balance round_robin" in z("up", "--balance", "round_robin").stderr  # 0.6.0 exits 0 too
-        z("up", "--balance", "random", code=6)
+        assert "config set balance round_robin" in z("up", "--balance", "round_robin", code=6).stderr
         with zcluster.connect() as client:
 
             def visits(count: int) -> list[int | None]:

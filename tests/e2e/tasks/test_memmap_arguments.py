@@ -12,8 +12,6 @@ from types import SimpleNamespace
 import pytest
 
 import zcluster
-from zcluster.futures import ProcessPoolExecutor
-from zcluster.multiprocessing import get_context
 
 numpy = pytest.importorskip("numpy")
 
@@ -162,9 +160,25 @@ for method in ("fork", "spawn"):
     assert numpy.fromfile(tmp_path / "data", int).tolist() == [2, 0]
 
 
-@pytest.mark.parametrize("context", [FORK, SPAWN], ids=["fork", "spawn"])
-def test_port_copies_the_map(mapped, context):
-    with get_context(context.get_start_method()).Pool(1) as pool:
+PORTS = """
+import functools, sys, numpy
+from zcluster.futures import ProcessPoolExecutor
+from zcluster.multiprocessing import get_context
+
+def change(values):
+    values += 1
+    return values.tolist()
+
+if __name__ == "__main__":
+    mapped, context = numpy.memmap(sys.argv[1], shape=(2, 2), dtype=float), get_context(sys.argv[2])
+    with context.Pool(1) as pool:
         assert pool.map(change, mapped) == [[1, 2], [3, 4]]
     with ProcessPoolExecutor(1, context) as executor:
-        assert executor.submit(partial(change, mapped)).result() == [[1, 2], [3, 4]]
+        assert executor.submit(functools.partial(change, mapped)).result() == [[1, 2], [3, 4]]
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_port_copies_the_map(mapped, method, tmp_path):
+    (tmp_path / "program.py").write_text(PORTS)  # a port needs a script, which a process of pytest-xdist lacks
+    subprocess.run([sys.executable, tmp_path / "program.py", mapped.filename, method], check=True, timeout=60)

@@ -63,7 +63,7 @@ def test_crash_for_lack_of_a_thread_names_the_limit(home: Path, words: str) -> N
 
 
 def test_fresh_start_without_back_off(home: Path) -> None:
-    fleet = dying("worker", 75)
+    fleet = dying("worker", 0)
     worker = fleet.children["n1.w1"]
     for _ in range(4):
         die(fleet, "n1.w1", 10)
