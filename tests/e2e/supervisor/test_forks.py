@@ -80,7 +80,9 @@ def test_forks_are_like_the_processes_that_an_exec_starts() -> None:
             with attempt:
                 of_supervisor = open_files(cluster.identity("supervisor").pid)
                 assert str(cluster.directory / "lock") in of_supervisor
-                assert [open_files(forked[name]) & of_supervisor for name in NAMES] == [set()] * 4
+                shared = {name: open_files(forked[name]) & of_supervisor for name in NAMES}
+                shared["n1"].discard(str(cluster.directory))  # a replica opens it for its table of changes
+                assert list(shared.values()) == [set()] * 4
 
         cluster.restart("n1,router")
         cluster.wait_healthy(60)
