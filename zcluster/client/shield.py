@@ -152,8 +152,6 @@ lock_checks: Final[list[Callable[[], bool]]] = []
 
 Users' code that runs under such a lock stays shielded.
 """
-interrupt_listeners: Final[list[Callable[[], None]]] = []
-"""Functions that are called as soon as SIGINT arrives, at any point of the main thread."""
 
 os.register_at_fork(after_in_child=_deferred.clear)
 
@@ -403,9 +401,6 @@ class _Deferring:
         self.handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if number == _signal.SIGINT:
-            for listener in interrupt_listeners:
-                listener()
         place = _place_of(sys._getframe().f_back)
         key = (threading.get_ident(), number)
         now = monotonic()

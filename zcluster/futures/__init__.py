@@ -25,8 +25,9 @@ Processes:
 
 * The first `submit` starts all workers, with every start method. The standard pool does that only with "fork".
 * Each worker is the leader of its own Unix session. So Ctrl-Z reaches only the program, and a worker can neither open
-  `/dev/tty` nor call `os.setsid` or `os.setpgrp`. The program passes each SIGINT on to the workers, once its main
-  thread has used the pool. If KeyboardInterrupt ends the program outside a `with` block, unfinished calls are stopped.
+  `/dev/tty` nor call `os.setsid` or `os.setpgrp`. Ctrl-C and the other signals that end a process group reach the
+  workers through a further child, a shell. If KeyboardInterrupt ends the program outside a `with` block, unfinished
+  calls are stopped.
 * When a worker ends or the program dies, the worker's process group is killed.
 * If a worker cannot import the script, its traceback is not printed, but is the cause of `BrokenProcessPool`.
 * A worker flushes its standard streams after each call, and imports a part of zcluster. With "forkserver", the fork

@@ -36,6 +36,7 @@ Read in this order:
                        spares            children of the fork server that prepare before a runner is requested
                        fork_safety       whether an import has started threads that a forked child would lack
                        runner_start      turning a forked child into a runner: directly, or by an exec in portable mode
+                       group_signals     in the program: notices Ctrl-C, for the workers of `zcluster.futures`
                        spawner           in the program: starts `multiprocessing` processes, for the ports
                        spawned           the code that runs in such a process, from its start to its exit
 

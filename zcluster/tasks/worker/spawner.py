@@ -34,11 +34,11 @@ from functools import partial
 from importlib import import_module
 from multiprocessing import reduction
 from operator import getitem, methodcaller
-from signal import SIGINT, SIGKILL
+from signal import SIGKILL
 from typing import Any, Final
 
 from zcluster import errors, platform
-from zcluster.client.shield import interrupt_listeners, start_thread
+from zcluster.client.shield import start_thread
 from zcluster.config import ClusterSpec
 from zcluster.platform import peers
 from zcluster.platform.clock import monotonic
@@ -47,6 +47,7 @@ from zcluster.shipping.pickling.plain import Evaluated
 from zcluster.tasks import interrupt
 from zcluster.tasks.running import worker_of
 from zcluster.tasks.worker import runner, runner_start, spawned, startup, zygote
+from zcluster.tasks.worker.group_signals import SignalWitness
 from zcluster.tasks.worker.runner_process import describe_exit
 from zcluster.text.notices import notify
 from zcluster.transport import liveness
@@ -179,11 +180,6 @@ def _hold(pipe: int, files: ExitStack) -> None:
     files.callback(_pipes.discard, pipe)
 
 
-def _pass_on_interrupt() -> None:
-    for spawner in list(_spawners):
-        spawner.pass_on_interrupt()
-
-
 def _close_inherited() -> None:
     """In a fork, close the files whose peers wait for their end. A child, for one, would outlive the program."""
     while _pipes:
@@ -193,7 +189,6 @@ def _close_inherited() -> None:
 
 
 liveness.after_fork(_close_inherited)
-interrupt_listeners.append(_pass_on_interrupt)
 
 
 class Spawner(zygote.Forker):
@@ -236,6 +231,7 @@ class Spawner(zygote.Forker):
         self._killed_starts = 0
         self._failure: errors.Error | None = None
         self._on_failure: Callable[[errors.Error], None] = lambda _: None
+        self._witnessing = ExitStack()
         self._opened = ExitStack()
         self._opened.callback(self._end_all)
         self._closing = threading.RLock()
@@ -276,6 +272,9 @@ class Spawner(zygote.Forker):
         self._opened.callback(stop.close)
         self._reactor.watch(listener.fileno(), partial(self._accept, listener))
         self._reactor.watch(stop.fd, stop.clear)
+        if self._can_break:
+            self._opened.callback(self._witnessing.close)
+            self._start_witness()
         thread = threading.Thread(target=self._serve, name="zcluster-spawner", daemon=True)
         start_thread(thread)
         self._opened.callback(thread.join)
@@ -325,12 +324,6 @@ class Spawner(zygote.Forker):
                     child.process.terminate()
                 else:
                     child.kill()
-
-    def pass_on_interrupt(self) -> None:
-        """Give an executor's children the Ctrl-C that they miss, because they are not in the program's session."""
-        for child in self._own_children() if self._can_break else ():
-            with suppress(OSError):
-                os.killpg(child.pid, SIGINT)
 
     def close_sockets(self) -> None:
         """Close the connections to the workers, and the requests that wait."""
@@ -426,6 +419,25 @@ class Spawner(zygote.Forker):
             zygote.request_runner(child.requests, request, descriptors)
         child.is_used = True
         return child.pid, child.exit
+
+    # -- signals of the program's group -------------------------------------------------------------------------------
+    def _start_witness(self) -> None:
+        witness = SignalWitness()
+        _hold(witness.ended, self._witnessing)
+        self._witnessing.callback(self._pass_on_signal, witness)
+        self._reactor.watch(witness.ended, self._replace_witness)
+
+    def _pass_on_signal(self, witness: SignalWitness) -> None:
+        self._reactor.unwatch(witness.ended)
+        if number := witness.reap():
+            for child in self._own_children():
+                with suppress(OSError):
+                    os.killpg(child.pid, number)
+
+    def _replace_witness(self) -> None:
+        self._witnessing.close()
+        with suppress(OSError):  # the calls go on without one
+            self._start_witness()
 
     # -- ending -------------------------------------------------------------------------------------------------------
     def _on_unused_exit(self, child: _Child) -> None:

@@ -244,7 +244,20 @@ def ctrl_c_reaches_the_workers():
             print(attempt(future.result))
 
 
+def a_signal_for_the_program_alone_stops_no_call():
+    arrived = threading.Event()
+    with futures.ProcessPoolExecutor(1, None, signal.signal, (signal.SIGINT, signal.default_int_handler)) as pool:
+        future = pool.submit(wait_for_word, "begun")
+        until(Path("begun").exists)
+        signal.signal(signal.SIGINT, lambda *_: arrived.set())
+        os.kill(os.getpid(), signal.SIGINT)
+        until(arrived.is_set)
+        Path("go").touch()
+        print(attempt(future.result), attempt(pool.submit(abs, -1).result))
+
+
 PROGRAMS = [
+    a_signal_for_the_program_alone_stops_no_call,
     ctrl_c_reaches_the_workers,
     state_at_the_first_submit,
     invalid_arguments,
