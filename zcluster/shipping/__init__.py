@@ -1,9 +1,9 @@
 """Ship a program's code, data and set-up to its runners, so that a task sees the program as it was at the submit.
 
-Purpose: a script that works with `ProcessPoolExecutor` gives the same answers here, although a runner is no child of
-the program, never runs its script, and serves it for many submits. Everything is sent once, and after that only what
-has changed. This package does not transport the bytes (`zcluster.tasks` does), and it assumes that program and runner
-trust each other.
+Purpose: within the rule that opens docs/task-state.md, a task gets the program's value or an error, although a runner
+is no child of the program, never runs its script, and serves it for many submits. Everything is sent once, and after
+that only what has changed. This package does not transport the bytes (`zcluster.tasks` does), and it assumes that
+program and runner trust each other.
 
 There are two entry points. In the client, `program.Program` turns a function into *definitions*, which are immutable
 and named by keys, and a *context*, the list of the definitions that apply to a task. In a runner, `namespace.Namespace`
