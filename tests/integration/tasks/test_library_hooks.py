@@ -58,7 +58,7 @@ def test_a_class_that_names_what_its_library_makes_again_gives_one_notice(tmp_pa
     (notice,) = notices(tmp_path, text)
     assert "the class Order " in notice
     assert "forms.made.OrderOptions" in notice
-    assert "import_script=True" in notice
+    assert "importable module" in notice
 
 
 def test_a_class_that_names_nothing_that_is_made_again_gives_no_notice(tmp_path: Path) -> None:

@@ -222,7 +222,4 @@ def report_doubts() -> None:
         else:
             continue
         _reported.add(place)
-        notify(
-            f"a global holds {'.'.join(place)}, which differs between the program and its runner. {effect}. "
-            f"{script.IMPORT_SCRIPT}"
-        )
+        notify(f"a global holds {'.'.join(place)}, which differs between the program and its runner. {effect}")

@@ -26,7 +26,6 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping.pickling.placeholders import FORK
-from zcluster.shipping.script import IMPORT_SCRIPT
 from zcluster.shipping.setup import log_channel
 from zcluster.shipping.setup.log_channel import Token
 from zcluster.transport import liveness
@@ -350,7 +349,7 @@ def _send(token: Token, record: logging.LogRecord, *, filtered: bool, text: str 
             _unreachable.add(token.address)
             sys.stderr.write(
                 f"zcluster: the program's log handlers cannot be reached ({error}), so the records follow here. If the "
-                f"cluster runs in another container, set up logging in an initializer. {IMPORT_SCRIPT}.\n"
+                "cluster runs in another container, set up logging in an initializer.\n"
             )
         sys.stderr.write(f"{text or logging.Formatter().format(record)}\n")
 
