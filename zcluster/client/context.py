@@ -16,7 +16,7 @@ import zmq
 from zcluster.errors import LimitReached
 from zcluster.guest.leaving import after_last_client
 from zcluster.transport.limits import CONNECTION_DESCRIPTORS, check_descriptors
-from zcluster.transport.sockets import MESSAGE_BYTES_MAX, Security, make_socket, open_context
+from zcluster.transport.sockets import MESSAGE_BYTES_MAX, Security, made_sockets, make_socket, open_context
 
 SOCKETS_MAX: Final = 16_384
 """The size of ZeroMQ's socket table. A client needs one socket for each node, and one for tasks."""
@@ -25,9 +25,8 @@ T = TypeVar("T")
 
 _contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
 """One context for each process id. A forked child keeps its parent's context but never uses it."""
-_dealers: Final[weakref.WeakValueDictionary[int, zmq.Socket[bytes]]] = weakref.WeakValueDictionary()
 _connecting: Final[list[int]] = []
-"""The threads that are creating a socket, which is not in `_dealers` yet."""
+"""The threads that are creating a socket, which is not in `made_sockets` yet."""
 
 
 def process_context() -> zmq.Context[zmq.Socket[bytes]]:
@@ -58,7 +57,7 @@ def connect_dealer(
     """
     _connecting.append(threading.get_ident())
     try:
-        socket = make_socket(
+        return make_socket(
             process_context(),
             zmq.DEALER,
             connect=endpoint,
@@ -66,8 +65,6 @@ def connect_dealer(
             probe=probe,
             message_bytes_max=message_bytes_max,
         )
-        _dealers[id(socket)] = socket
-        return socket
     except zmq.ZMQError as error:
         if error.errno not in (errno.EMFILE, errno.ENFILE):
             raise
@@ -80,21 +77,14 @@ def connect_dealer(
 
 
 @after_last_client
-def _end_unused_context() -> None:
-    """End ZeroMQ's threads, unless a socket is open."""
+def end_context() -> None:
+    """End ZeroMQ's threads, unless a socket is open, for which that would wait."""
     context = _contexts.pop(os.getpid(), None)  # removed first, so that no other thread can start to use it
     if context is None:
         return
-    if _connecting or any(socket.context is context and not socket.closed for socket in living(_dealers)):
+    if _connecting or any(socket.context is context and not socket.closed for socket in living(made_sockets)):
         _contexts.setdefault(os.getpid(), context)
     else:
-        context.term()
-
-
-def end_context() -> None:
-    """End ZeroMQ's threads at exit, once all sockets are closed."""
-    context = _contexts.pop(os.getpid(), None)
-    if context is not None:
         context.term()
 
 

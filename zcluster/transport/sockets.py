@@ -13,7 +13,10 @@ from __future__ import annotations
 
 import select
 import time
-from collections.abc import Sequence
+import traceback
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -34,6 +37,9 @@ HIGH_WATER_MESSAGES = 10_000
 MESSAGE_BYTES_MAX = 128 << 20
 RECONNECT_MS = 10
 RECONNECT_MS_MAX = 200
+
+made_sockets: Final[weakref.WeakValueDictionary[int, zmq.Socket[bytes]]] = weakref.WeakValueDictionary()
+"""Every socket of `make_socket` that still exists, even if an exception has kept it from its caller."""
 
 
 def open_context(sockets_max: int = 0) -> zmq.Context[zmq.Socket[bytes]]:
@@ -131,37 +137,52 @@ def make_socket(
     Raises:
         zmq.ZMQError: Binding or connecting failed, for example because the address is in use.
     """
-    socket = context.socket(kind)
-    socket.linger = 0
-    socket.sndhwm = socket.rcvhwm = high_water
-    # This option affects only later connections, so it must be set before `connect`.
-    socket.setsockopt(zmq.IMMEDIATE, int(immediate))
-    socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS if reconnect else -1)
-    socket.setsockopt(zmq.RECONNECT_IVL_MAX, reconnect_ms_max)
-    socket.setsockopt(zmq.MAXMSGSIZE, message_bytes_max)
-    if kind == zmq.ROUTER:
-        socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-    if probe:  # send an empty message on each new connection, so that a restarted ROUTER learns of this socket at once
-        socket.setsockopt(zmq.PROBE_ROUTER, 1)
-    if security is not None:
-        socket.curve_publickey = security.public
-        socket.curve_secretkey = security.secret
-        if bind is not None:
-            socket.curve_server = True
-            socket.setsockopt(zmq.ZAP_DOMAIN, b"zcluster")
-        else:
-            socket.curve_serverkey = security.public
-    try:
+    with _new_socket(context, kind) as socket:
+        socket.linger = 0
+        socket.sndhwm = socket.rcvhwm = high_water
+        # This option affects only later connections, so it must be set before `connect`.
+        socket.setsockopt(zmq.IMMEDIATE, int(immediate))
+        socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS if reconnect else -1)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, reconnect_ms_max)
+        socket.setsockopt(zmq.MAXMSGSIZE, message_bytes_max)
+        if kind == zmq.ROUTER:
+            socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+        if probe:  # an empty message on each new connection tells a restarted ROUTER of this socket at once
+            socket.setsockopt(zmq.PROBE_ROUTER, 1)
+        if security is not None:
+            socket.curve_publickey = security.public
+            socket.curve_secretkey = security.secret
+            if bind is not None:
+                socket.curve_server = True
+                socket.setsockopt(zmq.ZAP_DOMAIN, b"zcluster")
+            else:
+                socket.curve_serverkey = security.public
         if bind is not None:
             socket.bind(bind)
             if bind.startswith("ipc://"):
                 share(bind.removeprefix("ipc://"))
         if connect is not None:
             socket.connect(connect)
-    except zmq.ZMQError:
-        socket.close()
-        raise
     return socket
+
+
+@contextmanager
+def _new_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> Iterator[zmq.Socket[bytes]]:
+    """Provide a socket, and close it after any exception, such as that of a signal handler.
+
+    The traceback would keep it open otherwise, and ending its context would wait for ever.
+    """
+    socket = None
+    try:
+        socket = context.socket(kind)
+        made_sockets[id(socket)] = socket
+        yield socket
+    except BaseException as error:
+        if socket is None:
+            traceback.clear_frames(error.__traceback__)  # only pyzmq's frames hold a socket that is half made
+        else:
+            socket.close()
+        raise
 
 
 def serve_authentication(
