@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from zcluster.admin import report
 from zcluster.admin.access import Access
@@ -41,7 +41,7 @@ from zcluster.status.inspection import (
 )
 from zcluster.status.replies import FileCheck, NodeReply, RouterReply, Task
 from zcluster.storage.backup_file import Progress
-from zcluster.storage.chain import assemble, newest_state
+from zcluster.storage.chain import Chain, assemble, newest_state
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints
 from zcluster.storage.checkpoint import verify as verify_checkpoint
 from zcluster.storage.disk import PosixDisk
@@ -217,28 +217,40 @@ def _read_checkpoints(directory: Path, cluster_id: str, data: DataFiles, whole: 
 
 
 def _read_log(wal: Path, cluster_id: str, data: DataFiles) -> WalState | None:
-    """Read the log as `storage.recover` does, but repair nothing."""
-    disk = PosixDisk()
-    digest = cluster_digest(cluster_id)
-    segments = read_segments(disk, wal, digest)
-    watermark = read_watermark(disk, wal, digest)
-    data.log.segments = len(segments)
-    last_used_id = 0
-    if watermark is not None:
-        last_used_id = watermark.segment_id
-    if segments and segments[-1].blank and segments[-1].id > last_used_id:
-        segments.pop()  # it was never begun
     covered = max((checkpoint.index for checkpoint in data.checkpoints if checkpoint.sound), default=0)
-    chain = assemble(segments, covered, wal, watermark)
-    replay = Replay()
-    for kept in chain.kept:
-        replay.read(disk, kept)
+    data.log.segments, chain, replay, state = replay_log(wal, cluster_id, covered)
     data.log.first_index = min(replay.entries, default=covered + 1)
     data.log.last_index = max(replay.entries, default=covered)
     data.log.clean_stop = replay.clean if chain.kept else None
     if chain.damage is not None:
         data.unreadable.append(str(chain.damage))
-    return newest_state(segments, watermark)
+    return state
+
+
+class ReplayedLog(NamedTuple):
+    segments: int
+    chain: Chain
+    replay: Replay
+    state: WalState | None
+
+
+def replay_log(wal: Path, cluster_id: str, covered: Index) -> ReplayedLog:
+    """Read a log as `storage.recover` does, but repair nothing. `covered` is the index of the newest checkpoint."""
+    disk = PosixDisk()
+    digest = cluster_digest(cluster_id)
+    watermark = read_watermark(disk, wal, digest)  # first, or it may prove writes that are newer than the segments
+    segments = read_segments(disk, wal, digest)
+    count = len(segments)
+    last_used_id = 0
+    if watermark is not None:
+        last_used_id = watermark.segment_id
+    if segments and segments[-1].blank and segments[-1].id > last_used_id:
+        segments.pop()  # it was never begun
+    chain = assemble(segments, covered, wal, watermark)
+    replay = Replay()
+    for kept in chain.kept:
+        replay.read(disk, kept)
+    return ReplayedLog(count, chain, replay, newest_state(segments, watermark))
 
 
 def tasks(access: Access, count: int) -> RouterReply:

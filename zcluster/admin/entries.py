@@ -1,0 +1,161 @@
+"""Read the end of a node's log, whether the node runs, is paused or is down.
+
+The entries always come from the node's files, which are only read. A running node also says where its log begins, and
+how much of it is committed. Raft does not store its commit index (Raft paper, Figure 2), so the files prove less: the
+entries that a checkpoint covers, and in Paxos the slots that the node has recorded as chosen.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from zcluster.admin.access import ANSWER_S, Access
+from zcluster.admin.inspect import replay_log
+from zcluster.base import wire
+from zcluster.base.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry, Index, SnapshotMeta
+from zcluster.config import ClusterSpec, command
+from zcluster.errors import Corrupt, StorageError, Timeout
+from zcluster.status.replies import NodeReply
+from zcluster.storage.checkpoint import list_checkpoints
+from zcluster.storage.disk import PosixDisk
+from zcluster.storage.recover import CHECKPOINTS, WAL
+from zcluster.storage.replay import Replay
+from zcluster.system.ask import ask
+
+ENTRIES_MAX: Final = 1000
+KEYS_MAX: Final = 10
+READS_MAX: Final = 5
+"""A running node may replace a file while it is read, which looks like damage. The files are then read again."""
+KIND_NAMES: Final = {KIND_FRAMES: "write", KIND_NOOP: "no-op", KIND_CONFIG: "members"}
+KEYED_OPS: Final = (
+    wire.OP_PUT,
+    wire.OP_PUT_LEASE,
+    wire.OP_PUT_TTL,
+    wire.OP_DELETE,
+    wire.OP_CAS,
+    wire.OP_APPEND,
+    wire.OP_INCREMENT,
+    wire.OP_INCREMENT_TTL,
+    wire.OP_RENEW,
+)
+"""The writes whose first argument is a key."""
+
+
+class LogEntry(msgspec.Struct, frozen=True):
+    """One entry. `committed` is False if the node does not know, even if another node does."""
+
+    index: Index
+    term: int
+    kind: str
+    keys: list[str]
+    committed: bool
+
+
+class NodeLog(msgspec.Struct, frozen=True):
+    """The end of one node's log.
+
+    Attributes:
+        state: "up", "paused" or "down".
+        leads: The node runs and takes itself for the leader, although it may be deposed.
+        checkpoint_index: The last entry that its newest checkpoint covers.
+        entries: At most ENTRIES_MAX, in order. A log of Paxos may have holes.
+    """
+
+    node: str
+    state: str
+    leads: bool
+    checkpoint_index: Index
+    entries: list[LogEntry]
+
+
+def read_log(access: Access, name: str) -> NodeLog:
+    """Return the end of a node's log.
+
+    Raises:
+        Timeout: The node runs, but does not answer.
+        StorageError: Its files are missing or damaged.
+    """
+    reply = _ask_node(access, name)  # first, because the files may gain entries meanwhile, but lose no committed one
+    replay, checkpoint = _read_files(access.spec, name)
+    first, committed_from, committed_to = (
+        1,
+        replay.final_from(checkpoint, access.spec.settings.engine),
+        checkpoint.index,
+    )
+    if reply is not None and reply.log is not None:
+        first, committed_from, committed_to = reply.log.first, 1, min(reply.commit_index, reply.log.durable)
+    entries = []
+    for index in sorted(replay.entries)[-ENTRIES_MAX:]:
+        entry = replay.entries[index]
+        if index >= first:
+            is_committed = committed_from <= index <= committed_to or replay.is_chosen(entry)
+            entries.append(LogEntry(index, entry.epoch, KIND_NAMES[entry.kind], keys_of(entry), is_committed))
+    if reply is None:
+        return NodeLog(name, access.conditions()[name], False, checkpoint.index, entries)
+    return NodeLog(name, "up", reply.role == "leader", checkpoint.index, entries)
+
+
+def _ask_node(access: Access, name: str) -> NodeReply | None:
+    """Return the status of a node with the extent of its log, or None if the node is down or paused."""
+    if name not in access.answering():
+        return None
+    question, still = wire.LOG_QUESTION.pack(0), access.still_answering()
+    answers = ask(access.spec, [name], wire.STATUS, question, timeout_s=ANSWER_S, still=still)
+    if name in answers:
+        return NodeReply.read(wire.decode(answers[name][1]))
+    if name in still():
+        raise Timeout(f"{name} runs, but does not answer; see: {command(access.directory)} status")
+    return None
+
+
+def _read_files(spec: ClusterSpec, name: str) -> tuple[Replay, SnapshotMeta]:
+    """Return a node's replayed log, and the position of its newest checkpoint."""
+    directory = spec.data_directory(name)
+    problem: Exception | None = None
+    for _ in range(READS_MAX):
+        try:
+            checkpoint = _newest_checkpoint(directory)
+            log = replay_log(directory / WAL, spec.cluster_id, checkpoint.index)
+        except (OSError, Corrupt) as error:
+            problem = error
+            continue
+        if not log.chain.lost:
+            return log.replay, checkpoint
+        problem = log.chain.damage
+    raise StorageError(f"cannot read the log of {name}: {problem}; see: {command(spec.path)} inspect {name}")
+
+
+def _newest_checkpoint(directory: Path) -> SnapshotMeta:
+    for newest in list_checkpoints(PosixDisk(), directory / CHECKPOINTS):
+        return SnapshotMeta(newest.index, newest.epoch, Configuration())
+    return SnapshotMeta(0, 0, Configuration())
+
+
+def keys_of(entry: Entry) -> list[str]:
+    """Return the first KEYS_MAX keys that an entry asks to change, each once. Clients' frames may hold anything."""
+    keys: dict[str, None] = {}
+    if entry.kind != KIND_FRAMES:
+        return []
+    payload = wire.decode_payload(entry.data)
+    for frame in payload.frames if payload.group == wire.GROUP_FRAMES else ():
+        with suppress(*wire.DecodeError):
+            keys |= dict.fromkeys(_keys_in(wire.decode_frame(frame).ops))
+        if len(keys) >= KEYS_MAX:
+            break
+    return list(keys)[:KEYS_MAX]
+
+
+def _keys_in(ops: list[Any]) -> list[str]:
+    keys = []
+    for op in ops:
+        match op:
+            case [code, str(key), *_] if code in KEYED_OPS:
+                keys.append(key)
+            case [wire.OP_TRANSACT, bytes(blob)]:
+                _, success, failure = msgspec.msgpack.decode(blob, type=tuple[Any, list[Any], list[Any]])
+                keys += _keys_in(success + failure)
+    return keys
