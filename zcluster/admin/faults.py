@@ -1,14 +1,16 @@
 """Faults in the network among the replicas of a running cluster: the orders that put them in force.
 
     partition, isolate  ->  links to cut  ->  an order for each end that can be told
-    slow, flaky         ->  an order for the node itself, about all of its peers
+    drop                ->  an order for each sender
+    allow               ->  an order for both ends of each link
+    slow, flaky, hold   ->  an order for the node itself, about all of its peers
 
 A *link* is one direction between two nodes: (from, to). Both of its ends enforce a cut, so one is enough if the other
-is paused. A node that is down gets no order: it starts without faults, and the other nodes' rules against it end with
-its process. Every rule carries its deadline, so it expires without a command.
+is paused. Every rule carries its deadline, so it expires without a command.
 
-A persistent fault is first written to a file for each node (`STORED_ORDER`), also for one that is down, and then sent.
-So a node that starts meanwhile gets it in at least one way. Any later order replaces or removes that file.
+An order is first applied to the node's files of persistent rules (`STORED_ORDER`), also if the node is down, and then
+sent. So a node that starts meanwhile gets it in at least one way. Commands take turns by a lock, so the files and the
+nodes get the orders in the same sequence. A fault that is not persistent ends with the process of either end.
 
 Clients still reach every node. `transport.faults` applies the rules to messages, and `status.network` reports them.
 """
@@ -17,10 +19,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from itertools import product
+from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from zcluster import config, events
 from zcluster.admin.access import Seen
@@ -31,16 +36,19 @@ from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
 from zcluster.guest.unfaked import read_bytes
 from zcluster.platform.clock import monotonic_ns
-from zcluster.status.network import Link, Network, explain_network
+from zcluster.status.network import MESSAGE_KINDS, Link, Network, explain_network, lost_text
 from zcluster.status.replies import FaultRule
 from zcluster.system import run_files
 from zcluster.system.ask import ask
 from zcluster.text.formatting import duration_text
 from zcluster.transport.faults import (
     DELAY_MAX,
+    HEAL,
     KINDS,
     STORED_ORDER,
     Direction,
+    Kind,
+    Opening,
     Order,
     Rule,
     decode_order,
@@ -52,6 +60,7 @@ ErrorT = TypeVar("ErrorT", bound=Error)
 DIRECTIONS: Final = ("in", "out", "both")
 ANSWER_S: Final = 2.0
 SECONDS_MAX: Final = 86_400.0
+LOCK: Final = "run/faults.lock"
 
 
 def wait_out_confirmation() -> None:
@@ -120,16 +129,53 @@ def links_of_isolation(nodes: Sequence[str], names: Collection[str], direction: 
     )
 
 
+def links_between(senders: Sequence[str], receivers: Sequence[str]) -> list[Link]:
+    """Return the links from each sender to each other node among the receivers. Raise `InvalidInput` for none."""
+    links = [(sender, receiver) for sender, receiver in product(senders, receivers) if sender != receiver]
+    if not links:
+        raise InvalidInput("a link needs two different nodes: name a sender, and another node as the receiver")
+    return links
+
+
+def check_kinds(engine: str, kinds: str | Iterable[str] | None) -> list[str]:
+    """Return the kinds of message, which a text separates by commas. Raise `InvalidInput` for an unknown one.
+
+    >>> check_kinds("raft", "VoteReply, Heartbeat"), check_kinds("raft", None)
+    (['VoteReply', 'Heartbeat'], [])
+    """
+    if kinds is None:
+        return []
+    known = MESSAGE_KINDS[engine]
+    parts = kinds if isinstance(kinds, Iterable) and not isinstance(kinds, str | bytes) else [kinds]
+    chosen = [kind.strip() for kind in ",".join(map(str, parts)).split(",")]
+    for kind in chosen:
+        if kind not in known:
+            raise InvalidInput(f"{kind!r} is no kind of message of {engine}; use {', '.join(known)}")
+    return [kind for kind in known if kind in chosen]
+
+
+def check_index(from_index: object) -> None:
+    if from_index is not None and not (type(from_index) is int and 0 < from_index < NEVER):
+        raise InvalidInput(f"from_index must be the index of an entry, a whole number from 1 on, not {from_index!r}")
+
+
 def stored_rules(spec: ClusterSpec) -> dict[str, list[FaultRule]]:
     """Return the persistent rules with which each node would start now."""
     found: dict[str, list[FaultRule]] = {}
     for node in spec.nodes:
-        for kind in KINDS:
-            with suppress(OSError, *wire.DecodeError):
-                order = decode_order(read_bytes(spec.path / STORED_ORDER.format(node=node.name, kind=kind)))
-                rules = describe_faults(spec.node_name, order.rules, monotonic_ns())
-                found.setdefault(node.name, []).extend(msgspec.convert(rules, list[FaultRule]))
+        rules = [rule for kind in KINDS for rule in _read_rules(_file_of(spec, node.name, kind))]
+        found[node.name] = msgspec.convert(describe_faults(spec.node_name, rules, monotonic_ns()), list[FaultRule])
     return found
+
+
+def _file_of(spec: ClusterSpec, node: str, kind: Kind) -> Path:
+    return spec.path / STORED_ORDER.format(node=node, kind=kind)
+
+
+def _read_rules(path: Path) -> tuple[Rule, ...]:
+    with suppress(OSError, *wire.DecodeError):
+        return decode_order(read_bytes(path)).rules
+    return ()
 
 
 # -- giving orders ----------------------------------------------------------------------------------------------------
@@ -153,8 +199,17 @@ class NetworkFaults:
     def names(self) -> list[str]:
         return [node.name for node in self._spec.nodes]
 
-    def cut(self, links: Collection[Link], seconds: float | None = None) -> dict[str, Any]:
-        """Cut these links instead of all that were cut before.
+    @property
+    def is_held(self) -> bool:
+        """Whether elections are held. The files tell, so no node needs to run."""
+        return any(_read_rules(_file_of(self._spec, name, "hold")) for name in self.names)
+
+    def hold(self) -> None:
+        """Give every node the persistent "hold" rule, and record no event. Raises like `_tell_each`."""
+        self._tell_each(dict.fromkeys(self.names, Order((), (Rule("hold", "out", persistent=True),))))
+
+    def cut(self, links: Collection[Link], seconds: float | None = None, *, adds: bool = False) -> dict[str, Any]:
+        """Cut these links instead of all that were cut before or, with `adds`, besides them.
 
         Returns:
             {"cuts", "untold", "down", "seconds"}: the links cut; paused nodes, whose peers alone keep the cut; nodes
@@ -175,16 +230,13 @@ class NetworkFaults:
             gone = ClusterStatus.absent(sorted({n for link in links for n in link if n in down}), "down")
             raise self._refusal(Conflict, "no link would be cut", gone)
         self._check_kept(running, [n for n in self.names if seen[n].condition == "up"], "paused")
-        orders = {name: Order(("cut",), self._cuts_of(name, live, seen, until)) for name in self.names}
-        self._store(orders)
-        able = self._answering(self.names)
-        silent = self._tell({name: orders[name] for name in able})
-        told = [n for n in able if n not in silent]
+        lift: tuple[Kind, ...] = () if adds else ("cut",)
+        told, _ = self._give({name: Order(lift, self._cuts_of(name, live, seen, until)) for name in self.names})
         self._check_kept(running, told, "silent")
         untold = [n for n in self.names if n not in told and n not in down and any(n in link for link in live)]
         cuts = [list(link) for link in live]
         said = [text(problem) for problem in explain_network(Network(cuts=live), self.names)]
-        self._record("partition", cuts=cuts, text=said, seconds=seconds)
+        self._record("partition", cuts=cuts, text=said, seconds=seconds, adds=adds or None)
         return {"cuts": cuts, "untold": untold, "down": down, "seconds": seconds}
 
     def _cuts_of(self, name: str, links: Iterable[Link], seen: Mapping[str, Seen], until: int) -> tuple[Rule, ...]:
@@ -201,6 +253,37 @@ class NetworkFaults:
                 )
         return tuple(rules)
 
+    def drop(self, links: Collection[Link], kinds: Collection[str] = (), from_index: int | None = None) -> None:
+        """Lose these kinds of message and the entries from `from_index` on or, if neither is given, everything."""
+        parts: list[tuple[str, int]] = [(kind, 0) for kind in kinds]
+        if from_index or not kinds:
+            parts.append(("", from_index or 0))
+        rules: dict[str, list[Rule]] = {}
+        for sender, receiver in links:
+            whole = Rule("drop", "out", self._spec.replica_id(receiver), persistent=True)
+            rules.setdefault(sender, []).extend(replace(whole, message=kind, from_index=at) for kind, at in parts)
+        self._tell_each({name: Order((), tuple(own)) for name, own in rules.items()})
+        self._record_step("drop", links, kinds, from_index)
+
+    def allow(self, links: Collection[Link], kinds: Collection[str] = ()) -> None:
+        """End the drops and cuts of these kinds of message or, if none is given, all of them."""
+        known = MESSAGE_KINDS[self._spec.settings.engine]
+        still_lost = tuple(kind for kind in known if kind not in kinds) if kinds else None
+        openings: dict[str, list[Opening]] = {}
+        for sender, receiver in links:
+            openings.setdefault(sender, []).append(Opening("out", self._spec.replica_id(receiver), still_lost))
+            openings.setdefault(receiver, []).append(Opening("in", self._spec.replica_id(sender), still_lost))
+        began = monotonic_ns()
+        self._tell_each({name: Order((), (), tuple(own)) for name, own in openings.items()})
+        self._record_step("allow", links, kinds, None, took_ms=round((monotonic_ns() - began) / MS, 3))
+
+    def _record_step(
+        self, verb: str, links: Collection[Link], kinds: Collection[str], from_index: int | None, **facts: Any
+    ) -> None:
+        senders, receivers = (" ".join(dict.fromkeys(ends)) for ends in zip(*links, strict=True))
+        said = f"{senders} -> {receivers}: {verb}s {lost_text(kinds, from_index)}"
+        self._record("staged", text=said, **facts)
+
     def slow(
         self, names: Sequence[str], ms: float, seconds: float | None = None, *, only_incoming: bool = False
     ) -> dict[str, Any]:
@@ -211,7 +294,7 @@ class NetworkFaults:
         rules: tuple[Rule, ...] = self._both_ways(Rule("slow", "in", until=until, delay=int(ms * MS))) if ms else ()
         if only_incoming:
             rules = tuple(rule for rule in rules if rule.direction == "in")
-        self._tell_each(names, Order(("slow",), rules))
+        self._tell_each(dict.fromkeys(names, Order(("slow",), rules)))
         self._record("slow", names, delay_ms=ms, seconds=seconds)
         return {"nodes": list(names), "delay_ms": ms, "seconds": seconds}
 
@@ -225,7 +308,7 @@ class NetworkFaults:
         until = _until(seconds)
         wanted = loss or duplicate
         rules = self._both_ways(Rule("flaky", "in", until=until, loss=loss, duplicate=duplicate)) if wanted else ()
-        self._tell_each(names, Order(("flaky",), rules))
+        self._tell_each(dict.fromkeys(names, Order(("flaky",), rules)))
         self._record("flaky", names, loss=loss, duplicate=duplicate, seconds=seconds)
         return {"nodes": list(names), "loss": loss, "duplicate": duplicate, "seconds": seconds}
 
@@ -235,11 +318,9 @@ class NetworkFaults:
         Raises:
             Degraded: Raised when a node could not be told; the others are healed.
         """
-        self._store(dict.fromkeys(self.names, Order(KINDS)))
-        seen = self._read_processes()
-        up = [n for n in self.names if seen[n].condition == "up"]
         began = monotonic_ns()
-        silent = self._tell(dict.fromkeys(up, Order(KINDS)))
+        up, silent = self._give(dict.fromkeys(self.names, HEAL))
+        seen = self._read_processes()
         paused = [n for n in self.names if seen[n].condition == "paused"]
         self._record("heal", untold=[*paused, *silent] or None, took_ms=round((monotonic_ns() - began) / MS, 3))
         if paused:
@@ -280,49 +361,45 @@ class NetworkFaults:
     def _refusal(self, kind: type[ErrorT], what: str, why: ClusterStatus) -> ErrorT:
         return kind(f"{what}: {text(why, self._command)}").because(why)
 
-    def _tell_each(self, names: Sequence[str], order: Order) -> None:
-        """Give an order that no peer enforces, so every named node must answer, or later find it in its file.
+    def _tell_each(self, orders: Mapping[str, Order]) -> None:
+        """Give orders that no peer enforces, so every named node must answer, or later find it in its file.
 
         Raises:
-            Conflict: One of the nodes is down or paused.
+            Conflict: One of the nodes is paused, or is down and the fault is not persistent.
             Timeout: One of the nodes did not answer within ANSWER_S.
         """
         self.check_peers()
-        if not names:
+        if not orders:
             raise InvalidInput("no node was given")
         seen = self._read_processes()
         for condition in ("paused",) if self._persist else ("down", "paused"):
-            if absent := [n for n in names if seen[n].condition == condition]:
+            if absent := [n for n in orders if seen[n].condition == condition]:
                 raise self._refusal(Conflict, "some nodes cannot be reached", ClusterStatus.absent(absent, condition))
-        self._store(dict.fromkeys(names, order))
-        if self._persist:
-            names = self._answering(names)
-        silent = self._tell(dict.fromkeys(names, order))
+        _, silent = self._give(orders)
         if silent:
             why = ClusterStatus.absent(silent, "silent", Fix("status"))
             raise self._refusal(Timeout, f"no answer within {duration_text(ANSWER_S)}", why)
 
-    def _answering(self, names: Iterable[str]) -> list[str]:
-        seen = self._read_processes()
-        return [name for name in names if seen[name].condition == "up"]
-
-    def _store(self, orders: Mapping[str, Order]) -> None:
-        """Keep persistent orders for the next start of their nodes, and remove the files that other orders replace."""
-        for node, order in orders.items():
-            for kind in order.lift:
-                path = self._spec.path / STORED_ORDER.format(node=node, kind=kind)
-                try:
-                    if self._persist and order.rules:
-                        run_files.write_file(path, wire.encode(order))
-                    elif path.exists():
-                        path.unlink(missing_ok=True)
-                except OSError as error:
-                    raise run_files.unwritable(path, error) from None
+    def _give(self, orders: Mapping[str, Order]) -> tuple[list[str], list[str]]:
+        """Store the orders, and send them to the nodes that are up. Return those that answered, and the others."""
+        path = self._spec.path / LOCK
+        with ExitStack() as stack:
+            try:
+                stack.callback(run_files.unlock, run_files.lock(path, wait=True))
+                for (name, order), kind in product(orders.items(), KINDS):
+                    path = _file_of(self._spec, name, kind)
+                    _store(path, kind, order)
+            except OSError as error:
+                raise run_files.unwritable(path, error) from None
+            seen = self._read_processes()
+            up = {name: order for name, order in orders.items() if seen[name].condition == "up"}
+            silent = self._tell(up)
+        return [name for name in up if name not in silent], silent
 
     def _both_ways(self, rule: Rule) -> tuple[Rule, Rule]:
         """Return a rule for incoming messages together with its copy for outgoing ones."""
-        rule = msgspec.structs.replace(rule, persistent=self._persist)
-        return rule, msgspec.structs.replace(rule, direction="out")
+        rule = replace(rule, persistent=self._persist)
+        return rule, replace(rule, direction="out")
 
     def _tell(self, orders: Mapping[str, Order]) -> list[str]:
         """Send the orders.
@@ -340,6 +417,16 @@ class NetworkFaults:
                 raise InvalidInput(f"{name} refused: {wire.decode(body)}; is another zcluster version running?")
         wait_out_confirmation()
         return [name for name in orders if name not in answers]
+
+
+def _store(path: Path, kind: Kind, order: Order) -> None:
+    """Apply an order to a node's file of persistent rules of one kind."""
+    before = _read_rules(path)
+    rules = tuple(rule for rule in order.applied_to(before) if rule.kind == kind and rule.persistent)
+    if rules and rules != before:
+        run_files.write_file(path, wire.encode(Order((kind,), rules)))
+    elif not rules and path.exists():
+        path.unlink(missing_ok=True)
 
 
 def _until(seconds: float | None) -> int:
