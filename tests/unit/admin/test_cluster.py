@@ -65,7 +65,7 @@ def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest
 
 
 def test_heal_while_node_is_removed(dead: Cluster) -> None:
-    network = dead._network()
+    network = dead._network(persist=False)
     save_spec(after(dead.spec, Drop("n3")))
     assert network.heal() == {"healed": []}
 

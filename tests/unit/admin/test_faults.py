@@ -18,7 +18,7 @@ from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
 from zcluster.status.network import Network, describe_network, explain_network
 from zcluster.status.plain import plain
 from zcluster.status.replies import FaultRule, SupervisorReply
-from zcluster.transport.faults import KINDS, Order, Rule, decode_order
+from zcluster.transport.faults import HEAL, Order, Rule, decode_order
 
 pytestmark = pytest.mark.medium
 
@@ -44,6 +44,7 @@ class Told:
         self.orders: dict[str, Order] = {}
         self.silent: set[str] = set()
         spec = make_spec(tmp_path, count)
+        (spec.path / "run").mkdir(parents=True)
         self.conditions = {n.name: "up" for n in spec.nodes}
         self.faults = NetworkFaults(spec, lambda: {n: Seen(c, 70 + int(n[1:]), 9) for n, c in self.conditions.items()})
 
@@ -215,7 +216,7 @@ def test_shares_out_of_range_are_refused(told: Told, loss: float, duplicate: flo
 
 def test_heal_with_paused_node(told: Told) -> None:
     assert told.faults.heal() == {"healed": ["n1", "n2", "n3"]}
-    assert set(told.orders.values()) == {Order(KINDS)}
+    assert set(told.orders.values()) == {HEAL}
     told.conditions["n2"] = "paused"
     with pytest.raises(Degraded) as refused:
         told.faults.heal()
@@ -253,6 +254,8 @@ def test_describe_network() -> None:
         "slow": {"n1": 5.0},
         "flaky": {"n2": {"loss": 0.05, "duplicate": 0.0}},
         "seconds_left": 9.0,
+        "elections_held": False,
+        "drops": [],
     }
 
 
