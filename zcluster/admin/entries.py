@@ -25,6 +25,7 @@ from zcluster.storage.disk import PosixDisk
 from zcluster.storage.recover import CHECKPOINTS, WAL
 from zcluster.storage.replay import Replay
 from zcluster.system.ask import ask
+from zcluster.system.outsiders import require_files
 
 ENTRIES_MAX: Final = 1000
 KEYS_MAX: Final = 10
@@ -61,6 +62,7 @@ class NodeLog(msgspec.Struct, frozen=True):
     Attributes:
         state: "up", "paused" or "down".
         leads: The node runs and takes itself for the leader, although it may be deposed.
+        commit_index: As far as the node knows, or its files prove.
         checkpoint_index: The last entry that its newest checkpoint covers.
         entries: At most ENTRIES_MAX, in order. A log of Paxos may have holes.
     """
@@ -68,6 +70,7 @@ class NodeLog(msgspec.Struct, frozen=True):
     node: str
     state: str
     leads: bool
+    commit_index: Index
     checkpoint_index: Index
     entries: list[LogEntry]
 
@@ -76,27 +79,28 @@ def read_log(access: Access, name: str) -> NodeLog:
     """Return the end of a node's log.
 
     Raises:
+        InvalidInput: No such node.
+        NoPermission: Another user owns the files.
         Timeout: The node runs, but does not answer.
         StorageError: Its files are missing or damaged.
     """
+    access.spec.replica_id(name)
+    require_files(access.directory, "list the entries of its logs")
     reply = _ask_node(access, name)  # first, because the files may gain entries meanwhile, but lose no committed one
     replay, checkpoint = _read_files(access.spec, name)
-    first, committed_from, committed_to = (
-        1,
-        replay.final_from(checkpoint, access.spec.settings.engine),
-        checkpoint.index,
-    )
     if reply is not None and reply.log is not None:
-        first, committed_from, committed_to = reply.log.first, 1, min(reply.commit_index, reply.log.durable)
-    entries = []
-    for index in sorted(replay.entries)[-ENTRIES_MAX:]:
-        entry = replay.entries[index]
-        if index >= first:
-            is_committed = committed_from <= index <= committed_to or replay.is_chosen(entry)
-            entries.append(LogEntry(index, entry.epoch, KIND_NAMES[entry.kind], keys_of(entry), is_committed))
-    if reply is None:
-        return NodeLog(name, access.conditions()[name], False, checkpoint.index, entries)
-    return NodeLog(name, "up", reply.role == "leader", checkpoint.index, entries)
+        state, leads, first = "up", reply.role == "leader", reply.log.first
+        commit_index = min(reply.commit_index, reply.log.durable)  # the files may still hold what a write will replace
+    else:
+        state, leads = access.conditions()[name], False
+        first = replay.final_from(checkpoint, access.spec.settings.engine)
+        commit_index = max(checkpoint.index, replay.chosen_after(checkpoint.index))
+    held = [replay.entries[index] for index in sorted(replay.entries)[-ENTRIES_MAX:] if index >= first]
+    entries = [
+        LogEntry(entry.index, entry.epoch, KIND_NAMES[entry.kind], keys_of(entry), entry.index <= commit_index)
+        for entry in held
+    ]
+    return NodeLog(name, state, leads, commit_index, checkpoint.index, entries)
 
 
 def _ask_node(access: Access, name: str) -> NodeReply | None:
@@ -126,7 +130,7 @@ def _read_files(spec: ClusterSpec, name: str) -> tuple[Replay, SnapshotMeta]:
         if not log.chain.lost:
             return log.replay, checkpoint
         problem = log.chain.damage
-    raise StorageError(f"cannot read the log of {name}: {problem}; see: {command(spec.path)} inspect {name}")
+    raise StorageError(f"cannot read the log of {name}: {problem}; see: {command(spec.path)} status")
 
 
 def _newest_checkpoint(directory: Path) -> SnapshotMeta:
@@ -137,9 +141,9 @@ def _newest_checkpoint(directory: Path) -> SnapshotMeta:
 
 def keys_of(entry: Entry) -> list[str]:
     """Return the first KEYS_MAX keys that an entry asks to change, each once. Clients' frames may hold anything."""
-    keys: dict[str, None] = {}
     if entry.kind != KIND_FRAMES:
         return []
+    keys: dict[str, None] = {}
     payload = wire.decode_payload(entry.data)
     for frame in payload.frames if payload.group == wire.GROUP_FRAMES else ():
         with suppress(*wire.DecodeError):

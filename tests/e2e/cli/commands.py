@@ -19,7 +19,7 @@ COMMAND = [sys.executable, "-P", "-m", "zcluster"]
 WATCHDOG_S = 180.0
 IN_PROCESS = {
     *("put", "get", "cas", "checkpoint", "backup", "verify", "status", "logs", "ls", "wait"),
-    *("kill", "pause", "resume", "stop", "start", "restart", "transfer"),
+    *("kill", "pause", "resume", "stop", "start", "restart", "transfer", "stage"),
     *("deploy", "undeploy", "apps", "jobs", "streams", "mapreduce"),
 }
 

@@ -57,6 +57,15 @@ flaky n2 1%
 partition n1 n2,n3
 status
 heal
+wait
+stage hold-elections
+stage drop leader followers --kinds InstallSnapshot
+stage propose leader a 2
+stage campaign leader
+stage entries
+status
+stage allow all all
+heal
 pause n3
 status
 resume n3

@@ -259,7 +259,7 @@ def test_completion(run: Run, cluster: FakeCluster, home: object) -> None:
         environment = {"_ZCLUSTER_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": word}
         return [line.split(",", 1)[1] for line in run(env=environment).stdout.splitlines()]
 
-    assert complete("zcluster sta", "1") == ["status", "start"]
+    assert complete("zcluster sta", "1") == ["status", "start", "stage"]
     assert complete("zcluster kill l", "2") == ["leader"]
     assert complete("zcluster wait --for h", "3") == ["healthy"]
     assert complete("zcluster up --engine ", "3") == ["raft", "paxos"]
@@ -293,6 +293,7 @@ ARGUMENTS = {
     "scale": ["3"],
     "del": ["--prefix", "p"],
     "deploy": ["shop"],
+    "stage": ["hold-elections"],
 }
 
 

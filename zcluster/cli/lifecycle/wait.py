@@ -1,4 +1,4 @@
-"""The `wait` command, which waits for a leader, a node or a healthy cluster."""
+"""The `wait` command, which waits for a leader, a node, or a healthy or settled cluster."""
 
 from __future__ import annotations
 
@@ -17,16 +17,19 @@ from zcluster.cli.shared.arguments import DURATION, complete_selector
     "condition",
     default="healthy",
     metavar="WHAT",
-    help="leader (or proposer), healthy (default), or the name of a node that must respond.",
-    shell_complete=lambda c, p, i: [n for n in ("healthy", *complete_selector(c, p, i)) if n.startswith(i)],
+    help="leader (or proposer), healthy (default), settled, or the name of a node that must respond.",
+    shell_complete=lambda c, p, i: [n for n in ("healthy", "settled", *complete_selector(c, p, i)) if n.startswith(i)],
 )
 @click.option(
     "-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Exit 7 after this time (default 30s)."
 )
 @pass_app
 def wait(app: App, condition: str, timeout: float) -> None:
-    """Wait until there is a leader, the cluster is healthy, or a node responds."""
-    cluster = app.running_cluster("everything" if condition == "healthy" else condition)
+    """Wait until there is a leader, the cluster is healthy, or a node responds.
+
+    After `zcluster stage hold-elections`, --for settled waits until nothing more changes without another step.
+    """
+    cluster = app.running_cluster({"healthy": "everything", "settled": "the nodes to settle"}.get(condition, condition))
     began = time.monotonic()
     cluster.wait(condition, timeout)
     seconds = time.monotonic() - began

@@ -24,7 +24,7 @@ _DESTRUCTIVE_OPTIONS: Final = frozenset({"--purge", "--wipe", "--delete", "--for
 READ_ONLY: Final = frozenset(
     {"ls", "wait", "status", "top", "inspect", "metrics", "verify", "logs", "events", "doctor", "get", "keys", "ttl"}
     | {"watch", "tasks", "sim", "check", "config", "completion", "version", "help", "dashboard", "demo"}
-    | {"jobs", "streams", "show", "list", "read", "compare"}
+    | {"jobs", "streams", "show", "list", "read", "compare", "entries"}
 )
 """Commands and sub-commands that change no cluster, so that any similar word may lead to them."""
 _SYNONYMS: Final = {
