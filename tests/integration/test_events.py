@@ -162,12 +162,16 @@ def told(event: str, node: str | None = None, /, **facts: object) -> str:
 
 def test_faults_of_the_network_read_as_they_were_ordered() -> None:
     cut = ["n1 | n2 are cut off from each other"]
-    assert told("partition", text=cut) == "fault: n1 | n2 are cut off from each other"
-    assert told("partition", text=cut, seconds=10.0) == "fault: n1 | n2 are cut off from each other, for 10 s"
-    assert told("slow", "n2", nodes=["n2"], delay_ms=50.0) == "fault: slow, 50 ms each way"
+    assert told("partition", text=cut) == "fault: n1 | n2 are cut off from each other, until a restart"
+    assert (
+        told("partition", text=cut, seconds=10.0, persistent=True)
+        == "fault: n1 | n2 are cut off from each other, for 10 s"
+    )
+    assert told("slow", "n2", nodes=["n2"], delay_ms=50.0, persistent=True) == "fault: slow, 50 ms each way"
     assert told("slow", nodes=["n1", "n2"], delay_ms=0) == "n1 n2 no longer slow"
-    flaky = told("flaky", nodes=["n1", "n2"], loss=0.05, duplicate=0.02, seconds=2.5)
+    flaky = told("flaky", nodes=["n1", "n2"], loss=0.05, duplicate=0.02, seconds=2.5, persistent=True)
     assert flaky == "fault: n1 n2 flaky, 5% lost, 2% twice, for 2.5 s"
+    assert told("drop", text="n1 -> n2: drops Heartbeat") == "fault: n1 -> n2: drops Heartbeat"
     assert told("heal") == "the network is healed"
     assert told("heal", untold=["n3"]) == "the network is healed, but n3 could not be reached"
     over = "a network fault ended because"

@@ -12,17 +12,21 @@ An order is first applied to the node's files of persistent rules (`STORED_ORDER
 sent. So a node that starts meanwhile gets it in at least one way. Commands take turns by a lock, so the files and the
 nodes get the orders in the same sequence. A fault that is not persistent ends with the process of either end.
 
+Rules name peers by replica id, and `scale` gives out ids in sequence. So a node that is cut off from the largest side
+also gets rules against the next ids, and a new node joins that side instead of bridging the cut.
+
 Clients still reach every node. `transport.faults` applies the rules to messages, and `status.network` reports them.
 """
 
 from __future__ import annotations
 
+import fcntl
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, BinaryIO, Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -30,13 +34,15 @@ from msgspec.structs import replace
 from zcluster import config, events
 from zcluster.admin.access import Seen
 from zcluster.base import wire
+from zcluster.base.permissions import share
 from zcluster.base.problems import ClusterStatus, Fix, text
 from zcluster.base.types import CONFIRMED_FOR, MS, NEVER, SECOND
 from zcluster.config import ClusterSpec
+from zcluster.config.settings import NODES_MAX
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
 from zcluster.guest.unfaked import read_bytes
 from zcluster.platform.clock import monotonic_ns
-from zcluster.status.network import MESSAGE_KINDS, Link, Network, explain_network, lost_text
+from zcluster.status.network import MESSAGE_KINDS, Link, Network, explain_network, lost_text, other_kinds
 from zcluster.status.replies import FaultRule
 from zcluster.system import run_files
 from zcluster.system.ask import ask
@@ -53,6 +59,7 @@ from zcluster.transport.faults import (
     Rule,
     decode_order,
     describe_faults,
+    drop_rules,
 )
 
 OneOrBoth = Literal["in", "out", "both"]
@@ -188,7 +195,7 @@ class NetworkFaults:
     """
 
     def __init__(
-        self, spec: ClusterSpec, read_processes: Callable[[], Mapping[str, Seen]], *, persist: bool = False
+        self, spec: ClusterSpec, read_processes: Callable[[], Mapping[str, Seen]], *, persist: bool = True
     ) -> None:
         self._spec = spec
         self._read_processes = read_processes
@@ -212,11 +219,11 @@ class NetworkFaults:
         """Cut these links instead of all that were cut before or, with `adds`, besides them.
 
         Returns:
-            {"cuts", "untold", "down", "seconds"}: the links cut; paused nodes, whose peers alone keep the cut; nodes
-                that are down, and start with a whole network unless the cut is persistent.
+            {"cuts", "untold", "down", "seconds"}: the links cut by this call; paused nodes, whose peers alone keep the
+                cut; nodes that are down.
 
         Raises:
-            Conflict: No link would be cut, or both ends of one are paused.
+            Conflict: No link would be cut, both ends of one are paused, or a paused node would keep a replaced cut.
             InvalidInput: The cluster has one node, `seconds` is out of range, or a node has refused the order.
             Degraded: Neither end of a link has confirmed the cut.
         """
@@ -231,58 +238,68 @@ class NetworkFaults:
             raise self._refusal(Conflict, "no link would be cut", gone)
         self._check_kept(running, [n for n in self.names if seen[n].condition == "up"], "paused")
         lift: tuple[Kind, ...] = () if adds else ("cut",)
-        told, _ = self._give({name: Order(lift, self._cuts_of(name, live, seen, until)) for name in self.names})
+        orders = {name: Order(lift, self._cuts_of(name, live, seen, until)) for name in self.names}
+        if stuck := [n for n in self.names if seen[n].condition == "paused" and self._ends_cuts(n, orders[n])]:
+            raise self._refusal(Conflict, "the earlier cuts cannot be replaced", ClusterStatus.absent(stuck, "paused"))
+        told, _ = self._give(orders)
         self._check_kept(running, told, "silent")
         untold = [n for n in self.names if n not in told and n not in down and any(n in link for link in live)]
         cuts = [list(link) for link in live]
         said = [text(problem) for problem in explain_network(Network(cuts=live), self.names)]
-        self._record("partition", cuts=cuts, text=said, seconds=seconds, adds=adds or None)
+        self._record("partition", cuts=cuts, text=said, adds=adds or None, **self._end(seconds, until))
         return {"cuts": cuts, "untold": untold, "down": down, "seconds": seconds}
 
-    def _cuts_of(self, name: str, links: Iterable[Link], seen: Mapping[str, Seen], until: int) -> tuple[Rule, ...]:
+    def _cuts_of(self, name: str, links: Sequence[Link], seen: Mapping[str, Seen], until: int) -> tuple[Rule, ...]:
         """Return the rules by which one node enforces a cut. Unless it persists, each ends with its peer's process."""
+        least_cut = min(self.names, key=lambda node: sum(node in link for link in links))
         rules = []
         for a, b in links:
-            if name in (a, b):
-                peer = b if a == name else a
-                _, pid, ticks = Seen("") if self._persist else seen[peer]
-                direction: Direction = "out" if a == name else "in"
-                peer_id = self._spec.replica_id(peer)
-                rules.append(
-                    Rule("cut", direction, peer_id, until, pid=pid, start_ticks=ticks, persistent=self._persist)
-                )
+            if name not in (a, b):
+                continue
+            peer = b if a == name else a
+            rule = Rule("cut", "out" if a == name else "in", self._spec.replica_id(peer), until)
+            if self._persist:
+                ids = [rule.peer, *self._next_ids()] if peer == least_cut else [rule.peer]
+                rules += [replace(rule, peer=one, persistent=True) for one in ids]
+            else:
+                rules.append(replace(rule, pid=seen[peer].pid, start_ticks=seen[peer].start_ticks))
         return tuple(rules)
+
+    def _next_ids(self) -> range:
+        """Return the replica ids that `scale` would give to new nodes."""
+        highest = max(self._spec.replica_ids_used, *(node.replica_id for node in self._spec.nodes))
+        return range(highest + 1, highest + 1 + NODES_MAX - len(self.names))
+
+    def _ends_cuts(self, name: str, order: Order) -> bool:
+        """Return whether an order ends one of a node's persistent cuts before its time."""
+        stored = [rule for rule in _read_rules(_file_of(self._spec, name, "cut")) if rule.until > monotonic_ns()]
+        return bool(order.lift) and set(Order((), order.rules).applied_to(stored)) != set(order.rules)
 
     def drop(self, links: Collection[Link], kinds: Collection[str] = (), from_index: int | None = None) -> None:
         """Lose these kinds of message and the entries from `from_index` on or, if neither is given, everything."""
-        parts: list[tuple[str, int]] = [(kind, 0) for kind in kinds]
-        if from_index or not kinds:
-            parts.append(("", from_index or 0))
         rules: dict[str, list[Rule]] = {}
         for sender, receiver in links:
-            whole = Rule("drop", "out", self._spec.replica_id(receiver), persistent=True)
-            rules.setdefault(sender, []).extend(replace(whole, message=kind, from_index=at) for kind, at in parts)
+            rules.setdefault(sender, []).extend(drop_rules(self._spec.replica_id(receiver), kinds, from_index))
         self._tell_each({name: Order((), tuple(own)) for name, own in rules.items()})
-        self._record_step("drop", links, kinds, from_index)
+        self._record_step("drop", links, kinds, from_index=from_index)
 
     def allow(self, links: Collection[Link], kinds: Collection[str] = ()) -> None:
         """End the drops and cuts of these kinds of message or, if none is given, all of them."""
-        known = MESSAGE_KINDS[self._spec.settings.engine]
-        still_lost = tuple(kind for kind in known if kind not in kinds) if kinds else None
+        still_lost = other_kinds(self._spec.settings.engine, kinds)
         openings: dict[str, list[Opening]] = {}
         for sender, receiver in links:
-            openings.setdefault(sender, []).append(Opening("out", self._spec.replica_id(receiver), still_lost))
-            openings.setdefault(receiver, []).append(Opening("in", self._spec.replica_id(sender), still_lost))
+            ends: list[tuple[str, Direction, str]] = [(sender, "out", receiver), (receiver, "in", sender)]
+            for name, direction, peer in ends:
+                ids = self._spec.replica_id(peer), *self._next_ids()
+                openings.setdefault(name, []).extend(Opening(direction, one, still_lost) for one in ids)
         began = monotonic_ns()
         self._tell_each({name: Order((), (), tuple(own)) for name, own in openings.items()})
-        self._record_step("allow", links, kinds, None, took_ms=round((monotonic_ns() - began) / MS, 3))
+        self._record_step("allow", links, kinds, took_ms=round((monotonic_ns() - began) / MS, 3))
 
-    def _record_step(
-        self, verb: str, links: Collection[Link], kinds: Collection[str], from_index: int | None, **facts: Any
-    ) -> None:
-        senders, receivers = (" ".join(dict.fromkeys(ends)) for ends in zip(*links, strict=True))
-        said = f"{senders} -> {receivers}: {verb}s {lost_text(kinds, from_index)}"
-        self._record("staged", text=said, **facts)
+    def _record_step(self, verb: str, links: Collection[Link], kinds: Collection[str], **facts: Any) -> None:
+        senders, receivers = (" ".join(sorted(set(ends))) for ends in zip(*links, strict=True))
+        said = f"{senders} -> {receivers}: {verb}s {lost_text(kinds, facts.get('from_index'))}"
+        self._record(verb, links=[list(link) for link in links], kinds=list(kinds), text=said, **facts)
 
     def slow(
         self, names: Sequence[str], ms: float, seconds: float | None = None, *, only_incoming: bool = False
@@ -295,21 +312,21 @@ class NetworkFaults:
         if only_incoming:
             rules = tuple(rule for rule in rules if rule.direction == "in")
         self._tell_each(dict.fromkeys(names, Order(("slow",), rules)))
-        self._record("slow", names, delay_ms=ms, seconds=seconds)
+        self._record("slow", names, delay_ms=ms, **self._end(seconds, until))
         return {"nodes": list(names), "delay_ms": ms, "seconds": seconds}
 
     def flaky(
         self, names: Sequence[str], loss: float, duplicate: float = 0.0, seconds: float | None = None
     ) -> dict[str, Any]:
         """Drop and duplicate fractions of the messages between these nodes and their peers. Zeros end the fault."""
-        for share, what in ((loss, "loss"), (duplicate, "duplicate")):
-            if not 0 <= share <= 1:
-                raise InvalidInput(f"{what} must be a fraction from 0 to 1 (5% is 0.05), not {share:g}")
+        for fraction, what in ((loss, "loss"), (duplicate, "duplicate")):
+            if not 0 <= fraction <= 1:
+                raise InvalidInput(f"{what} must be a fraction from 0 to 1 (5% is 0.05), not {fraction:g}")
         until = _until(seconds)
         wanted = loss or duplicate
         rules = self._both_ways(Rule("flaky", "in", until=until, loss=loss, duplicate=duplicate)) if wanted else ()
         self._tell_each(dict.fromkeys(names, Order(("flaky",), rules)))
-        self._record("flaky", names, loss=loss, duplicate=duplicate, seconds=seconds)
+        self._record("flaky", names, loss=loss, duplicate=duplicate, **self._end(seconds, until))
         return {"nodes": list(names), "loss": loss, "duplicate": duplicate, "seconds": seconds}
 
     def heal(self) -> dict[str, Any]:
@@ -335,9 +352,11 @@ class NetworkFaults:
         """Record the event. If it concerns a single node, that node is its subject."""
         if nodes:
             facts["nodes"] = list(nodes)
-        if self._persist:
-            facts["persistent"] = True
         events.record(self._spec.path, event, nodes[0] if len(nodes) == 1 else None, **facts)
+
+    def _end(self, seconds: float | None, until: int) -> dict[str, Any]:
+        """Return the fields of an event that say when its fault ends."""
+        return {"seconds": seconds, "until_ns": seconds and until, "persistent": self._persist or None}
 
     def check_peers(self) -> None:
         """Raise `InvalidInput` if the cluster has only one node, and so no network to break."""
@@ -382,18 +401,16 @@ class NetworkFaults:
 
     def _give(self, orders: Mapping[str, Order]) -> tuple[list[str], list[str]]:
         """Store the orders, and send them to the nodes that are up. Return those that answered, and the others."""
-        path = self._spec.path / LOCK
-        with ExitStack() as stack:
+        with _open_lock(self._spec.path / LOCK) as lock:  # no context manager of ours, which a signal could interrupt
             try:
-                stack.callback(run_files.unlock, run_files.lock(path, wait=True))
+                fcntl.flock(lock, fcntl.LOCK_EX)
                 for (name, order), kind in product(orders.items(), KINDS):
-                    path = _file_of(self._spec, name, kind)
-                    _store(path, kind, order)
-            except OSError as error:
-                raise run_files.unwritable(path, error) from None
-            seen = self._read_processes()
-            up = {name: order for name, order in orders.items() if seen[name].condition == "up"}
-            silent = self._tell(up)
+                    _store(_file_of(self._spec, name, kind), kind, order)
+                seen = self._read_processes()
+                up = {name: order for name, order in orders.items() if seen[name].condition == "up"}
+                silent = self._tell(up)
+            finally:
+                fcntl.flock(lock, fcntl.LOCK_UN)  # a child that was forked meanwhile has the file open too
         return [name for name in up if name not in silent], silent
 
     def _both_ways(self, rule: Rule) -> tuple[Rule, Rule]:
@@ -419,14 +436,26 @@ class NetworkFaults:
         return [name for name in orders if name not in answers]
 
 
+def _open_lock(path: Path) -> BinaryIO:
+    try:
+        path.touch()
+        share(path)
+        return path.open("ab")
+    except OSError as error:
+        raise run_files.unwritable(path, error) from None
+
+
 def _store(path: Path, kind: Kind, order: Order) -> None:
     """Apply an order to a node's file of persistent rules of one kind."""
-    before = _read_rules(path)
-    rules = tuple(rule for rule in order.applied_to(before) if rule.kind == kind and rule.persistent)
-    if rules and rules != before:
-        run_files.write_file(path, wire.encode(Order((kind,), rules)))
-    elif not rules and path.exists():
-        path.unlink(missing_ok=True)
+    before, now = _read_rules(path), monotonic_ns()
+    rules = tuple(one for one in order.applied_to(before) if one.kind == kind and one.persistent and one.until > now)
+    try:
+        if rules and rules != before:
+            run_files.write_file(path, wire.encode(Order((kind,), rules)))
+        elif not rules and path.exists():
+            path.unlink(missing_ok=True)
+    except OSError as error:
+        raise run_files.unwritable(path, error) from None
 
 
 def _until(seconds: float | None) -> int:

@@ -16,6 +16,7 @@ FAULTS: Final = {
     "paused": "{} was paused",
     "election": "{} began an election",
     "partition": "the network was partitioned",
+    "drop": "links were made to drop messages",
     "slow": "links were slowed",
     "flaky": "links were made flaky",
     "setting_changed": "a setting was changed",

@@ -127,29 +127,33 @@ def _subject(event: Event) -> str:
     return str(event.get("process") or event.get("node", ""))
 
 
-def _parts_of_fault(event: Event) -> list[set[str]]:
+def _parts_of_fault(event: Event) -> list[tuple[str, ...]]:
     """Return the processes, or the two ends of each link, on which an event puts a lasting fault."""
     if event["event"] == "paused":
-        return [{_subject(event)}]
+        return [(_subject(event),)]
     if event["event"] == "partition":
-        return [set(link) for link in event.get("cuts", ())]
+        return [tuple(link) for link in event.get("cuts", ())]
     if event["event"] in LASTING and any(map(event.get, ("delay_ms", "loss", "duplicate"))):
-        return [{node} for node in event.get("nodes", ())]
+        return [(node,) for node in event.get("nodes", ())]
     return []
 
 
-def _end_ns(fault: Event, parts: list[set[str]], later: Sequence[Event]) -> float:
-    """Return when the last part of a fault has ended. A process takes its faults with it."""
+def _end_ns(fault: Event, parts: list[tuple[str, ...]], later: Sequence[Event]) -> float:
+    """Return when the last part of a fault has ended. One that is not persistent ends with its process."""
     limit_ns: float = fault["monotonic_ns"] + (fault.get("seconds") or math.inf) * 1e9
     is_pause = fault["event"] == "paused"
     for event in later:
         kind = event["event"]
-        if kind in ("died", "started") or (kind == "resumed" and is_pause):
+        if (kind in ("died", "started") and not fault.get("persistent")) or (kind == "resumed" and is_pause):
             parts = [part for part in parts if _subject(event) not in part]
         elif kind == "heal" and not is_pause:
-            parts = [part for part in parts if part.intersection(event.get("untold") or ())]
-        elif kind == fault["event"]:  # a partition replaces all cuts, and a delay that of the nodes which it names
-            parts = [part for part in parts if kind != "partition" and part.isdisjoint(event.get("nodes", ()))]
+            parts = [part for part in parts if set(part).intersection(event.get("untold") or ())]
+        elif kind in ("down", "power_cut"):
+            parts = []
+        elif kind == "allow" and not event.get("kinds"):
+            parts = [part for part in parts if list(part) not in event.get("links", ())]
+        elif kind == fault["event"] and not event.get("adds"):  # a delay replaces that of the nodes which it names
+            parts = [part for part in parts if kind != "partition" and part[0] not in event.get("nodes", ())]
         if not parts:
             return min(limit_ns, float(event["monotonic_ns"]))
     return limit_ns

@@ -11,7 +11,6 @@ import msgspec
 from zcluster.cli.main import VerbGroup
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.archiving import warn_of_failing_archive, watching_previous_archive
-from zcluster.cli.shared.ended_faults import warning_of_ended_faults
 from zcluster.cli.shared.settings import (
     as_toml,
     check_known,
@@ -132,7 +131,7 @@ def set_setting(app: App, name: str, text: str) -> None:
 
     app.transient(f"   changing {name} …")
     try:
-        with watching_previous_archive(app), warning_of_ended_faults(app, cluster):
+        with watching_previous_archive(app):
             change = change_setting(
                 cluster, name, value, show_restart, lambda work: app.say(f"waiting: {work}"), warn=app.warn
             )

@@ -7,14 +7,20 @@ events is assumed to have been as it is now.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from msgspec.structs import replace
+
+from zcluster.base.types import MS, NEVER, SECOND
 from zcluster.dashboard.view import Language, describe_network, tell
 from zcluster.events import Event
-from zcluster.status.network import Flaky, Network
+from zcluster.status import network
 from zcluster.status.plain import Json
+from zcluster.status.replies import FaultRule
 from zcluster.text import engine_words as words
+from zcluster.transport.faults import ALL_PEERS, Opening, Order, Rule, describe_faults, drop_rules
 
 _BEFORE: Final[Mapping[str, str]] = {"started": "down", "replica_started": "down", "resumed": "paused"}
 """A node's condition before its first event, by the kind of that event. Before any other kind it was a follower."""
@@ -34,10 +40,8 @@ class Past:
         self._engine = engine
         self.term: int | None = None
         self.nodes: dict[str, Json] = {}
-        self.cuts: set[tuple[str, str]] = set()
-        self.slow: dict[str, float] = {}
-        self.flaky: dict[str, Flaky] = {}
-        self._persistent: set[tuple[str, str]] = set()  # (kind of event, node)
+        self._rules: dict[tuple[str, str | None], list[Rule]] = {}  # by sender and receiver; None is all peers
+        self._now = 0
         for node in now.get("nodes") or ():
             if node["condition"] == "down":
                 self._set_node(node["name"], "down", node["role"])
@@ -70,17 +74,16 @@ class Past:
     def apply(self, event: Event) -> None:
         """Apply one event. An event that is not understood changes nothing."""
         kind, name = event["event"], _node(event)
-        if kind in ("partition", "slow", "flaky", "heal", "network_over"):
-            self._apply_to_network(kind, name, event)
-        elif kind == "node_created" and name:
+        self._now = max(self._now, event["monotonic_ns"])
+        self._apply_to_network(kind, event)
+        if kind == "node_created" and name:
             self._set_node(name, "down", "new")
-        elif kind in ("power_cut", "down"):
+        elif kind == "power_cut":
             for node in self.nodes:
-                if kind == "power_cut":
-                    self._set_node(node, "down", "no power")
-                self._forget_network(node)
+                self._set_node(node, "down", "no power")
         elif kind == "node_removed":
             self.nodes.pop(name, None)
+            self._rules = {ends: rules for ends, rules in self._rules.items() if name not in ends}
         elif name in self.nodes:
             self._apply_to_node(kind, name, event)
 
@@ -88,7 +91,8 @@ class Past:
         term = event["term"] if type(event.get("term")) is int else None
         if kind in ("killed", "died"):
             self._set_node(name, "down", _why_down(event))
-            self._forget_network(name, self._persistent)
+            for ends, rules in self._rules.items():
+                rules[:] = [rule for rule in rules if rule.persistent or name not in ends]
         elif kind in ("started", "replica_started", "adopted", "resumed"):
             self._set_node(name, "follower")
         elif kind == "paused":
@@ -104,46 +108,55 @@ class Past:
                 self._set_node(other, "follower")
             self._set_node(name, "leader", term=term)
 
-    def _apply_to_network(self, kind: str, name: str, event: Event) -> None:
-        nodes = [node for node in event.get("nodes") or () if node in self.nodes]
-        faults = {(kind, node) for node in (self.nodes if kind == "partition" else nodes)}
-        self._persistent = self._persistent | faults if event.get("persistent") else self._persistent - faults
-        if kind == "partition":
-            self.cuts = {(a, b) for a, b in event.get("cuts") or ()}
+    def _apply_to_network(self, kind: str, event: Event) -> None:
+        """Change the rules as the nodes have. Each link's rules are kept for its sender only."""
+        until = event.get("until_ns") or self._now + event.get("seconds", math.inf) * SECOND  # 0.12.0 has only seconds
+        cut = Rule("cut", "out", until=int(min(until, NEVER)), persistent=bool(event.get("persistent")))
+        if kind in ("heal", "down", "power_cut"):
+            self._rules.clear()
+        elif kind == "partition":
+            self._order(list(self._rules), Order(() if event.get("adds") else ("cut",)))
+            self._order(event["cuts"], Order((), (cut,)))
+        elif kind == "drop":
+            self._order(event["links"], Order((), drop_rules(ALL_PEERS, event["kinds"], event.get("from_index"))))
+        elif kind == "allow":
+            still_lost = network.other_kinds(self._engine, event["kinds"])
+            self._order(event["links"], Order((), (), (Opening("out", ALL_PEERS, still_lost),)))
+        elif kind == "staged" and event.get("holds"):
+            self._order(_own(self.nodes), Order((), (Rule("hold", "out", persistent=True),)))
         elif kind == "slow":
-            self.slow = {n: ms for n, ms in self.slow.items() if n not in nodes}
-            if event.get("delay_ms"):
-                self.slow |= dict.fromkeys(nodes, event["delay_ms"])
+            rule = replace(cut, kind="slow", delay=round(event["delay_ms"] * MS))
+            self._order(_own(event["nodes"]), Order(("slow",), (rule,) if rule.delay else ()))
         elif kind == "flaky":
-            self.flaky = {n: share for n, share in self.flaky.items() if n not in nodes}
-            if event.get("loss") or event.get("duplicate"):
-                self.flaky |= dict.fromkeys(nodes, Flaky(event.get("loss", 0.0), event.get("duplicate", 0.0)))
-        elif kind == "heal":
-            self.cuts = set()
-            self.slow = {}
-            self.flaky = {}
-        elif not event.get("left"):
-            self._forget_network(name)
+            rule = replace(cut, kind="flaky", loss=event.get("loss", 0.0), duplicate=event.get("duplicate", 0.0))
+            self._order(_own(event["nodes"]), Order(("flaky",), (rule,) if rule.loss or rule.duplicate else ()))
 
-    def _forget_network(self, name: str, kept: Collection[tuple[str, str]] = ()) -> None:
-        """Remove a node's network faults that are not `kept`, including the cuts of other nodes' links to it."""
-        if ("partition", name) not in kept:
-            self.cuts = {link for link in self.cuts if name not in link}
-        if ("slow", name) not in kept:
-            self.slow.pop(name, None)
-        if ("flaky", name) not in kept:
-            self.flaky.pop(name, None)
+    def _order(self, links: Iterable[Sequence[Any]], order: Order) -> None:
+        for sender, receiver in links:
+            self._rules[sender, receiver] = order.applied_to(self._rules.get((sender, receiver), ()))
+
+    def _network(self, names: Sequence[str]) -> network.Network:
+        found: dict[str, list[FaultRule]] = {}
+        for (sender, receiver), rules in self._rules.items():
+            for facts in describe_faults(str, rules, self._now):
+                found.setdefault(sender, []).append(FaultRule(**facts | {"peer": receiver}))
+        return network.describe_network(names, found)
 
     def describe(self) -> Json:
         """Return the state in the format of `view.describe`, with the fields that events reveal."""
-        nodes = [self.nodes[name] for name in sorted(self.nodes, key=lambda n: (len(n), n))]
-        network = Network(cuts=sorted(self.cuts), slow=self.slow, flaky=self.flaky)
+        names = sorted(self.nodes, key=lambda n: (len(n), n))
+        nodes = [self.nodes[name] for name in names]
         return {
             "leader": next((node["name"] for node in nodes if node["condition"] == "leader"), None),
             "term": words.term_phrase(self._engine, self.term) if self.term is not None else "",
             "nodes": [{**node, "commit_index": None, "lag": None} for node in nodes],
-            "network": describe_network(network, [node["name"] for node in nodes]),
+            "network": describe_network(self._network(names), names),
         }
+
+
+def _own(nodes: Iterable[str]) -> list[tuple[str, None]]:
+    """Return the keys of the rules that these nodes have about all their peers."""
+    return [(node, None) for node in nodes]
 
 
 def _initial_leader(events: Sequence[Event], now: Json) -> Any:

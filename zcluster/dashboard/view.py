@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol
 
 from zcluster.base.problems import Fix, text
 from zcluster.events import Event, is_of_this_boot
-from zcluster.status.network import Network
+from zcluster.status.network import Network, lost_text
 from zcluster.status.overview import job_functions
 from zcluster.status.plain import Json, plain
 from zcluster.status.records import ActorStatus, ConsumerStatus, MethodStatus, NodeStatus, ServiceStatus, Status
@@ -178,7 +178,8 @@ def describe_network(network: Network, names: Sequence[str]) -> Json:
     """Describe the network's faults. With `sides`, the page draws one line instead of a cross on each link."""
     sides, deaf = find_sides(names, network.cuts)
     faults: Json = plain({"cuts": network.cuts, "slow": network.slow, "flaky": network.flaky})
-    return faults | {"sides": sides, "deaf": deaf}
+    drops = [[drop.sender, drop.receiver, lost_text(drop.kinds, drop.from_index)] for drop in network.drops]
+    return faults | {"drops": drops, "held": network.elections_held, "sides": sides, "deaf": deaf}
 
 
 def find_sides(names: Sequence[str], cuts: Collection[Sequence[str]]) -> tuple[list[list[str]], int | None]:

@@ -18,16 +18,15 @@ pytestmark = pytest.mark.medium
 def test_partition(run: Run, cluster: FakeCluster) -> None:
     result = run("partition", "n1", "n2", "--bridge", "n3", "--for", "10s")
     assert result.exit_code == 0
-    options = {"bridge": ("n3",), "direction": "both", "seconds": 10.0, "persist": False}
+    options = {"bridge": ("n3",), "direction": "both", "seconds": 10.0, "persist": True}
     assert cluster.calls == [("partition", "n1,n2", options)]
     assert "n1 | n2 cut off from each other" in result.stderr
     assert "heals automatically in 10.0s" in result.stderr
     assert "could not be reached, so only their peers enforce the cut: n2" in result.stderr
-    assert "fully connected once started: n3" in result.stderr
 
 
 def test_isolate_json(run: Run, cluster: FakeCluster) -> None:
-    result = run("partition", "--isolate", "leader", "--direction", "in", "--json")
+    result = run("partition", "--isolate", "leader", "--direction", "in", "--no-persist", "--json")
     assert cluster.calls == [("isolate", "leader", {"direction": "in", "seconds": None, "persist": False})]
     found = json.loads(result.stdout)
     assert found["cuts"] == [["n1", "n2"], ["n2", "n1"]]

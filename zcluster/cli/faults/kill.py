@@ -7,7 +7,6 @@ import click
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import complete_selector
-from zcluster.cli.shared.ended_faults import warning_of_ended_faults
 
 selector_argument = click.argument(
     "selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=complete_selector
@@ -27,8 +26,7 @@ def kill(app: App, selectors: tuple[str, ...], signal_name: str) -> None:
     proposer and acceptors also work. A killed node stays down until `start`. The others are restarted immediately.
     """
     cluster = app.running_cluster()
-    with warning_of_ended_faults(app, cluster):
-        names = cluster.kill(",".join(selectors), signal_name)
+    names = cluster.kill(",".join(selectors), signal_name)
     nodes = [name for name in names if name in cluster.nodes]
     name = signal_name.upper().removeprefix("SIG")
     app.say(f"{'killed' if name == 'KILL' else f'SIG{name} sent to'} {' '.join(names) or 'nothing'}")

@@ -18,7 +18,11 @@ for_option = click.option(
     metavar="TIME",
     help="End the fault automatically after this time, even if this command has exited.",
 )
-persist_option = click.option("--persist", is_flag=True, help="Keep the fault when a node stops or restarts.")
+persist_option = click.option(
+    "--persist/--no-persist",
+    default=True,
+    help="Keep the fault through restarts (default), or end it for a node that exits.",
+)
 
 
 @verb("partition", short_help="Cut the network between nodes.")
@@ -43,13 +47,13 @@ def partition(
     seconds: float | None,
     persist: bool,
 ) -> None:
-    """Cut the network between replicas. This replaces any earlier partition.
+    """Cut the network between replicas. Sides replace all earlier cuts, while --isolate adds to them.
 
     SIDE is a comma-separated list of nodes (n1,n2), or leader, followers, random. The nodes that you do not name form
     one more side. Only traffic between replicas is cut, including checkpoint transfers. Clients, workers and the router
     still reach every node.
 
-    A restarted node is fully connected again, unless you give --persist. The peers of a paused node enforce its cut.
+    Each cut keeps its own time, and holds through restarts. A node that `scale` adds joins the largest side.
 
     \b
       zcluster partition n1,n2 n3             two sides
@@ -71,8 +75,6 @@ def partition(
 
     for problem in explain_network(Network(cuts=[(a, b) for a, b in done["cuts"]]), list(cluster.nodes)):
         app.say(text(problem))
-    if done["down"] and not persist:
-        app.say(f"down, and fully connected once started: {' '.join(done['down'])}")
     if done["untold"]:
         app.say(f"could not be reached, so only their peers enforce the cut: {' '.join(done['untold'])}")
     say_end(app, seconds)

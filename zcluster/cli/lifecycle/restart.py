@@ -7,7 +7,6 @@ import click
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, nodes_argument
-from zcluster.cli.shared.ended_faults import warning_of_ended_faults
 from zcluster.cli.shared.environments import warn_of_temporary_environment
 from zcluster.cli.shared.settings import warn_of_unused
 from zcluster.text.escaping import escape
@@ -54,7 +53,6 @@ def restart(app: App, nodes: tuple[str, ...], timeout: float | None) -> None:
     def show_wait(work: str) -> None:
         app.say(escape(f"waiting, because {work}. To end it instead, press Ctrl-C and pass --timeout"))
 
-    with warning_of_ended_faults(app, cluster):
-        names = cluster.restart(",".join(nodes) or "all", timeout=timeout, progress=show, on_wait=show_wait)
+    names = cluster.restart(",".join(nodes) or "all", timeout=timeout, progress=show, on_wait=show_wait)
     warn_of_temporary_environment(app, cluster.directory)
     app.emit({"cluster": cluster.name, "restarted": names})

@@ -9,7 +9,6 @@ import click
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, nodes_argument
-from zcluster.cli.shared.ended_faults import warning_of_ended_faults
 from zcluster.text.escaping import escape
 
 KEEP_STOPPED: Final = {
@@ -42,8 +41,7 @@ def stop(app: App, nodes: tuple[str, ...], timeout: float) -> None:
         for warning in interruption_warnings(cluster, name):
             app.say(escape(f"warning: {warning}"))
 
-    with warning_of_ended_faults(app, cluster):
-        names = cluster.stop(selector, timeout=timeout, on_stop=warn)
+    names = cluster.stop(selector, timeout=timeout, on_stop=warn)
     down = [name for name in names if name in cluster.nodes]
     if down:
         again = "start" if len(down) == len(cluster.nodes) else f"start {' '.join(down)}"

@@ -400,20 +400,12 @@ def problem_lines(status: Status) -> list[str]:
     if not problems:
         return []
     lines = [f"{plural(len(problems), 'open problem')}:"]
+    left = status.network.seconds_left
+    heals = "" if left is None else f" ({left:.0f}s left)"
     for problem in problems:
         line = f"{_label(problem.code)}: {text(problem)}"
-        lines.append(line + (_fault_end(problem, status) if problem.code.startswith("network_") else ""))
+        lines.append(line + (heals if problem.code.startswith("network_") else ""))
     return lines
-
-
-def _fault_end(problem: Problem, status: Status) -> str:
-    """Return the suffix that says whether a network fault holds through restarts, and when the network heals."""
-    network, suffix = status.network, ""
-    kind = problem.code.removeprefix("network_").replace("deaf", "cut")
-    persistent = network.persistent if isinstance(network.persistent, dict) else {}
-    if kept := [node for node in problem.nodes if node in persistent.get(kind, ())]:
-        suffix = " (persistent)" if len(kept) == len(problem.nodes) else f" (persistent on {' '.join(kept)})"
-    return suffix if network.seconds_left is None else f"{suffix} ({network.seconds_left:.0f}s left)"
 
 
 def _label(code: str) -> str:

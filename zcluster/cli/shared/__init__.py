@@ -8,7 +8,6 @@ startup        the steps and the summary of a cluster's start
 archiving      warnings about the archive at a start or a stop
 cores          `--workers auto`, and the note on unused cores
 environments   warnings of a Python environment that is temporary or deleted
-ended_faults   the warning that a node's exit has ended a network fault
 call_results   the result or the exception of a function that ran in another process
 child_program  a program that a command starts in the foreground, and the cluster that it connects to
 lock_processes the process tree of the command that `lock` runs

@@ -96,7 +96,7 @@ function startReplay() {
 }
 
 // -- what happened, as a list: to choose one is to go back to it ------------------------------------------------------
-const FAULTS = new Set(["killed", "signalled", "paused", "partition", "slow", "flaky", "chaos_fault", "diverged"]);
+const FAULTS = new Set(["killed", "signalled", "paused", "partition", "drop", "slow", "flaky", "chaos_fault", "diverged"]);
 const list = {events: [], active: null};
 
 function drawEvents(events) {

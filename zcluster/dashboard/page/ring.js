@@ -4,7 +4,7 @@ const BURST_NS = 2000000000n, STORY_MS = 1000, STORY_MAX = 10, MOVE_MS = 400;
 const NODE = 48;  // radius of a node
 const SQUARES_MAX = 6;  // workers that fit into a node as a square each
 const TOLD = new Set(["killed", "paused", "resumed", "peer_exited", "election", "leader", "stepped_down", "hands_over",
-  "transfer", "partition", "heal"]);
+  "transfer", "partition", "drop", "allow", "heal"]);
 
 /** What the ring shows: the present, or a step of the replay. */
 const shown = () => replay.step ? {...state, ...replay.step.then, workers: [], pulse: []} : state;
@@ -84,6 +84,8 @@ function drawLink(seen, a, b, at, grouped) {
     const share = there && back ? .5 : there ? .68 : .32;
     return [between(from, to, "link cut"), ...cross(from.x + (to.x - from.x) * share, from.y + (to.y - from.y) * share)];
   }
+  const partly = seen.network.drops.some(drop => drop.includes(a.name) && drop.includes(b.name));
+  if (partly) return [between(from, to, "link cut")];  // without a cross, because some messages pass
   const hears = node => ["follower", "other"].includes(node.condition);
   const [leader, other] = a.condition === "leader" ? [a, b] : [b, a];
   if (grouped && [a, b].some(node => node.condition === "down")) return [];
@@ -104,6 +106,8 @@ function below(seen, node) {
   const {slow, flaky} = seen.network, faults = [];
   if (slow[node.name]) faults.push(`slow, ${slow[node.name]} ms`);
   if (flaky[node.name]) faults.push("flaky");
+  const receivers = seen.network.drops.filter(([from]) => from === node.name).map(([, to]) => to);
+  if (receivers.length) faults.push(`drops some to ${receivers.length > 2 ? `${receivers.length} nodes` : receivers.join(" ")}`);
   if (faults.length) return [faults.join(", "), "fault"];
   if (node.condition === "leader") return [node.term, "below"];
   const lag = node.lag === null ? "" : node.lag ? `${count(node.lag)} behind` : "in sync";
@@ -148,7 +152,8 @@ function drawRing() {
   const grouped = sides.length > 1 && sides.length < 4;
   seen.nodes.forEach((a, i) => seen.nodes.slice(i + 1).forEach(b => parts.push(...drawLink(seen, a, b, at, grouped))));
   const all = [...at.values()], [xs, ys] = [all.map(place => place.x), all.map(place => place.y)];
-  const [left, top] = [Math.min(...xs) - 76, Math.min(...ys) - 76], bottom = Math.max(...ys) + 76;
+  const [left, top] = [Math.min(...xs) - 76, Math.min(...ys) - 76], bottom = Math.max(...ys) + (seen.network.held ? 100 : 76);
+  if (seen.network.held) parts.push(make("text", {x: 0, y: bottom - 6, class: "fault"}, "elections are held"));
   for (const x of gaps) parts.push(...drawCut(x, 8 - high, high, seen.network.deaf));
   const told = replay.step || story.now;
   if (told?.event === "election" && at.has(told.who)) {
