@@ -14,6 +14,7 @@ import types
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from zcluster.shipping.pickling.value_types import is_module
 from zcluster.shipping.script import is_installed
 from zcluster.shipping.setup.environment import EnvironmentDescription
 from zcluster.transport.liveness import start_ticks
@@ -144,7 +145,7 @@ def modules_in_use() -> list[str]:
 def _module_of(value: Any) -> types.ModuleType | None:
     """Return the loaded module that a value is, or that defines the value or its class."""
     name: object
-    if type(value) is types.ModuleType:
+    if is_module(value):
         name = value.__name__
     elif type(value) is types.FunctionType or issubclass(type(value), type):
         name = getattr(value, "__module__", None)

@@ -20,7 +20,7 @@ from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals.lifetimes import can_hold_weakly
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.modules import BOUND_METHODS, exported_method, goes_by_value
-from zcluster.shipping.pickling.value_types import PLAIN
+from zcluster.shipping.pickling.value_types import PLAIN, is_module, own_attributes
 
 _BY_VALUE: Final = PLAIN | {tuple, frozenset, types.ModuleType, types.FunctionType}
 
@@ -51,7 +51,7 @@ class Exports:
         for module in source.imported:
             self._index(module)
         for value in main.values():
-            if type(value) is types.ModuleType:
+            if is_module(value):
                 self._index(value.__name__)
             elif type(value) is types.FunctionType and not source.body:
                 self.mentioned |= analyze(value.__code__).names
@@ -59,7 +59,7 @@ class Exports:
     def _index(self, name: str) -> None:
         if name not in self._indexed and not goes_by_value(name):
             self._indexed.add(name)
-            for attribute, value in list(getattr(sys.modules[name], "__dict__", {}).items()):
+            for attribute, value in own_attributes(sys.modules[name]).copy().items():
                 if type(value) not in _BY_VALUE and attribute[:2] != "__" and attribute != "_":
                     self._libraries.setdefault(id(value), []).append(GlobalName(name, attribute))
 
@@ -109,4 +109,4 @@ class Exports:
 
 
 def _holds(name: GlobalName, value: Any) -> bool:
-    return getattr(sys.modules.get(name.module), "__dict__", {}).get(name.variable) is value
+    return own_attributes(sys.modules.get(name.module)).get(name.variable) is value

@@ -41,7 +41,14 @@ from typing import Any, Final, NamedTuple
 from zcluster.shipping import script
 from zcluster.shipping.pickling.modules import goes_by_value
 from zcluster.shipping.pickling.plain import BoundedFile
-from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_plain_instance, own_attributes
+from zcluster.shipping.pickling.value_types import (
+    ABSENT,
+    CONTAINERS,
+    PLAIN,
+    is_module,
+    is_plain_instance,
+    own_attributes,
+)
 from zcluster.text.notices import notify
 
 Place = tuple[str, ...]  # the name of a module, those of any classes, and that of an attribute
@@ -155,7 +162,7 @@ def label_of_table(value: Any, place: Place) -> bytes:
 
 def _is_library(name: str) -> bool:
     module = sys.modules.get(name)
-    if name.partition(".")[0] in ("zcluster", "builtins") or type(module) is not types.ModuleType:
+    if name.partition(".")[0] in ("zcluster", "builtins") or not is_module(module):
         return False
     return not goes_by_value(name) and not script.is_own_file(vars(module))
 

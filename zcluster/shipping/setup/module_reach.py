@@ -91,6 +91,9 @@ class Reached:
             self._ask(value.module, {value.variable})
         elif issubclass(kind, types.ModuleType):
             self._namespaces.append(value)
+            if kind is not types.ModuleType:
+                self._todo.append(kind)
+                self._whole.add(id(value))  # its class may read any attribute
         elif issubclass(kind, type):
             self._visit_class(value)
         elif is_own_function(value):

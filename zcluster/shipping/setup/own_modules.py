@@ -26,7 +26,7 @@ from zcluster.guest.unfaked import open, os
 from zcluster.shipping import script, waits
 from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, names_in, nested_code, uses
 from zcluster.shipping.pickling.modules import MAIN_MODULES, goes_by_value
-from zcluster.shipping.pickling.value_types import is_frozen, own_attributes
+from zcluster.shipping.pickling.value_types import is_frozen, is_module, own_attributes
 from zcluster.shipping.script import is_installed, is_own_file
 from zcluster.shipping.setup.module_state import SlotPath, layers_of, mark_of
 from zcluster.shipping.setup.writes import computed_from
@@ -158,7 +158,7 @@ class OwnModule:
             is_stored = name in user.stores if len(path) == 1 else user.stores | user.stored_attributes == {name}
             if is_stored and name in user.tested:
                 called = map(vars(self.module).get, user.loads.difference(path))
-                if user.imports or any(type(one) is types.ModuleType or callable(one) for one in called):
+                if user.imports or any(is_module(one) or callable(one) for one in called):
                     return True
         return False
 
@@ -340,7 +340,7 @@ def note_objects() -> None:
 
 def _is_own(name: str, module: Any) -> bool:
     """Return whether a module is fully imported from a source file of the user, and is not sent by value."""
-    spec = vars(module).get("__spec__") if type(module) is types.ModuleType else None
+    spec = vars(module).get("__spec__") if is_module(module) else None
     origin = getattr(spec, "origin", None)
     if not isinstance(origin, str) or not origin.endswith(".py") or is_installed(origin):
         return False

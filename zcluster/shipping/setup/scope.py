@@ -28,7 +28,7 @@ from zcluster.base.signatures import read_signature
 from zcluster.shipping import script
 from zcluster.shipping.globals.variables import is_light
 from zcluster.shipping.pickling.modules import goes_by_value, is_library, original_name
-from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_frozen
+from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_frozen, is_module
 from zcluster.shipping.setup.module_state import SlotPath, value_at
 from zcluster.shipping.setup.writes import MUTATORS, NEVER, Writes, bound_names
 
@@ -95,7 +95,7 @@ class Scope(ast.NodeTransformer):
             return None
         target = self._imported.get(path[0])
         value = self.namespace.get(path[0], ABSENT)
-        if type(value) is types.ModuleType and path[0] not in self._locals:
+        if is_module(value) and path[0] not in self._locals:
             target = ModuleAttribute(value.__name__, ())
         elif target is None and value is not ABSENT and (name := original_name(value)) is not None:
             target = ModuleAttribute(name.module, tuple(name.variable.split(".")))
