@@ -471,7 +471,7 @@ def transfer(access: Access, selector: str, timeout: float) -> str:
 
 
 def _until_it_leads(access: Access, target: str, replica_id: int, give_up: float) -> None:
-    """Ask the current leader to hand over, again after each election timeout, until `target` leads."""
+    """Ask the current leader to hand over, again and again, until `target` leads."""
     ask_at = 0.0
     while True:
         leader = access.wait_leader_name(max(0.1, give_up - monotonic()))
@@ -486,14 +486,16 @@ def _until_it_leads(access: Access, target: str, replica_id: int, give_up: float
         if now >= ask_at:
             if not ask_at:
                 events.record(access.directory, "transfer", target, previous=leader)
-            _request_transfer(access, leader, replica_id)
-            ask_at = now + access.spec.settings.election_timeout_ms / 1000  # an attempt is given up after that long
+            settings = access.spec.settings
+            has_begun = _request_transfer(access, leader, replica_id)  # an attempt lasts for an election timeout
+            ask_at = now + (settings.election_timeout_ms if has_begun else settings.heartbeat_ms) / 1000
         time.sleep(TRANSFER_LOOK_S)
 
 
-def _request_transfer(access: Access, leader: str, replica_id: int) -> None:
-    """Ask the leader to hand over. The caller asks again if the leader has changed or is busy."""
+def _request_transfer(access: Access, leader: str, replica_id: int) -> bool:
+    """Ask the leader to hand over. Return False if it does not lead any more, or does not hear the target."""
     body = wire.encode([replica_id])
     kind, answer = ask(access.spec, [leader], wire.TRANSFER, body, timeout_s=TRANSFER_ASK_S).get(leader, (0, b""))
     if kind == wire.FAILED:
         raise InvalidInput(str(wire.decode(answer)[1]))
+    return kind == wire.RESULT

@@ -87,7 +87,7 @@ def check_state(core: Core, checked: Index = 0) -> None:
             voters |= {*core.membership.at(current.index - 1).voters}  # its removal is not sealed
         assert core.id in voters
         assert core.leader == NO_REPLICA
-        assert core.election_at < NEVER
+        assert core.election_at < NEVER or core.is_held
     if core.leadership is not None:
         _check_leadership(core)
     if isinstance(core, Paxos):
