@@ -216,6 +216,18 @@ def test_repeats_share_a_row_until_the_network_changes() -> None:
         assert said in drawing.svg()
 
 
+def test_lost_requests_share_a_row_however_they_are_grouped_and_spaced() -> None:
+    sendings = {0: "n2 n3", 400: "n3", 800: "n2", 1200: "n2 n3", 1600: "n3"}
+    messages = [Message("Accept", "n1", to, at, None, "lost") for at, names in sendings.items() for to in names.split()]
+    messages += [Message("Heartbeat", "n1", "n2", at, None, "lost") for at in range(10, 1600, 40)]
+    rows = draw(messages, []).rows
+    assert [row.words for row in rows] == [
+        "Accept, lost (up to 4 times in 1,600 ms)",
+        "(40 heartbeat messages, 40 lost)",
+    ]
+    assert [arrow.receiver for arrow in rows[0].arrows] == ["n2", "n3"]
+
+
 def test_each_event_of_a_node_has_a_row() -> None:
     source = "".join(path.read_text() for path in Path(zcluster.__file__).with_name("node").rglob("*.py"))
     recorded = set(re.findall(r'\.(?:record|report)\(\s*"(\w+)"', source))

@@ -48,12 +48,13 @@ Item = Message | Mark
 
 
 class _Row(NamedTuple):
-    """The `drawn` items have an arrow or a sign, and the words count the `counted` ones."""
+    """The `drawn` items have an arrow or a sign, and the words count the `counted` ones. A pause has only `hidden`."""
 
     at_ms: float
     words: str
     drawn: tuple[Item, ...] = ()
     counted: tuple[Item, ...] = ()
+    hidden: tuple[Message, ...] = ()
 
 
 class Diagram:
@@ -121,7 +122,7 @@ class Diagram:
         """Return the rows, and a warning if rare ones had to be folded. Then marks go before messages."""
         items: list[Item] = [*self._marks, *self._messages]
         items.sort(key=lambda item: item.at_ms)
-        every = list(_join_repeats(_join_broadcasts(self._word(items))))
+        every = list(_join_pauses(_join_repeats(_join_broadcasts(self._word(items)))))
         writes = _writes(every, self._answers)
         for wanted in (self._is_rare, lambda item: isinstance(item, Mark) and self._is_rare(item)):
             rows = fold(every, partial(_draws, wanted), self._count, ROWS_MAX if self._heartbeats else SHORT, writes)
@@ -143,7 +144,7 @@ class Diagram:
                 hidden = _messages(group)
                 is_pause = previous and hidden[-1].at_ms - hidden[0].at_ms > 1.5 * self._settings.heartbeat_ms
                 if len(hidden) == len(items) or is_pause or previous == "Read":
-                    yield _Row(hidden[0].at_ms, f"({plural(len(hidden), 'heartbeat message')}{_losses(hidden)})")
+                    yield _pause(hidden)
                 continue
             for item in group:
                 previous = item.kind
@@ -266,26 +267,44 @@ def _continues(earlier: _Row, row: _Row) -> bool:
 
 
 def _join_repeats(rows: Iterable[_Row]) -> Iterator[_Row]:
-    """Yield one row for equal messages between the same nodes, unless a fault or a new candidacy lies between them.
+    """Draw equal messages between the same nodes once, unless a fault or a new candidacy lies between them.
 
-    Those of clients are not repetitions, and share a row only if nothing lies between them.
+    Each receiver counts by itself, because a leader repeats its requests to them at different times. Messages of
+    clients are not repetitions, and share a row only if nothing lies between them.
     """
-    alike: dict[object, list[_Row]] = {}
+    joined: list[tuple[_Row, list[Item]]] = []
+    repeats_of: dict[object, list[Item]] = {}
     faults = 0
     candidacies: Counter[str | None] = Counter()
-    stretches = (list(run) for _, run in groupby(rows, lambda row: _ends(row) or object()))
-    for number, stretch in enumerate(stretches):
-        item = stretch[0].drawn[0] if stretch[0].drawn else None
-        key: object = number
-        if isinstance(item, Mark):
-            faults += item.kind not in SIGNS and item.kind != "peer_exited"
-            candidacies[item.node] += item.detail == "pre_candidate"
-        elif item is not None and item.kind not in HEARTBEATS and CLIENTS not in (item.sender, item.receiver):
-            asker = item.receiver if item.kind in ("PreVoteReply", "TrialPromise") else item.sender
-            key = (_ends(stretch[0]), faults, candidacies[asker])
-        alike.setdefault(key, []).extend(stretch)
-    for first, *repeats in alike.values():
-        yield first._replace(counted=tuple(item for row in repeats for item in row.drawn))
+    for number, (_, stretch) in enumerate(groupby(rows, lambda row: _ends(row) or object())):
+        for row in stretch:
+            drawn: list[Item] = []
+            repeats: list[Item] = []
+            for item in row.drawn:
+                if isinstance(item, Mark):
+                    faults += item.kind not in SIGNS and item.kind != "peer_exited"
+                    candidacies[item.node] += item.detail == "pre_candidate"
+                    drawn.append(item)
+                    continue
+                asker = item.receiver if item.kind in ("PreVoteReply", "TrialPromise") else item.sender
+                is_routine = item.kind in HEARTBEATS or CLIENTS in (item.sender, item.receiver)
+                period = number if is_routine else (faults, candidacies[asker])
+                key = item.sender, item.receiver, _fate(item), row.words, period
+                repeats_of.get(key, drawn).append(item)
+                repeats_of.setdefault(key, repeats)
+            if drawn or not row.drawn:
+                joined.append((row._replace(drawn=tuple(drawn)), repeats))
+    return (row._replace(counted=tuple(repeats)) for row, repeats in joined)
+
+
+def _join_pauses(rows: Iterable[_Row]) -> Iterator[_Row]:
+    """Yield one row for the pauses between repetitions, which have no rows of their own."""
+    for _, (first, *others) in groupby(rows, lambda row: bool(row.hidden) or object()):
+        yield _pause([one for row in (first, *others) for one in row.hidden]) if others else first
+
+
+def _pause(hidden: Sequence[Message]) -> _Row:
+    return _Row(hidden[0].at_ms, f"({plural(len(hidden), 'heartbeat message')}{_losses(hidden)})", hidden=(*hidden,))
 
 
 def _writes(rows: Sequence[_Row], answers: Mapping[float, float]) -> list[range]:
@@ -323,7 +342,8 @@ def _row_words(row: _Row) -> str:
         return ", ".join(facts)
     span_ms = row.counted[-1].at_ms - row.at_ms
     within = f" in {span_ms:,.0f} ms" if span_ms >= 1 else ""
-    return f"{', '.join(facts)} ({1 + len(row.counted) // len(messages):,} times{within})"
+    times = Counter(one.receiver for one in _messages(row.drawn + row.counted)).values()
+    return f"{', '.join(facts)} ({'up to ' * (min(times) < max(times))}{max(times):,} times{within})"
 
 
 def _messages(items: Iterable[Item]) -> list[Message]:
