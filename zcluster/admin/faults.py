@@ -36,7 +36,7 @@ from zcluster.admin.access import Seen
 from zcluster.base import wire
 from zcluster.base.permissions import share
 from zcluster.base.problems import ClusterStatus, Fix, text
-from zcluster.base.types import CONFIRMED_FOR, MS, NEVER, SECOND
+from zcluster.base.types import CONFIRMED_FOR, MS, NEVER, SECOND, ReplicaId
 from zcluster.config import ClusterSpec
 from zcluster.config.settings import NODES_MAX
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
@@ -51,6 +51,7 @@ from zcluster.transport.faults import (
     DELAY_MAX,
     HEAL,
     KINDS,
+    LOSING,
     STORED_ORDER,
     Direction,
     Kind,
@@ -65,6 +66,7 @@ from zcluster.transport.faults import (
 OneOrBoth = Literal["in", "out", "both"]
 ErrorT = TypeVar("ErrorT", bound=Error)
 DIRECTIONS: Final = ("in", "out", "both")
+WAYS: Final[tuple[Direction, ...]] = ("in", "out")
 ANSWER_S: Final = 2.0
 SECONDS_MAX: Final = 86_400.0
 LOCK: Final = "run/faults.lock"
@@ -296,8 +298,19 @@ class NetworkFaults:
         self._tell_each({name: Order((), (), tuple(own)) for name, own in openings.items()})
         self._record_step("allow", links, kinds, took_ms=round((monotonic_ns() - began) / MS, 3))
 
+    def pass_on(self, old: ReplicaId, new: ReplicaId) -> None:
+        """Let the cuts and drops of a wiped node hold for its new replica, in place of those meant for new nodes."""
+        orders = {}
+        for name in self.names:
+            if stored := [rule for kind in LOSING for rule in _read_rules(_file_of(self._spec, name, kind))]:
+                copies = tuple(replace(rule, peer=new) for rule in stored if rule.peer == old)
+                orders[name] = Order((), copies, tuple(Opening(way, one) for way in WAYS for one in (old, new)))
+        if orders and old != new:
+            self._give(orders)
+
     def _record_step(self, verb: str, links: Collection[Link], kinds: Collection[str], **facts: Any) -> None:
-        senders, receivers = (" ".join(sorted(set(ends))) for ends in zip(*links, strict=True))
+        sides = [sorted(set(ends)) for ends in zip(*links, strict=True)]
+        senders, receivers = ("all" if side == sorted(self.names) else " ".join(side) for side in sides)
         said = f"{senders} -> {receivers}: {verb}s {lost_text(kinds, facts.get('from_index'))}"
         self._record(verb, links=[list(link) for link in links], kinds=list(kinds), text=said, **facts)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +47,8 @@ class Told:
         spec = make_spec(tmp_path, count)
         (spec.path / "run").mkdir(parents=True)
         self.conditions = {n.name: "up" for n in spec.nodes}
-        self.faults = NetworkFaults(spec, lambda: {n: Seen(c, 70 + int(n[1:]), 9) for n, c in self.conditions.items()})
+        self.faults = NetworkFaults(spec, self.processes)
+        self.passing = NetworkFaults(spec, self.processes, persist=False)
 
         def ask(spec: ClusterSpec, names: Any, kind: int, body: Any, *, timeout_s: float) -> dict[str, Any]:
             assert kind == wire.FAULTS
@@ -55,6 +57,9 @@ class Told:
             return {n: (wire.RESULT, wire.encode([])) for n in heard}
 
         monkeypatch.setattr(faults, "ask", ask)
+
+    def processes(self) -> dict[str, Seen]:
+        return {name: Seen(condition, 70 + int(name[1:]), 9) for name, condition in self.conditions.items()}
 
     def cuts(self, name: str) -> set[tuple[str, int]]:
         return {(rule.direction, rule.peer) for rule in self.orders[name].rules}
@@ -105,7 +110,7 @@ def test_invalid_partitions(sides: Any, direction: Any, text: str) -> None:
 
 def test_both_ends_keep_cut(told: Told) -> None:
     done = told.faults.cut(links_of_isolation(FIVE[:3], ["n1"]))
-    assert told.cuts("n1") == {("in", 12), ("out", 12), ("in", 13), ("out", 13)}
+    assert told.cuts("n1") == set(product(("in", "out"), range(12, 20)))  # also against the six nodes that may come
     assert told.cuts("n2") == {("in", 11), ("out", 11)}
     assert all(order.lift == ("cut",) for order in told.orders.values())
     assert (done["untold"], done["down"]) == ([], [])
@@ -113,7 +118,7 @@ def test_both_ends_keep_cut(told: Told) -> None:
 
 def test_cut_names_peer_process(told: Told) -> None:
     """Against a peer's next process, which is another one, nothing is held."""
-    told.faults.cut(links_of_isolation(FIVE[:3], ["n1"]))
+    told.passing.cut(links_of_isolation(FIVE[:3], ["n1"]))
     assert {(rule.peer, rule.pid, rule.start_ticks) for rule in told.orders["n1"].rules} == {(12, 72, 9), (13, 73, 9)}
 
 
@@ -152,13 +157,22 @@ def test_cut_between_paused_nodes(told: Told) -> None:
     assert not told.orders
 
 
-def test_cut_leaves_out_down_nodes(told: Told) -> None:
+def test_paused_node_would_keep_a_replaced_cut(told: Told) -> None:
+    told.faults.cut(links_of_isolation(FIVE[:3], ["n1"]))
+    told.conditions["n1"] = "paused"
+    with pytest.raises(Conflict) as refused:
+        told.faults.cut(links_of_isolation(FIVE[:3], ["n2"]))
+    assert fixes(refused) == [("resume", "n1")]
+    assert told.faults.cut(links_of_isolation(FIVE[:3], ["n2"]), adds=True)["untold"] == ["n1"]
+
+
+def test_cut_that_does_not_persist_leaves_out_down_nodes(told: Told) -> None:
     told.conditions["n3"] = "down"
-    done = told.faults.cut(links_of_isolation(FIVE[:3], ["n1"]))
+    done = told.passing.cut(links_of_isolation(FIVE[:3], ["n1"]))
     assert done["down"] == ["n3"]
     assert done["cuts"] == [["n1", "n2"], ["n2", "n1"]]
     with pytest.raises(Conflict) as refused:
-        told.faults.cut(links_of_isolation(FIVE[:3], ["n3"]))
+        told.passing.cut(links_of_isolation(FIVE[:3], ["n3"]))
     assert fixes(refused) == [("start", "n3")]
 
 
@@ -172,16 +186,16 @@ def test_cut_with_silent_node(told: Told) -> None:
 
 
 def test_delay_of_incoming_messages_applies_once_to_each(told: Told) -> None:
-    told.faults.slow(["n1", "n2"], 5, only_incoming=True)
+    told.passing.slow(["n1", "n2"], 5, only_incoming=True)
     assert list(told.orders.values()) == [Order(("slow",), (Rule("slow", "in", delay=5 * MS),))] * 2
 
 
 def test_slow_and_flaky_orders(told: Told) -> None:
     told.faults.slow(["n2"], 50)
-    rules = (Rule("slow", "in", delay=50 * MS), Rule("slow", "out", delay=50 * MS))
+    rules = (Rule("slow", "in", delay=50 * MS, persistent=True), Rule("slow", "out", delay=50 * MS, persistent=True))
     assert told.orders == {"n2": Order(("slow",), rules)}
     told.faults.flaky(["n2"], 0.05, 0.02)
-    assert told.orders["n2"].rules[0] == Rule("flaky", "in", loss=0.05, duplicate=0.02)
+    assert told.orders["n2"].rules[0] == Rule("flaky", "in", loss=0.05, duplicate=0.02, persistent=True)
     told.faults.slow(["n2"], 0)
     assert told.orders["n2"] == Order(("slow",), ())
 
@@ -190,7 +204,7 @@ def test_slow_and_flaky_orders(told: Told) -> None:
 def test_slow_node_that_is_down(told: Told, condition: str, verb: str) -> None:
     told.conditions["n2"] = condition
     with pytest.raises(Conflict) as refused:
-        told.faults.slow(["n2"], 50)
+        told.passing.slow(["n2"], 50)
     assert fixes(refused) == [(verb, "n2")]
 
 
