@@ -80,6 +80,42 @@ def test_a_launcher_of_the_program_may_make_its_script_main(tmp_path: Path) -> N
     assert script(tmp_path, PROGRAM, "-c", RUN_MODULE.format(True)) == RIGHT
 
 
+def test_tasks_get_the_assignments_of_a_script_whose_launcher_stays_main(tmp_path: Path) -> None:
+    assert "results: [1;5] [2;6] True" in script(tmp_path, PROGRAM, "-c", RUN_MODULE.format(False))
+
+
+LAUNCHED = """
+sys.stderr = sys.stdout
+sys.path.append("site-packages")
+import linter
+linter.register_check("spaces")
+print(run(lambda: (linter.checks, linter.level)))
+"""
+
+
+@pytest.mark.parametrize(
+    ("launch", "subject"),
+    [
+        ("exec(compile(text, 'script.py', 'exec'))", "`linter.register_check('spaces')`"),
+        ("exec(text, {'__name__': '__main__'})", "the text that `exec` runs"),
+    ],
+)
+def test_a_call_that_a_launcher_hides_gets_a_notice(tmp_path: Path, launch: str, subject: str) -> None:
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/linter.py").write_text(LINTER)
+    (tmp_path / "launcher.py").write_text(f"text = open('script.py').read()\n{launch}")
+    notice, _ = script(tmp_path, LAUNCHED, "launcher.py").splitlines()
+    assert subject in notice and 'runpy.run_path(file, run_name="__main__")' in notice
+
+
+def test_tasks_get_the_assignments_of_a_launcher_and_the_set_up_of_its_script(tmp_path: Path) -> None:
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/linter.py").write_text(LINTER)
+    launcher = "import runpy, sys; sys.path.append('site-packages'); import linter; linter.level = 2\n"
+    (tmp_path / "launcher.py").write_text(launcher + "runpy.run_path('script.py', run_name='__main__')")
+    assert script(tmp_path, LAUNCHED, "launcher.py") == "(['spaces'], 2)\n"
+
+
 def test_a_script_that_has_left_its_directory_gets_a_notice(tmp_path: Path) -> None:
     text = f"import os; os.chdir('/')\n{PROGRAM}"
     profiler = ("-m", "cProfile", "-o", "profile")
@@ -88,7 +124,7 @@ def test_a_script_that_has_left_its_directory_gets_a_notice(tmp_path: Path) -> N
 
 
 LINTER = """
-checks = []
+checks, level = [], 1
 def register_check(name): checks.append(name)
 def start(): pass
 def add_run(): open("runs", "a").close()
@@ -98,14 +134,14 @@ import linter
 linter.register_check("spaces")
 {more}
 if {condition}:
-    print(run(lambda: linter.checks))
+    print(run(lambda: (linter.checks, linter.level)))
 runner.close()
 """
 GUARD = "__name__ == '__main__'"
 
 
 def run_installed(
-    directory: Path, file: str, condition: str, more: str = "", option: str = "1", text: str = INSTALLED
+    directory: Path, file: str, condition: str, more: str = "", text: str = INSTALLED
 ) -> subprocess.CompletedProcess[str]:
     """Install a program in this file, and run it with `-m` and with warnings as errors."""
     packages = directory / "site-packages"
@@ -113,28 +149,23 @@ def run_installed(
     (packages / "linter.py").write_text(LINTER)
     (packages / file).write_text(HEAD + text.format(more=more, condition=condition))
     command = [sys.executable, "-W", "error::RuntimeWarning", "-m", file.removesuffix(".py").replace("/", ".")]
-    environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{packages}", "ZCLUSTER_MODULE_SETUP": option}
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{packages}"}
     return subprocess.run(
         command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120, check=False
     )
 
 
-@pytest.mark.parametrize(
-    ("file", "condition", "checks"),
-    [("tools/lint.py", GUARD, ["spaces"]), ("tools/__main__.py", GUARD, []), ("lint.py", "True", [])],
-)
-def test_only_a_guarded_installed_module_has_its_set_up_repeated(
-    tmp_path: Path, file: str, condition: str, checks: list[str]
-) -> None:
-    done = run_installed(tmp_path, file, condition)
-    assert (done.stdout, done.stderr) == (f"{checks}\n", "")
+def test_a_guarded_installed_module_counts_as_a_script(tmp_path: Path) -> None:
+    done = run_installed(tmp_path, "tools/lint.py", GUARD, "linter.level = 2")
+    assert (done.stdout, done.stderr) == ("(['spaces'], 2)\n", "")
 
 
-@pytest.mark.parametrize(("option", "notices"), [("", 1), ("0", 0)])
-def test_an_installed_module_has_its_set_up_repeated_only_on_request(tmp_path: Path, option: str, notices: int) -> None:
-    done = run_installed(tmp_path, "lint.py", GUARD, option=option)
-    assert done.stdout == "[]\n", done.stderr
-    assert done.stderr.count("ZCLUSTER_MODULE_SETUP=1") == done.stderr.count("\n") == notices
+@pytest.mark.parametrize(("file", "condition"), [("tools/__main__.py", GUARD), ("lint.py", "True")])
+def test_any_other_installed_module_gets_a_notice_for_its_set_up(tmp_path: Path, file: str, condition: str) -> None:
+    done = run_installed(tmp_path, file, condition, "linter.level = 2\nlinter.start()\nsys.path.append('')")
+    assert done.stdout == "([], 1)\n", done.stderr
+    assignment, call = done.stderr.splitlines()
+    assert "linter.level" in assignment and "`linter.register_check('spaces')`" in call
 
 
 POOLED = """
@@ -151,7 +182,7 @@ runner.close()
 
 
 def test_a_pool_repeats_the_set_up_of_an_installed_module(tmp_path: Path) -> None:
-    done = run_installed(tmp_path, "lint.py", GUARD, option="", text=POOLED)
+    done = run_installed(tmp_path, "lint.py", GUARD, text=POOLED)
     assert done.stdout == "['spaces']\n", done.stderr
     assert "`linter.add_run()`" in done.stderr and "Warning" not in done.stderr
 
@@ -159,14 +190,13 @@ def test_a_pool_repeats_the_set_up_of_an_installed_module(tmp_path: Path) -> Non
 def test_lost_set_up_of_an_installed_module_gives_notices_and_no_warning(tmp_path: Path) -> None:
     """The program reports the first call, and the runner the second."""
     done = run_installed(tmp_path, "lint.py", GUARD, "linter.start()\nlinter.add_run()")
-    assert done.stdout == "['spaces']\n", done.stderr
+    assert done.stdout == "(['spaces'], 1)\n", done.stderr
     assert done.stderr.count("`linter.start()`") == done.stderr.count("`linter.add_run()`") == 1
     assert "Warning" not in done.stderr
 
 
 @pytest.mark.parametrize("name", ["timeit", "zcluster.supervisor.main"])
 def test_no_module_of_python_or_zcluster_is_a_script(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("ZCLUSTER_MODULE_SETUP", "1")
     monkeypatch.setitem(sys.modules, "__main__", importlib.import_module(name))
     assert not current().body
 

@@ -343,9 +343,9 @@ class SetupDescriber:
         if moment != self._planned_for:
             if source.edited and self._plan is None:
                 warn(f"{source.file} was edited while it ran, so the set-up of libraries at its top")
-            if not source.file and self._variables.inheritance is None:
-                script.report_module_setup()
             self._plan = Plan(own, self._seeds)
+            if self._variables.inheritance is None:
+                self._plan.add_others()
             self._planned_for = moment
         return self._plan
 

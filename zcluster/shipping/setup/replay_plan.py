@@ -52,9 +52,10 @@ from zcluster.shipping.setup.module_state import SlotPath, is_defined_by_script,
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.registries import TASK_SIGNALS
 from zcluster.shipping.setup.replay import Step
-from zcluster.shipping.setup.scope import ModuleAttribute
+from zcluster.shipping.setup.scope import ModuleAttribute, Scope
 from zcluster.shipping.setup.settings import CHANGED_BY, COVERED
 from zcluster.shipping.setup.top_level import TopLevel, Use
+from zcluster.shipping.setup.writes import Writes
 
 _CONFIGURES: Final = re.compile(
     r"(set|add)(_\w+|[A-Z]\w*)|(un)?register\w*|config(ure\w*)?|(un)?install\w*|(en|dis)able\w*|(de)?activate\w*"
@@ -160,6 +161,25 @@ class Plan:
             else:
                 self._add_imports(use)
         self._decide()
+
+    def add_others(self) -> None:
+        """Send what the `script.others` of the program's own assign to libraries. Report the rest of their set-up."""
+        for source, namespace, remedy in script.others():
+            scope = Scope(namespace, source.imports, Writes([], []))
+            assigned = [target for target in map(scope.resolve, sorted(source.assigned)) if target]
+            lost = []
+            if script.is_installed(source.file):
+                lost = [f"the assignment to {one.dotted}" for one in assigned if one.path and is_copied(one.dotted)]
+            else:
+                for target in assigned:
+                    self._note_assignment(target)
+            for node in script.unguarded(source.body):
+                if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+                    called = scope.resolve(script.path_of(node.value.func))
+                    if called and called.path and called.module not in self._own and _needs_repeating(called):
+                        lost.append(f"`{ast.unparse(node)}`")
+            for subject in lost:
+                script.report_lost_setup(subject, f"{source.file} does not count as the script", remedy)
 
     def _add_imports(self, statement: ast.stmt) -> None:
         """Add a step for each module that a statement imports, and that runners have to import too."""
@@ -405,6 +425,11 @@ def _has_configuring_name(target: ModuleAttribute, owner: Any) -> bool:
     if is_function_of_module and _CONFIGURES_MODULE.fullmatch(name):
         return True
     return is_settings and name in _CHANGES_CONTAINER
+
+
+def _needs_repeating(target: ModuleAttribute) -> bool:
+    is_covered = _NEVER.match(target.dotted) or COVERED.match(target.dotted) or target.dotted == "signal.signal"
+    return not is_covered and _has_configuring_name(target, target.owner.value)
 
 
 def _source_module(node: ast.ImportFrom) -> str:

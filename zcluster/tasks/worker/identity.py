@@ -19,7 +19,6 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.platform import peers
-from zcluster.shipping import script
 from zcluster.tasks.worker import startup
 from zcluster.tasks.worker.runner import flush_output, use_inherited_streams
 from zcluster.tasks.worker.runner_protocol import encode, send_with_descriptors
@@ -59,8 +58,6 @@ def ask(address: str) -> None:
     """
     startup.process_attributes = {"daemon": True}
     use_inherited_streams()
-    # The program has made the same call. The runner repeats it, so that it too gives a notice about lost module set-up.
-    script.want_module_setup()
     with suppress(OSError, msgspec.DecodeError), peers.connect(address) as program:
         message, descriptors, _, _ = socket.recv_fds(program, _MESSAGE_MAX, 2)
         startup.process_attributes, streams = msgspec.msgpack.decode(message, type=tuple[_Attributes, list[_Stream]])
