@@ -455,8 +455,8 @@ class FaultInjector:
             direction: Any = fault.shape if fault.shape in ("in", "out") else "both"
             cluster.isolate(names, direction=direction, seconds=limit_s)
 
-    def end(self) -> list[str]:
-        """End everything that was begun.
+    def end(self, lift: Callable[[], object] | None = None) -> list[str]:
+        """End everything that was begun. A network fault ends with `lift`, or else with `heal`.
 
         Returns:
             What did not work.
@@ -472,7 +472,7 @@ class FaultInjector:
             self._killed = self._killed if found else []
             problems += found
         if self._network_touched:
-            found = attempt(cluster.heal, f"the network heals automatically within {LEFT_ALONE_S:g} s")
+            found = attempt(lift or cluster.heal, f"the network heals automatically within {LEFT_ALONE_S:g} s")
             self._network_touched = bool(found)
             problems += found
         return problems
