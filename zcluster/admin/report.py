@@ -104,8 +104,8 @@ def describe(
     voters = find_voters(spec, replies.nodes)
     nodes = _describe_nodes(spec, processes, replies.nodes, leader, voters)
     router = replies.router or RouterReply()
-    faults = stored_rules(spec) if supervisor is not None else {}  # for the nodes that do not answer
-    faults |= {name: reply.faults for name, reply in replies.nodes.items()}
+    faults = stored_rules(spec) if supervisor is not None else {}  # a node may not answer, or not know a new peer
+    faults |= {name: [*faults.get(name, ()), *reply.faults] for name, reply in replies.nodes.items()}
     status = Status(
         cluster=spec.name,
         cluster_id=spec.cluster_id,

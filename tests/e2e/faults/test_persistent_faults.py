@@ -1,4 +1,4 @@
-"""A network fault ends with its node, and a command says so. With `persist` it holds through restarts."""
+"""Network faults add up, and hold through restarts unless `persist` is false."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from zcluster.system.cleanup import end_processes
 from zcluster.testing import ClusterUnderTest
 
 N3_ALONE = [["n1", "n3"], ["n2", "n3"], ["n3", "n1"], ["n3", "n2"]]
-WHOLE = {"cuts": [], "slow": {}, "flaky": {}, "seconds_left": None}
+WHOLE = {"cuts": [], "slow": {}, "flaky": {}, "seconds_left": None, "elections_held": False, "drops": []}
 
 
 @pytest.fixture
@@ -51,10 +51,10 @@ def test_persistent_cut_lets_no_message_pass_through_restarts_of_all_processes(c
     with cluster.connect() as client:
         client.kv.put("price", b"10")
         cluster.verify()
-        command("partition", "--isolate", "n3", "--persist")
+        command("partition", "--isolate", "n3")
         client.kv.put("price", b"12", timeout=60)
         with cluster.messages(heartbeats=True, settle=False) as seen:
-            assert "fault" not in command("kill", "all")
+            command("kill", "all")
             supervisor = cluster.control.supervisor()
             supervisor.signal(signal.SIGKILL)
             supervisor.exited(None)
@@ -67,35 +67,72 @@ def test_persistent_cut_lets_no_message_pass_through_restarts_of_all_processes(c
         between_nodes = [one for one in of_n3 if "clients" not in (one.sender, one.receiver)]
         assert between_nodes and all(one.received_ms is None for one in between_nodes)
         assert client.kv.get("price", node="n3") in (None, b"10")  # it may not know what was committed
-        assert "cut off from each other (persistent)" in " ".join(in_process("status").stdout.split())
+        assert "cut off from each other" in " ".join(in_process("status").stdout.split())
         cluster.heal()
         until(lambda: client.kv.get("price", node="n3") == b"13")
 
 
 @pytest.mark.medium
-def test_command_names_only_the_faults_that_it_has_ended(cluster):
-    cluster.isolate("n3")
-    cluster.slow("n2", 5)
-    cluster.flaky("n1", duplicate=0.1, persist=True)
+def test_faults_add_up_and_outlast_restarts_until_each_is_lifted(cluster):
+    def state() -> tuple[list[str], list[dict]]:
+        found = network(cluster)
+        return [f"{sender}>{receiver}" for sender, receiver in found["cuts"]], found["drops"]
 
-    assert "fault" not in command("kill", "router")
-    assert "network fault (n1 | n3 cut off from each other). To keep one" in command("kill", "n1")
-    cluster.start("n1", wait=True)
-    assert "(n2 | n3 cut off from each other; n2 slow: 5 ms each way)" in command("stop", "n2")
-    assert "fault" not in command("kill", "n2")
+    def reaches(node: str, value: bytes) -> bool:
+        return client.kv.get("price", node=node) == value
+
+    with cluster.connect() as client:
+        cluster.transfer("n1")
+        client.kv.put("price", b"10")
+        cluster.verify()
+        cluster.hold_elections()
+        cluster.drop("n1", "n3", kinds="AppendRequest")
+        command("partition", "--isolate", "n2")
+        cluster.isolate("n3", seconds=0.2)
+        dropped = [{"sender": "n1", "receiver": "n3", "kinds": ["AppendRequest"], "from_index": None}]
+        until(lambda: state() == (["n1>n2", "n2>n1", "n2>n3", "n3>n2"], dropped))
+        cluster.partition("n2")
+        cluster.kill("n2,n3")
+        cluster.start("all", wait=True)
+
+        index = cluster.propose("n1", "price", b"11")
+        assert [cluster.entries(node)[-1]["index"] == index for node in cluster.nodes] == [True, False, False]
+        shown = " ".join(in_process("status").stdout.split())
+        for said in ("DEGRADED", "n1 n3 | n2 cut off", "AppendRequest", "elections are held"):
+            assert said in shown
+
+        cluster.allow("n1,n2", "n1,n2")
+        until(lambda: reaches("n2", b"11"))
+        assert state() == (["n2>n3", "n3>n2"], dropped)
+        assert cluster.entries("n3")[-1]["index"] < index
+        cluster.heal()
+        until(lambda: reaches("n3", b"11"))
+        assert network(cluster) == WHOLE
 
 
 @pytest.mark.parametrize("words", [("restart", "n1"), ("config", "set", "checkpoint_bytes", "1M")])
-def test_rolling_restart_names_the_ended_fault_and_keeps_the_persistent_one(cluster, words):
-    command("slow", "n1", "5ms")
-    command("flaky", "n1", "--duplicate", "10%", "--persist")
-
-    assert "network fault (n1 slow: 5 ms each way)" in command(*words)
+def test_rolling_restart_ends_only_a_fault_that_does_not_persist(cluster, words):
+    command("slow", "n1", "5ms", "--no-persist")
+    command("flaky", "n1", "--duplicate", "10%")
+    command(*words)
     assert kinds_at(cluster, "n1") == {"flaky"}
 
 
+@pytest.mark.parametrize("fault", ["isolate", "slow", "flaky", "kill"])
+@pytest.mark.medium(only=["isolate"])
+def test_during_leaves_earlier_faults_in_force(fault):
+    with ClusterUnderTest(workers=0) as cluster:
+        cluster.isolate("n3")
+        cluster.slow("n1", 1)
+        cluster.drop("n2", "n1", kinds="TimeoutNow")
+        before = network(cluster)
+        with cluster.during(**{fault: "n2"}, every=0.1) as faults:
+            until(lambda: len(faults.done) > 1)
+        assert network(cluster) == before
+
+
 def test_rolling_restart_goes_through_a_persistent_cut(cluster):
-    cluster.isolate("n3", persist=True)
+    cluster.isolate("n3")
     assert cluster.restart() == ["n1", "n2", "n3"]
     assert network(cluster)["cuts"] == N3_ALONE
 
@@ -103,8 +140,8 @@ def test_rolling_restart_goes_through_a_persistent_cut(cluster):
 @pytest.mark.medium
 def test_stopped_node_gets_a_persistent_fault_and_loses_it_by_heal_up_or_a_later_fault(cluster):
     cluster.kill("n3")
-    command("slow", "n3", "5ms", "--persist")
-    cluster.isolate("n3", persist=True)
+    command("slow", "n3", "5ms")
+    cluster.isolate("n3")
     assert network(cluster)["persistent"] == {"cut": ["n1", "n2", "n3"], "slow": ["n3"]}
     cluster.partition("n1", "n2", bridge="n3")
     cluster.start("n3")
@@ -113,19 +150,19 @@ def test_stopped_node_gets_a_persistent_fault_and_loses_it_by_heal_up_or_a_later
     cluster.kill("n3")
     cluster.heal()
     assert network(cluster) == WHOLE
-    cluster.flaky("n3", 1, persist=True)
+    cluster.flaky("n3", 1)
     cluster.up()
     assert kinds_at(cluster, "n3") == set()
 
 
 @pytest.mark.parametrize("end", ["seconds", "zero", "unpersisted", "down", "power_cut", "crash"])
 def test_persistent_fault_does_not_return_after_its_end(cluster, end):
-    cluster.slow("n3", 5, persist=True, seconds=0.5 if end == "seconds" else None)
+    cluster.slow("n3", 5, seconds=0.5 if end == "seconds" else None)
     if end == "seconds":
         cluster.kill("n3")
         until(lambda: network(cluster) == WHOLE)
     elif end in ("zero", "unpersisted"):
-        cluster.slow("n3", 0 if end == "zero" else 7)
+        cluster.slow("n3", 0 if end == "zero" else 7, persist=False)
         cluster.kill("n3")
     elif end == "crash":  # as in a real power failure, nothing is cleaned up
         until(lambda: end_processes(cluster.directory) or not cluster.running)
@@ -139,7 +176,7 @@ def test_persistent_fault_does_not_return_after_its_end(cluster, end):
 
 
 def test_wiped_node_stays_cut_off_and_a_damaged_file_stops_no_node(cluster):
-    cluster.isolate("n3", persist=True)
+    cluster.isolate("n3")
     cluster.wait_leader()
     cluster.kill("n3")
     cluster.wipe("n3")
@@ -149,16 +186,34 @@ def test_wiped_node_stays_cut_off_and_a_damaged_file_stops_no_node(cluster):
     assert network(cluster)["cuts"] == N3_ALONE
 
 
+def test_wiped_nodes_keep_their_links_and_a_new_node_joins_the_largest_side(cluster):
+    cluster.scale(5)
+    cluster.transfer("n1")
+    cluster.partition("n4,n5")
+    cluster.drop("n1", "n4,n2", kinds="TimeoutNow")
+    before = network(cluster)
+    cluster.kill("n5")
+    cluster.wipe("n5")
+    assert network(cluster) == before
+    cluster.heal()
+    cluster.start("n5")
+    cluster.scale(3)
+
+    cluster.isolate("n3")
+    cluster.scale(4)
+    assert network(cluster)["cuts"] == sorted([*N3_ALONE, ["n3", "n4"], ["n4", "n3"]])
+
+
 def test_persistent_fault_refuses_a_stopped_cluster(cluster):
     z("down")
     with pytest.raises(zcluster.NotRunning):
-        cluster.slow("n1", 5, persist=True)
+        cluster.slow("n1", 5)
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 @pytest.mark.parametrize("number", range(deep(1)))
 def test_scenario_of_the_testing_guide_discards_the_write_of_the_old_leader(engine, number):
-    (source,) = (block for block in blocks("docs/testing.md", "python") if "persist=True" in block)
+    (source,) = (block for block in blocks("docs/testing.md", "python") if "write_is_discarded" in block)
     names: dict = {}
     exec(source, names)
     scenario = names["test_uncommitted_write_is_discarded"]
@@ -175,8 +230,8 @@ def test_scenario_of_the_testing_guide_discards_the_write_of_the_old_leader(engi
 def test_new_node_inherits_no_fault_of_a_removed_one(cluster):
     cluster.scale(4)
     cluster.transfer("n1")
-    cluster.isolate("n4", persist=True)
-    cluster.slow("n4", 5, persist=True)
+    cluster.isolate("n4")
+    cluster.slow("n4", 5)
     cluster.scale(3)
     assert network(cluster) == WHOLE
     cluster.scale(4)
@@ -184,6 +239,6 @@ def test_new_node_inherits_no_fault_of_a_removed_one(cluster):
 
 
 def test_up_says_that_it_has_healed(cluster):
-    cluster.flaky("n2", 0.01, persist=True)
+    cluster.flaky("n2", 0.01)
     assert "its network was healed" in in_process("up").stdout
     assert "nothing changed" in in_process("up").stdout

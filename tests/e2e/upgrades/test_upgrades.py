@@ -19,6 +19,7 @@ from tests.polling import until
 from tests.protocols import recording
 from tests.protocols.inventory import PROTOCOLS
 from zcluster.admin import lifecycle
+from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
 from zcluster.release import moved
 from zcluster.system import process as system
@@ -198,6 +199,31 @@ def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, r
         check_shop(new, 2, zcluster.__version__)
         assert new.python("-c", USE_ACTOR) == f"hello {zcluster.__version__}"
         assert json.loads(new.command("status", "--json"))["outdated"] == {}
+
+
+@pytest.mark.parametrize("release", ROLLING[:1], ids=lambda release: release.number)
+def test_older_nodes_keep_cuts_and_refuse_drops(tmp_path: Path, private_home: Path, release: Release) -> None:
+    def cuts_at(node: str) -> set[str | None]:
+        cluster.wait(node, WAIT_S)
+        return {rule.peer for rule in cluster.ask_status([node]).nodes[node].faults} & set(cluster.nodes)
+
+    old = Installation(tmp_path / "old")
+    old.install_release(release)
+    old.command("up", "--workers", "0", "--wait", "2m")
+    cluster = Cluster(private_home / "default")
+    for renewed, still_old in (("n1", "n1 n2 n3"), ("n2", "n2 n3")):
+        for control in (cluster.drop, cluster.allow):
+            with pytest.raises(zcluster.NotSupported, match=f"runs on {still_old};"):
+                control("n1", "n2", kinds="Heartbeat")
+        cluster.isolate("n1")
+        cluster.isolate("n2", direction="in")
+        cluster.restart(renewed)
+        assert [cuts_at(node) for node in cluster.nodes] == [{"n2", "n3"}, {"n1", "n3"}, {"n1", "n2"}]
+        cluster.partition("n3")
+        assert [cuts_at(node) for node in cluster.nodes] == [{"n3"}, {"n3"}, {"n1", "n2"}]
+        cluster.heal()
+        cluster.wait_leader(WAIT_S)
+        assert not any(map(cuts_at, cluster.nodes))
 
 
 @pytest.mark.deep(keep=[release.number for release in EARLIER[:2]])

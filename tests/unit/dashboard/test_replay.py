@@ -124,3 +124,14 @@ def test_only_a_persistent_fault_outlives_its_node(end: str) -> None:
     )
     assert (after_kill["network"]["cuts"], after_kill["network"]["slow"]) == ([["n1", "n3"]], {})
     assert after_end["network"]["cuts"] == []
+
+
+def test_the_hold_and_drops_outlive_their_nodes_until_heal() -> None:
+    *_, after_kill, after_heal = steps(
+        {"event": "staged", "holds": True},
+        {"event": "drop", "links": [["n1", "n3"]], "kinds": ["VoteReply"], "from_index": 7},
+        about("n1", "killed"),
+        {"event": "heal"},
+    )
+    shown = [(then["network"]["held"], then["network"]["drops"]) for then in (after_kill, after_heal)]
+    assert shown == [(True, [["n1", "n3", "VoteReply, entries from 7 on"]]), (False, [])]
