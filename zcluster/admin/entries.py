@@ -7,6 +7,7 @@ entries that a checkpoint covers, and in Paxos the slots that the node has recor
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -14,11 +15,12 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.admin.access import ANSWER_S, Access
-from zcluster.admin.inspect import replay_log
+from zcluster.admin.inspect import ReplayedLog, replay_log
 from zcluster.base import wire
 from zcluster.base.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry, Index, SnapshotMeta
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Corrupt, StorageError, Timeout
+from zcluster.platform.clock import monotonic
 from zcluster.status.replies import NodeReply
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.disk import PosixDisk
@@ -42,6 +44,7 @@ KEYED_OPS: Final = (
     wire.OP_INCREMENT,
     wire.OP_INCREMENT_TTL,
     wire.OP_RENEW,
+    wire.OP_EXPIRE,
 )
 """The writes whose first argument is a key."""
 
@@ -86,7 +89,7 @@ def read_log(access: Access, name: str) -> NodeLog:
     """
     access.spec.replica_id(name)
     require_files(access.directory, "list the entries of its logs")
-    reply = _ask_node(access, name)  # first, because the files may gain entries meanwhile, but lose no committed one
+    reply = _ask_until_written(access, name)  # first: the files may gain entries meanwhile, but lose no committed one
     replay, checkpoint = _read_files(access.spec, name)
     if reply is not None and reply.log is not None:
         state, leads, first = "up", reply.role == "leader", reply.log.first
@@ -101,6 +104,17 @@ def read_log(access: Access, name: str) -> NodeLog:
         for entry in held
     ]
     return NodeLog(name, state, leads, commit_index, checkpoint.index, entries)
+
+
+def _ask_until_written(access: Access, name: str) -> NodeReply | None:
+    """Give a node ANSWER_S to write the entries that it has now. The others may have committed them already."""
+    reply = _ask_node(access, name)
+    last = reply.log.last if reply and reply.log else 0
+    give_up = monotonic() + ANSWER_S
+    while reply and reply.log and reply.log.durable < min(last, reply.log.last) and monotonic() < give_up:
+        time.sleep(0.002)
+        reply = _ask_node(access, name)
+    return reply
 
 
 def _ask_node(access: Access, name: str) -> NodeReply | None:
@@ -123,7 +137,7 @@ def _read_files(spec: ClusterSpec, name: str) -> tuple[Replay, SnapshotMeta]:
     for _ in range(READS_MAX):
         try:
             checkpoint = _newest_checkpoint(directory)
-            log = replay_log(directory / WAL, spec.cluster_id, checkpoint.index)
+            log = _replay_end(directory / WAL, spec.cluster_id, checkpoint.index)
         except (OSError, Corrupt) as error:
             problem = error
             continue
@@ -131,6 +145,17 @@ def _read_files(spec: ClusterSpec, name: str) -> tuple[Replay, SnapshotMeta]:
             return log.replay, checkpoint
         problem = log.chain.damage
     raise StorageError(f"cannot read the log of {name}: {problem}; see: {command(spec.path)} status")
+
+
+def _replay_end(wal: Path, cluster_id: str, covered: Index) -> ReplayedLog:
+    """Replay enough of the newest segments for ENTRIES_MAX entries. The whole log may be as large as the state."""
+    newest = 1
+    while True:
+        log = replay_log(wal, cluster_id, covered, newest)
+        floor = log.chain.floor
+        if log.segments < newest or sum(index > floor for index in log.replay.entries) >= ENTRIES_MAX:
+            return log
+        newest *= 2
 
 
 def _newest_checkpoint(directory: Path) -> SnapshotMeta:

@@ -234,13 +234,20 @@ class ReplayedLog(NamedTuple):
     state: WalState | None
 
 
-def replay_log(wal: Path, cluster_id: str, covered: Index) -> ReplayedLog:
-    """Read a log as `storage.recover` does, but repair nothing. `covered` is the index of the newest checkpoint."""
+def replay_log(wal: Path, cluster_id: str, covered: Index, newest: int = 0) -> ReplayedLog:
+    """Read a log as `storage.recover` does, but repair nothing.
+
+    Args:
+        covered: the index of the newest checkpoint.
+        newest: read only this many segments. They hold all the entries above the chain's floor.
+    """
     disk = PosixDisk()
     digest = cluster_digest(cluster_id)
     watermark = read_watermark(disk, wal, digest)  # first, or it may prove writes that are newer than the segments
-    segments = read_segments(disk, wal, digest)
+    segments = read_segments(disk, wal, digest, newest)
     count = len(segments)
+    if count == newest > 0 and (oldest := segments[0].header) and oldest.previous_id:
+        covered = max(covered, oldest.floor)
     last_used_id = 0
     if watermark is not None:
         last_used_id = watermark.segment_id

@@ -1,7 +1,7 @@
 """Draws the nodes' logs as the Raft paper does: a row for each node, a column for each index, a box for each entry.
 
-Where there is no room for all indexes, those stay at which some log changes its term, ends, or has its commit index.
-The newest of the others fill the remaining room. A column of dots stands for those that are left out.
+Where there is no room for all indexes, those stay at which some log ends or has its commit index, and then those at which
+one changes its term. The newest others fill the remaining room. A column of dots stands for those that are left out.
 """
 
 from __future__ import annotations
@@ -45,12 +45,13 @@ class LogPicture:
         indexes = {log.checkpoint_index for log in logs}.union(*self._entries.values())
         self._by_importance = sorted((index for index in indexes if index >= first), key=self._importance)
 
-    def _importance(self, index: Index) -> tuple[bool, Index]:
+    def _importance(self, index: Index) -> tuple[bool, bool, Index]:
+        is_end = any(index in (log.commit_index, log.entries and log.entries[-1].index) for log in self._logs)
         shapes = set()
         for near in (index - 1, index, index + 1):
             boxes = [self._box(log, near) for log in self._logs]
-            shapes.add(tuple(box and (box.term, box.committed) for box in boxes))
-        return len(shapes) > 1, index
+            shapes.add(tuple(box and box.term for box in boxes))
+        return is_end, len(shapes) > 1, index
 
     def _box(self, log: NodeLog, index: Index) -> Box | None:
         entry = self._entries[log.node].get(index)

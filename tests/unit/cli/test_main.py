@@ -82,6 +82,13 @@ def test_help_opens_with_the_engines_and_the_first_commands(run: Run) -> None:
     assert "--cluster" in last
 
 
+def test_help_lists_the_cluster_its_faults_and_benchmarks_before_applications(run: Run) -> None:
+    verbs = re.findall(r"^  ([a-z][\w-]+)  ", run("--help").stdout, re.MULTILINE)
+    of_cluster = ("bench", "scale", "messages", "partition", "stage", "chaos", "sim", "check", "checkpoint")
+    of_applications = ("deploy", "apps", "call", "gateway", "jobs", "streams", "actors", "mapreduce")
+    assert max(map(verbs.index, of_cluster)) < min(map(verbs.index, of_applications))
+
+
 def test_help_without_verb(run: Run) -> None:
     assert run().stdout == run("--help").stdout
 
