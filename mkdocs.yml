@@ -12,6 +12,7 @@ nav: # in the order of docs/README.md
       - docs/messages.md
       - docs/benchmarking.md
       - docs/testing.md
+      - docs/staging.md
   - Built on it:
       - docs/jobs.md
       - docs/workflows.md

@@ -81,7 +81,7 @@ class LogPicture:
     def _notes(self, columns: Sequence[Index | None]) -> list[str]:
         notes = []
         if any(log.state != "up" for log in self._logs):
-            notes.append("A node that does not run shows only the commits that its files prove.")
+            notes.append("A node that does not run shows only the commits on its disk.")
         boxes = [self._box(log, index) for log in self._logs for index in columns if index]
         if any(box and box.term is None and box.label == REPLACED for box in boxes):
             notes.append(f"A box with {REPLACED} is an entry that a checkpoint has replaced.")

@@ -13,7 +13,7 @@ from tests.e2e.cli.commands import z, z_json
 
 @pytest.mark.medium
 def test_the_election_restriction_is_staged_with_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with zcluster.LocalCluster(workers=0, engine="raft", heartbeat_ms=20) as cluster:
+    with zcluster.LocalCluster(workers=0, engine="raft", heartbeat_ms=20, data_dir=tmp_path / "kept") as cluster:
         monkeypatch.setenv("ZCLUSTER_NAME", str(cluster.directory))
         for command in ("stage campaign n1", "stage propose n1 x 1", "wait --for settled"):
             assert " stage hold-elections" in z(*command.split(), code=6).stderr

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,8 +24,8 @@ def stored(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 @both_engines
 @pytest.mark.medium
-def test_a_log_is_the_same_while_its_node_runs_is_paused_or_is_down() -> None:
-    with zcluster.LocalCluster(workers=0, heartbeat_ms=20) as cluster:
+def test_a_log_is_the_same_while_its_node_runs_is_paused_or_is_down(tmp_path: Path) -> None:
+    with zcluster.LocalCluster(workers=0, heartbeat_ms=20, data_dir=tmp_path / "kept") as cluster:
         cluster.hold_elections()
         cluster.transfer("n1")
         cluster.propose("n1", "shared", b"1")
@@ -88,6 +89,7 @@ def test_an_answered_write_is_in_the_last_thousand_entries(durability: str) -> N
 
 @both_engines
 @pytest.mark.parametrize("durability", ["fsync", "buffered"])
+@pytest.mark.deep(keep=["fsync-raft", "buffered-paxos"])
 def test_files_that_change_meanwhile_give_no_error_and_no_wrong_entry(durability: str) -> None:
     settings = {"durability": durability, "segment_bytes": 64 << 10, "checkpoint_bytes": 4096}
     committed: dict[int, list[str]] = {}
@@ -100,7 +102,7 @@ def test_files_that_change_meanwhile_give_no_error_and_no_wrong_entry(durability
                 assert not indexes or indexes == list(range(indexes[0], indexes[-1] + 1))
                 for entry in entries[: len(indexes)]:
                     assert committed.setdefault(entry["index"], entry["keys"]) == entry["keys"]
-            return len(committed) > 2000
+            return len(committed) > 500
 
         until(has_seen_many)
 

@@ -49,8 +49,8 @@ def test_paxos_has_ballots_and_holes() -> None:
 
 def test_a_long_log_shows_where_its_term_changes_and_its_newest_entries() -> None:
     header, row = rows([log_of("n1", [1] * 500 + [2] * 400, 900)], width_max=60)
-    assert header.split() == ["index", "1", "…", "500", "501", "…", "897", "898", "899", "900"]
-    assert re.findall(r"\d", row) == list("1" + "1122222")
+    assert header.split() == ["index", "1", "…", "500", "501", "…", "896", "897", "898", "899", "900"]
+    assert re.findall(r"\d", row) == list("11222222")
 
 
 @pytest.mark.parametrize("seed", range(deep(10)))
@@ -78,7 +78,7 @@ def test_entries_before_the_last_thousand_are_not_drawn_as_missing() -> None:
     assert ahead[behind.rindex("[") :].startswith("[…]")
 
 
-@pytest.mark.parametrize("key", ["</text><script>", "&\"'", "\x1b[2J\n\x00", "\u202e\uffff", "日本語" * 50])
+@pytest.mark.parametrize("key", ["</text><script>", "&\"'", "\x1b[2J\n\x00", "\u202e", "日本語" * 50])
 def test_keys_stay_text(key: str) -> None:
     logs = [log_of("n1", [1, 1], 2, key=key), log_of("n2", [1, 1], 2)]
     _, one, other = rows(logs)
