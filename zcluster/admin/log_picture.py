@@ -1,7 +1,7 @@
 """Draws the nodes' logs as the Raft paper does: a row for each node, a column for each index, a box for each entry.
 
-Where there is no room for all indexes, those stay at which some log ends or has its commit index, and then those at which
-one changes its term. The newest others fill the remaining room. A column of dots stands for those that are left out.
+Where there is no room for all indexes, those stay at which some log ends or has its commit index, and then those at
+which one changes its term. The newest others fill the remaining room. A column of dots stands for those left out.
 """
 
 from __future__ import annotations

@@ -78,7 +78,7 @@ def test_an_answered_write_is_in_the_last_thousand_entries(durability: str) -> N
         for number in range(1500):
             client.kv.put(f"k{number}", bytes(100))
             if number % 100 == 0:
-                assert [entry for entry in cluster.entries(leader) if entry["keys"] == [f"k{number}"]][0]["committed"]
+                assert f"k{number}" in keys([entry for entry in cluster.entries(leader) if entry["committed"]])
         wait_synced(cluster)
         cluster.power_cut()
         for node in cluster.nodes:
@@ -113,7 +113,7 @@ def test_damaged_or_missing_files_are_an_error() -> None:
         wal = cluster.spec.data_directory("n1") / "wal"
         (segment,) = wal.glob("*.wal")
         segment.write_bytes(segment.read_bytes()[:100])
-        with pytest.raises(zcluster.StorageError, match="cannot read the log of n1: .*not readable"):
+        with pytest.raises(zcluster.StorageError, match=r"cannot read the log of n1: .*not readable"):
             cluster.entries("n1")
         shutil.rmtree(wal)
         with pytest.raises(zcluster.StorageError, match="cannot read the log of n1"):

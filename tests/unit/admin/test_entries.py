@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -49,7 +50,14 @@ def test_older_segments_are_not_read(node: stores.Node, tmp_path: Path) -> None:
     node.put(*range(1, 201), size=400)
     node.stop()
     log = entries._replay_end(tmp_path / "wal", stores.IDENTITY.cluster_id, 0)
-    assert log.segments <= 4 < 16 < len(list((tmp_path / "wal").glob("*.wal")))
+    assert log.segments <= 4 and len(list((tmp_path / "wal").glob("*.wal"))) > 16
+
+
+def test_the_files_are_read_when_they_hold_what_the_node_had_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    replies = iter(SimpleNamespace(log=SimpleNamespace(last=last, durable=last - 2)) for last in range(7, 20))
+    monkeypatch.setattr(entries, "_ask_node", lambda *_: next(replies))
+    monkeypatch.setattr(entries, "ANSWER_S", 600)
+    assert entries._ask_until_written(None, "n1").log.durable == 7
 
 
 def frame(*ops: object) -> bytes:

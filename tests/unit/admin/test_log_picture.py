@@ -47,10 +47,11 @@ def test_paxos_has_ballots_and_holes() -> None:
     assert rows(logs, "paxos")[1:] == ["n1 proposer [7.2 no-op]┃      [8.1 a+]", "n2          [7.2      ] [7.2]"]
 
 
+@pytest.mark.medium
 def test_a_long_log_shows_where_its_term_changes_and_its_newest_entries() -> None:
     header, row = rows([log_of("n1", [1] * 500 + [2] * 400, 900)], width_max=60)
     assert header.split() == ["index", "1", "…", "500", "501", "…", "896", "897", "898", "899", "900"]
-    assert re.findall(r"\d", row) == list("11222222")
+    assert re.findall(r"\[(\d)", row) == list("11222222")
 
 
 @pytest.mark.parametrize("seed", range(deep(10)))
