@@ -231,6 +231,41 @@ print(run(task)); runner.close()
     assert script(tmp_path, "", "-", stdin=text) == "(2, 4)\n"
 
 
+# -- writes that the search misses -------------------------------------------------------------------------------------
+SERIALS = """
+    last_a, rate, counts = 0, 0, {"a": 0}
+    def take(kind="a"): globals()["last_" + kind] += 1; return globals()["last_" + kind]
+    def count(kind="a"): counts[kind] += 1; return counts[kind]
+    def set_rate(new): globals()["ra" + "te"] = new
+    def is_unset(): return last_a is None
+    def price(): return rate
+"""
+TAKING = """
+    import shop, zcluster
+    def attempt(function):
+        try: return run(function)
+        except zcluster.Conflict as error: return str(error)
+    def main():
+        REMEDY
+        seen = [attempt(shop.take), attempt(shop.take)]
+        shop.set_rate(5); seen.append(attempt(shop.price))
+        shop.take()
+        print([*seen, attempt(shop.take), attempt(shop.is_unset), attempt(shop.take)])
+    main()
+"""
+
+
+def test_a_counter_that_both_sides_write_out_of_sight_fails_every_later_task_and_the_remedies_work(tmp_path):
+    plain = TAKING.replace("REMEDY", "")
+    *before, first, second, third = ast.literal_eval(check(tmp_path, plain, shop=SERIALS))
+    assert before == [1, 2, 5]
+    assert first == second == third
+    assert "shop.last_a" in first
+    remedy = re.search(r"add `(.*)` to your script", first)[1]
+    assert ast.literal_eval(check(tmp_path, TAKING.replace("REMEDY", remedy))) == [1, 2, 5, 2, False, 3]
+    assert ast.literal_eval(check(tmp_path, plain.replace("shop.take", "shop.count"))) == [1, 2, 5, 3, False, 4]
+
+
 # -- runners and pools -------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("name", OF_BOTH)
 def test_a_late_runner_starts_from_the_value_at_the_first_submit(tmp_path, name):
@@ -338,12 +373,13 @@ def test_no_source_is_searched_until_the_program_changes_data(tmp_path):
     check(tmp_path, text, shop=COUNTING)
 
 
-def test_a_failed_search_gives_a_notice_and_the_data_follows(tmp_path):
+def test_a_failed_search_gives_a_notice_and_no_counter_is_overwritten(tmp_path):
     text = """
-        import shop
+        import shop, zcluster
         with mock.patch("zcluster.shipping.setup.ownership.writers.Search", side_effect=KeyError("odd")):
             run(shop.task); shop.note(1); shop.note(2)
-            assert run(shop.task) == (3, 3)
+            try: raise AssertionError(run(shop.task))
+            except zcluster.Conflict as error: assert "shop._calls" in str(error)
         assert ["KeyError('odd')" in notice for notice in notices()] == [True, True]
     """
     check(tmp_path, text, shop=COUNTING)

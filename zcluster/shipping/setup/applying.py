@@ -105,12 +105,14 @@ class SetupApplier:
 
         Raises:
             RuntimeWarning: If the program turns warnings into errors.
+            Conflict: See `ModuleApplier.check`. Nothing is applied, and the next task fails in the same way.
         """
         self._own = self._gather("sources")
         received_states.update(dict.fromkeys(received_states, ModuleState({}, False)))
         received_states.update({**self._inherited.states, **self._gather("states")})
         for (name, path), slot in self._gather("slots").items():
             received_states[name] = received_states[name]._replace(slots={**received_states[name].slots, path: slot})
+        self._check()
         received_settings.update({*settings.CHANGED_BY.values()} & {*map(settings.kind_of, self._gather("settings"))})
         received_steps[:] = [step for part in self._parts.values() for step in part.get("steps", ())]
         self._replaying = True
@@ -134,6 +136,13 @@ class SetupApplier:
             if name in sys.modules or (name not in self._own and (state.slots or state.names)):
                 self._pending[name] = None
         self.settle()
+
+    def _check(self) -> None:
+        parts, self._parts = self._parts, {}  # after an error, `read` finds the same set-up new again
+        for name in self._modules.keys() & received_states.keys():
+            self._modules[name].keep_ours = self.keep_ours
+            self._modules[name].check(received_states[name])
+        self._parts = parts
 
     def _run(self, step: Step) -> None:
         """Repeat a call or an import of the script. A failure gives a warning."""

@@ -23,6 +23,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
+from zcluster.errors import Conflict
 from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals import merging
 from zcluster.shipping.pickling import classes, rebuild
@@ -82,6 +83,7 @@ class Slot(NamedTuple):
         reached: a submitted function uses it.
         merges: a task's changes of the object survive the program's. That would spoil a module's own bookkeeping.
         doubt: why a copy may not work. A runner warns with this, unless its own value is the same.
+        unwritten: a plain global that no task is seen to write. See `ModuleApplier.check`.
     """
 
     action: Action
@@ -95,6 +97,7 @@ class Slot(NamedTuple):
     reached: bool = False
     merges: bool = True
     doubt: str = ""
+    unwritten: bool = False
 
     def is_same_object(self, other: Slot | None) -> bool:
         return other is not None and (other.address, other.serial) == (self.address, self.serial)
@@ -217,6 +220,24 @@ class ModuleApplier:
                 with suppress(Exception):
                     if type(value := rebuild.load(slot.data)) in PLAIN:
                         self._assign(path, value)
+
+    def check(self, state: ModuleState) -> None:
+        """Raise `Conflict` if the program's change of a plain global would overwrite a write that nobody expected."""
+        if state is self.state or self.keep_ours:
+            return
+        for path, slot in state.slots.items():
+            base = self._applied.get(path) if slot.unwritten else None
+            if base is None or base.action is not Action.REBIND or base.address or base.lazy or base.data == slot.data:
+                continue
+            ours = self._current(path)
+            is_expected = type(ours) in PLAIN and plain_pickle(ours) in (base.data, slot.data)
+            if not is_expected and not any(path[0] in peers for peers in self._held_back.values()):
+                name = f"{self._name}.{path[0]}"
+                raise Conflict(
+                    f"the program has changed {name}, and so has a task, by code that zcluster cannot follow. To count "
+                    f"in each process, keep the counter in a dictionary. To give tasks the program's value, add "
+                    f"`{name} = {name}` to your script"
+                )
 
     def begin(self, state: ModuleState) -> None:
         """Restore the attributes that the program has given up, and note the slots that have changed."""

@@ -18,7 +18,7 @@ from zcluster.shipping.globals.changes import ChangeDetector, PickleSnapshot, Sn
 from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.plain import plain_pickle
-from zcluster.shipping.pickling.value_types import ABSENT, is_frozen, own_attributes
+from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, own_attributes
 from zcluster.shipping.setup import module_parts, own_modules
 from zcluster.shipping.setup.module_parts import OWN_PARTS, OwnParts, Part
 from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPath, value_at
@@ -111,6 +111,8 @@ class Holding:
         for check in self._checks.pop(path, ()):
             check.finish()
         self._verdicts.pop(path, None)
+        if path in self._starts and len(path) == 1 and type(entry.value) in PLAIN and not entry.assigned:
+            self._mark_unwritten(entry)
         if not entry.reached or entry.assigned or is_mock(entry.value) or path in self._foreign:
             return
         if any(slot.doubt for slot in entry.slots.values()) and self._judge(entry, path).own.get(()) is False:
@@ -125,6 +127,13 @@ class Holding:
             settled = self._review_data(entry, has_changed)
         if path not in self.held:
             self._compare_less(entry, settled)
+
+    def _mark_unwritten(self, entry: Entry) -> None:
+        """Let runners check that no task has written a plain global, if the search has found none that does."""
+        self._judge(entry, entry.path)
+        if self._rules.is_unwritten(self._subject(entry.path)):
+            entry.slots = {path: slot._replace(unwritten=True) for path, slot in entry.slots.items()}
+            outside.watch(entry.detector)
 
     def _may_stand_beside_process_id(self, entry: Entry) -> bool:
         """Return whether the module notes a process id at its import. A runner has its own, so a copy would pass."""

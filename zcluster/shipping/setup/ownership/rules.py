@@ -126,6 +126,7 @@ class _Finding:
         self.writes: dict[Part, list[Write]] = {}
         self.verdict = FOLLOWS
         self.moment: object = None  # see `outside.moment`
+        self.is_named = False  # at that moment
 
 
 class Rules:
@@ -153,9 +154,16 @@ class Rules:
                 self._search(subject, finding)
             except Exception as error:  # no oddity of the program's objects may fail its submit
                 self._report_failure(subject, error)
-        if finding.verdict != FOLLOWS and finding.moment != (moment := outside.moment()):
-            finding.verdict, finding.moment = self._without_named(subject, finding.verdict), moment
+        may_matter = finding.verdict != FOLLOWS or (type(subject.value) in PLAIN and not finding.writes)
+        if may_matter and finding.moment != (moment := outside.moment()):
+            finding.is_named, finding.moment = self._is_named(subject, () in finding.verdict.own), moment
+            finding.verdict = FOLLOWS if finding.is_named else _without_named_parts(subject, finding.verdict)
         return finding.verdict
+
+    def is_unwritten(self, subject: Subject) -> bool:
+        """Return whether a plain value that was just judged follows the program only because no write was found."""
+        finding = self._findings.get((subject.own, subject.path))
+        return finding is not None and not finding.writes and not finding.is_named
 
     def _search(self, subject: Subject, finding: _Finding) -> None:
         """Bring a finding up to date with the code that was submitted since its last search."""
@@ -181,17 +189,11 @@ class Rules:
                 "theirs. Keep data that tasks write apart from the program's"
             )
 
-    def _without_named(self, subject: Subject, verdict: Verdict) -> Verdict:
+    def _is_named(self, subject: Subject, or_a_field: bool) -> bool:
         is_scripts_object = type(subject.value) not in PLAIN and self._variables.name_of(subject.value) is not None
         if is_scripts_object or outside.is_test(subject.own) or _is_typed_in(subject):
-            return FOLLOWS
-        if any(subject.is_named(name, or_a_field=() in verdict.own) for name in _names_of(subject)):
-            return FOLLOWS
-        own = dict(verdict.own)
-        for part in verdict.own:
-            if any(name and subject.is_named(name, or_a_field=name == part[-1]) for name in part):
-                del own[part]
-        return verdict._replace(own=own)
+            return True
+        return any(subject.is_named(name, or_a_field=or_a_field) for name in _names_of(subject))
 
     def constant_parts(self, subject: Subject, candidates: dict[Part, Any]) -> list[Part]:
         """Return those of the tables that no code is seen to change, and that no cell or test names."""
@@ -361,6 +363,14 @@ class _Trial:
             if is_assignment and is_of_subject and write.origin.module != home and self._is_by_other(write):
                 return not other or not _defines_holder(self._subject, other, write)
         return False
+
+
+def _without_named_parts(subject: Subject, verdict: Verdict) -> Verdict:
+    own = dict(verdict.own)
+    for part in verdict.own:
+        if any(name and subject.is_named(name, or_a_field=name == part[-1]) for name in part):
+            del own[part]
+    return verdict._replace(own=own)
 
 
 def _defines_holder(subject: Subject, part: Part, write: Write) -> bool:
