@@ -13,11 +13,11 @@ from zcluster.admin.entries import ENTRIES_MAX, LogEntry, NodeLog
 from zcluster.base.types import PAXOS, Index
 from zcluster.text.engine_words import leader_word, term_phrase, term_text, term_word
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import shorten, width
+from zcluster.text.formatting import width
 from zcluster.text.svg import FONTS, MARGIN, Picture
 
 COLUMNS_MAX: Final = 16
-LABEL_CHARACTERS_MAX: Final = 8
+LABEL_CHARACTERS_MAX: Final = 10
 GREY: Final = 5
 """The last colour. The terms take turns with those before it."""
 BOXES_LEFT, BOX_WIDTH_MIN, BOX_HEIGHT, GAP, PICTURE_WIDTH_MIN = 104, 48, 36, 8, 460
@@ -30,9 +30,11 @@ class Box(NamedTuple):
     """What one log has at one index. `term` is None for what a checkpoint has replaced."""
 
     term: int | None
-    committed: bool
     label: str
     tooltip: str
+
+
+UNREAD: Final = Box(None, DOTS, f"older than the last {ENTRIES_MAX:,} entries")
 
 
 class LogPicture:
@@ -41,34 +43,36 @@ class LogPicture:
     def __init__(self, logs: Sequence[NodeLog], engine: str, first: Index = 1) -> None:
         self._logs = logs
         self._engine = engine
+        self._first = first
+        terms = sorted({entry.term for log in logs for entry in log.entries})
+        # A term keeps its colour from picture to picture. Ballots leave gaps, so neighbours could get the same one.
+        self._colours = {term: (rank if engine == PAXOS else term) % GREY for rank, term in enumerate(terms)}
         self._entries = {log.node: {entry.index: entry for entry in log.entries} for log in logs}
         indexes = {log.checkpoint_index for log in logs}.union(*self._entries.values())
         self._by_importance = sorted((index for index in indexes if index >= first), key=self._importance)
 
     def _importance(self, index: Index) -> tuple[bool, bool, Index]:
         is_end = any(index in (log.commit_index, log.entries and log.entries[-1].index) for log in self._logs)
-        shapes = set()
-        for near in (index - 1, index, index + 1):
-            boxes = [self._box(log, near) for log in self._logs]
-            shapes.add(tuple(box and box.term for box in boxes))
-        return is_end, len(shapes) > 1, index
+        rows = [[self._box(log, near) for near in (index - 1, index, index + 1)] for log in self._logs]
+        is_change = any(len({box and (box.term,) for box in row if box is not UNREAD}) > 1 for row in rows)
+        return is_end, is_change, index
 
     def _box(self, log: NodeLog, index: Index) -> Box | None:
         entry = self._entries[log.node].get(index)
         if entry is not None:
             tooltip = f"index {index:,}, {term_phrase(self._engine, entry.term)}: {entry.kind} {', '.join(entry.keys)}"
-            return Box(entry.term, entry.committed, _label(entry), tooltip.rstrip())
+            return Box(entry.term, _label(entry), tooltip.rstrip())
         if len(log.entries) == ENTRIES_MAX and index < log.entries[0].index:
-            return Box(None, False, DOTS, f"older than the last {ENTRIES_MAX:,} entries")
+            return UNREAD
         if index <= log.checkpoint_index:
-            return Box(None, True, REPLACED, f"in the checkpoint at index {log.checkpoint_index:,}")
+            return Box(None, REPLACED, f"in the checkpoint at index {log.checkpoint_index:,}")
         return None
 
     def _columns(self, count: int) -> list[Index | None]:
-        """Return the `count` most important indexes in order, with None for each gap between them."""
+        """Return the `count` most important indexes in order, with None for each gap before one."""
         columns: list[Index | None] = []
         for index in sorted(self._by_importance[-count:]):
-            if columns and columns[-1] != index - 1:
+            if index - 1 != (columns[-1] if columns else self._first - 1):
                 columns.append(None)
             columns.append(index)
         return columns
@@ -160,7 +164,7 @@ class LogPicture:
         return max(BOX_WIDTH_MIN, GAP + max(map(FONTS[""].width, texts)))
 
     def _draw_box(self, picture: Picture, box: Box, left: float, right: float, top: float) -> None:
-        colour = GREY if box.term is None else box.term % GREY
+        colour = GREY if box.term is None else self._colours[box.term]
         middle = (left + right) / 2
         if box.term is not None:
             picture.text(middle, top + 15, term_text(self._engine, box.term), "name", colour, "middle")
@@ -172,4 +176,7 @@ def _label(entry: LogEntry) -> str:
     """Return an entry's first key, with "+" if it has more, or else its kind. Other writes are the cluster's own."""
     if not entry.keys:
         return "" if entry.kind == "write" else entry.kind
-    return shorten(escape(entry.keys[0]), LABEL_CHARACTERS_MAX) + ("+" if entry.keys[1:] else "")
+    key = escape(entry.keys[0])
+    if len(key) > LABEL_CHARACTERS_MAX:
+        key = DOTS + key[1 - LABEL_CHARACTERS_MAX :]  # keys tend to differ at their ends
+    return key + ("+" if entry.keys[1:] else "")

@@ -79,6 +79,18 @@ def test_entries_before_the_last_thousand_are_not_drawn_as_missing() -> None:
     assert ahead[behind.rindex("[") :].startswith("[…]")
 
 
+@pytest.mark.medium
+def test_the_first_of_the_last_thousand_entries_is_not_drawn_as_a_beginning() -> None:
+    header, row = rows([log_of("n1", [1] * 1500, 1500, key="customers/1099")], width_max=50)
+    assert header.split() == ["index", "…", "1,499", "1,500"]
+    assert row.endswith("[1 …mers/1099]┃")
+
+
+def test_successive_ballots_differ_in_colour() -> None:
+    picture = LogPicture([log_of("n1", [(1 << 16) + 2, (2 << 16) + 1], 0)], "paxos").svg()
+    assert len(set(re.findall(r'class="band (\w+)"', picture))) == 2
+
+
 @pytest.mark.parametrize("key", ["</text><script>", "&\"'", "\x1b[2J\n\x00", "\u202e", "日本語" * 50])
 def test_keys_stay_text(key: str) -> None:
     logs = [log_of("n1", [1, 1], 2, key=key), log_of("n2", [1, 1], 2)]
