@@ -3,6 +3,7 @@
     rules.RATE = 5                   slot ("RATE",) of `rules`
     rules.register(handler)          slot ("handlers",)
     rules.tax.__code__ = code        slot ("tax", "__code__")
+    rules.app.config["A"] = 1        slot ("app", "config", "[A]")
     json.JSONEncoder.default = f     slot ("JSONEncoder", "default") of `json`
 
 The program cannot know what an import alone would have left in a module, but a runner can. So the program describes
@@ -17,6 +18,7 @@ from __future__ import annotations
 import enum
 import functools
 import gc
+import operator
 import sys
 import types
 from collections.abc import Iterator, Mapping
@@ -42,11 +44,15 @@ from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is
 from zcluster.shipping.setup import module_parts
 
 SlotPath = tuple[str | int, ...]
-"""The way from a module to a value: names of attributes, and indexes of a function's cells."""
+"""The way from a module to a value: names of attributes, keys (`key_step`), and indexes of a function's cells."""
+ITEMS: Final = "<items>"
+"""The last step of a path to all items of a dictionary that has a class of its own."""
 IMPORTED: Final = "<imported>"
 """The second step of a path into a class whose name the program has given to another object."""
 MOCK: Final = "a mock"
 """The mark of every mock. If one cannot be sent, the real object must not take its place."""
+CHANGED: Final = "a changed value"
+"""The mark of any other value for which the imported one must not stand in."""
 LAYERS_MAX: Final = 8
 WRAPPERS: Final[Mapping[type, tuple[str, ...]]] = {
     property: ("fget", "fset", "fdel"),
@@ -116,6 +122,16 @@ class ModuleState(NamedTuple):
     names: dict[SlotPath, list[str]] | None = None
 
 
+def key_step(key: str) -> str:
+    return f"[{key}]"
+
+
+def title_of(module: str, path: SlotPath) -> str:
+    """Return a path as a user would write it."""
+    steps = [str(step) for step in path if step != ITEMS]
+    return module + "".join(f"[{step[1:-1]!r}]" if step[:1] == "[" else f".{step}" for step in steps)
+
+
 def value_at(module: Any, path: SlotPath) -> Any:
     """Return the value at the end of a path, or ABSENT."""
     value = module
@@ -125,6 +141,10 @@ def value_at(module: Any, path: SlotPath) -> Any:
         for step in path:
             if isinstance(step, int):
                 value = value.__closure__[step].cell_contents
+            elif step == ITEMS:
+                value = dict(dict.items(value))
+            elif step[:1] == "[":
+                value = dict.get(value, step[1:-1], ABSENT)
             elif issubclass(type(value), type) and step in vars(value):
                 value = vars(value)[step]
             else:
@@ -212,6 +232,7 @@ class ModuleApplier:
         self._warned: set[SlotPath] = set()
         self._own_parts: dict[SlotPath, set[module_parts.Part]] = {}
         self._held_back: dict[SlotPath, tuple[str, ...]] = {}  # the peers of each slot that stays as imported
+        self._blocked: dict[SlotPath, SlotPath] = {}  # for a slot that takes no placeholder, the holder that has one
 
     def assign_constants(self, state: ModuleState) -> None:
         """Apply the plain values that the script assigns. Modules that are imported next may depend on them."""
@@ -244,6 +265,10 @@ class ModuleApplier:
         self.state = state
         rebound = {path for path, slot in state.slots.items() if not slot.is_same_object(self._applied.get(path))}
         rebound |= self._applied.keys() - state.slots.keys()
+        for path in [path for path in self._blocked if state.slots.get(path) != self._applied.get(path)]:
+            rebound.add(holder := self._blocked.pop(path))
+            self._restore(holder)
+            self._applied.pop(holder, None)
         for path in reversed(list(self._applied)):
             if path not in state.slots or any(path[:length] in rebound for length in range(1, len(path))):
                 self._restore(path)
@@ -305,9 +330,15 @@ class ModuleApplier:
             self._fail(path, slot, str(error))
         if slot.doubt and path not in self._warned and (path in self._taken or path in self._held_back):
             self._warned.add(path)
-            warn(f"the work behind {'.'.join(map(str, (self._name, *path)))}", slot.doubt, is_certain=False)
+            warn(f"the work behind {title_of(self._name, path)}", slot.doubt, is_certain=False)
 
     def _is_held_back(self, path: SlotPath, slot: Slot) -> bool:
+        if (
+            not slot.assigned
+            and any(path[:length] in self._held_back for length in range(1, len(path)))
+            and slot.reached
+        ):
+            return True
         if slot.assigned or not any(path[-1] in peers for held, peers in self._held_back.items() if held != path):
             return False
         ours = self._current(path)
@@ -392,7 +423,7 @@ class ModuleApplier:
                 return
             owner = value_at(self._module, path[:-1]) if path[-1] == "__dict__" else ours
             value = _without_missing(ours, value, type(owner))
-        if in_place:
+        if in_place and path[-1] != ITEMS:
             value = merging.refill(ours, value)
             if type(value) is list:
                 self._lists[path] = value
@@ -401,31 +432,34 @@ class ModuleApplier:
 
     def _stays_imported(self, path: SlotPath, slot: Slot) -> bool:
         """Return whether a value that cannot be sent may be what the module has made for itself."""
-        if slot.mark == MOCK:
+        if slot.mark in (MOCK, CHANGED):
             return False
         if slot.lazy or self.state.names is None:
             return True
+        if slot.action is Action.TOO_BIG or (slot.action is Action.KEEP and slot.reached):
+            return False
         if path[-1] == "__dict__":
             return path[:-1] not in self._assignments
         return self._has_mark(path, slot) or (not slot.data and is_empty(self._original(path)))
 
     def _fail(self, path: SlotPath, slot: Slot, reason: str) -> None:
-        """Leave a value as imported, with its peers, or else put a placeholder there."""
-        stays = self._stays_imported(path, slot)
+        """Leave a value as imported, with its peers, or else put a placeholder there or at what holds it."""
+        stays, failed = self._stays_imported(path, slot), path
         if path[-1] == "__dict__":
             path = path[:-1]
-        subject = ".".join(map(str, (self._name, *path)))
-        if not stays:
-            with suppress(TypeError, AttributeError):  # such as `__code__`, which takes no placeholder
-                self._assign(path, Unavailable(f"{subject} is not available here: {reason}. {REMEDY}"))
+        subject = title_of(self._name, path)
+        for length in () if stays else range(len(path), 0, -1):
+            with suppress(Exception):  # `__code__`, for one, takes no placeholder
+                self._assign(path[:length], Unavailable(f"{subject} is not available here: {reason}. {REMEDY}"))
+                if length < len(failed):
+                    self._blocked[failed] = path[:length]
                 return
         self._restore(path)
         self._held_back[path] = slot.peers
         if self.state.names is None and not slot.assigned:
             self._held_back[path] = tuple(str(other[-1]) for other in self.state.slots)
-        is_lost = slot.reached and not slot.lazy and slot.action in (Action.TOO_BIG, Action.KEEP)
-        if is_lost or not stays or (self.state.setup and slot.data):
-            warn(f"the program's change of {subject}", reason)
+        if not stays or (self.state.setup and slot.data):
+            warn(f"the program's change of {subject}", reason, is_certain=not stays)
 
     def _has_mark(self, path: SlotPath, slot: Slot) -> bool:
         return self.state.names is None or mark_of(self._original(path)) == slot.mark
@@ -492,12 +526,20 @@ class ModuleApplier:
 
 
 def _put(owner: Any, name: str | int, value: Any) -> None:
-    """Set an attribute or a cell, or delete the attribute if the value is ABSENT."""
+    """Set an attribute, an item or a cell. ABSENT deletes."""
     if isinstance(name, int):
         owner.__closure__[name].cell_contents = value
+    elif name == ITEMS:
+        for key in dict.keys(owner) - value.keys():
+            del owner[key]
+        for key, item in value.items():
+            if dict.get(owner, key, ABSENT) is not item:
+                owner[key] = item
     elif value is ABSENT:
-        with suppress(AttributeError):
-            delattr(owner, name)
+        with suppress(AttributeError, KeyError):
+            operator.delitem(owner, name[1:-1]) if name[:1] == "[" else delattr(owner, name)
+    elif name[:1] == "[":
+        owner[name[1:-1]] = value
     elif issubclass(type(owner), type):
         classes.fill(owner, {name: value}, ())
     else:

@@ -25,5 +25,6 @@ generator continues from the runner's state, unless the program has used or seed
     outside     the names that the script, a notebook's cells and tests use
     data_flow   find the writes of some code, from its source
     places      the live objects that an expression refers to, found without running any of their code
+    library_objects   send what own code assigns inside a library's object
     tables      compare a long list, dictionary or set only occasionally
 """

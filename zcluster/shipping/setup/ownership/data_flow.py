@@ -27,7 +27,7 @@ import linecache
 import os
 import sys
 import types
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
@@ -37,11 +37,15 @@ from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen
 from zcluster.shipping.setup import own_modules
 from zcluster.shipping.setup.module_state import layers_of
+from zcluster.shipping.setup.module_values import is_data
 from zcluster.shipping.setup.ownership import places
 from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, Kind, Step, Trail, Value, distinct, has_kind
 from zcluster.shipping.setup.writes import MUTATORS
 
 DEPTH_MAX: Final = 40
+LIBRARY_DEPTH_MAX: Final = 3
+ANY_NAME: Final = "<any name>"
+"""In a trail: an attribute with a computed name."""
 Values = list[Value]
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
@@ -74,6 +78,8 @@ _USE_OF_FUNCTION: Final = {
 }
 """The functions of `heapq` and `bisect` that change their first argument."""
 _NAMERS: Final = frozenset(("patch", "getattr", "setattr", "delattr", "hasattr"))
+_PATCHERS: Final = frozenset(("setattr", "delattr", "patch", "object", "multiple", "setitem", "delitem", "dict"))
+"""The last names of the calls that assign for their caller, as `monkeypatch.setitem` and `patch.object` do."""
 _COPIERS: Final = (*places.COLLECTIONS, *places.COUNTERS, collections.OrderedDict, sorted, reversed, enumerate, zip)
 
 
@@ -173,16 +179,22 @@ class Search:
 
     Args:
         only: skip each call that gets no data, and whose code has none of these names. Also note the READS.
+        opens: also follow the properties and the like of libraries' objects, and calls such as `mock.patch`.
 
     Attributes:
+        fixtures: the values of parameters, by their names.
+        library_depth: how many functions of libraries are being followed.
         classes: the classes of the arguments, and those that the code instantiates.
         methods: the names of the methods that are called on unknown receivers.
         origins, names: the functions that were followed, and the names and strings in them.
         things: the objects that they read.
     """
 
-    def __init__(self, budget: Budget, only: set[str] | None = None) -> None:
+    def __init__(self, budget: Budget, only: set[str] | None = None, opens: bool = False) -> None:
         self.budget = budget
+        self.opens = opens
+        self.fixtures: dict[str, Values] = {}
+        self.library_depth = 0
         self.classes: dict[int, type] = {}
         self.methods: set[str] = set()
         self.origins: set[Origin] = set()
@@ -277,6 +289,20 @@ class Search:
         return writes
 
 
+def writes_of_methods(thing: Any, name: str, budget: Budget) -> list[Write]:
+    """Return what the methods of a library's object write in one of its attributes. Trails begin with that."""
+    search, writes = Search(budget), []
+    for title, method in [member for cls in type(thing).__mro__ for member in vars(cls).items()]:
+        for _, function in layers_of(method) if title[:2] != "__" or title == "__call__" else ():
+            if (
+                type(function) is types.FunctionType
+                and type(method) is not property
+                and name in names_in(function.__code__)
+            ):
+                writes += search.run(routine_of(function), Arguments([[Value(Kind.OBJECT, thing)]])).writes
+    return [write for write in writes if write.trail[:1] == (Step(id(thing), name),)]
+
+
 class _Scope:
     """One run through a function's statements."""
 
@@ -327,7 +353,8 @@ class _Scope:
         for name in (*names, *(one.arg for one in node.args.kwonlyargs)):
             default = [self._routine.defaults[name]] if name in self._routine.defaults else []
             self._parameters[name] = {name} - {"self", "cls"}
-            self._locals[name] = given.get(name, default) or [Value(Kind.ARGUMENT)]
+            fixture = [inner for one in self._search.fixtures.get(name, ()) for inner in one.inner or [one]]
+            self._locals[name] = given.get(name, default) or fixture or [Value(Kind.ARGUMENT)]
         if node.args.vararg:
             self._locals[node.args.vararg.arg] = _group(
                 one for rest in arguments.positional[len(names) :] for one in rest
@@ -353,6 +380,32 @@ class _Scope:
         self._names_read += outcome.names_read
         self._search.budget.expressions -= (len(outcome.writes) + len(outcome.names_read)) // 10
         return outcome.results
+
+    def _follow_library(self, function: Any, *arguments: Values) -> Values:
+        """Follow an accessor of a library's object, and count what it changes as assigned by this code."""
+        search = self._search
+        if type(function) is not types.FunctionType or search.library_depth >= LIBRARY_DEPTH_MAX:
+            return []
+        search.library_depth += 1
+        try:
+            outcome = search.run(routine_of(function), Arguments(arguments))
+        finally:
+            search.library_depth -= 1
+        changes = [write for write in outcome.writes if write.use not in READS]
+        self.writes += [Write(Use.ASSIGN, write.trail, write.target, self._origin) for write in changes]
+        return outcome.results
+
+    def _read_library(self, function: Any, *arguments: Values) -> Values:
+        """Like `_follow_library`, for a getter. What it prepares belongs to each process."""
+        count = len(self.writes)
+        results = self._follow_library(function, *arguments)
+        del self.writes[count:]
+        return results
+
+    def _is_opened(self, owner: Value) -> bool:
+        """Return whether this is a library's object whose accessors are followed."""
+        is_object = self._search.opens and owner.kind is Kind.OBJECT and bool(owner.trail)
+        return is_object and owner.thing is not ABSENT and not is_data(owner.thing, True)
 
     # -- statements ---------------------------------------------------------------------------------------------------
     def block(self, body: list[ast.stmt]) -> None:
@@ -496,6 +549,8 @@ class _Scope:
     def _definition(self, node: _Function | ast.ClassDef, name: str) -> None:
         """Follow an inner function as if it were called at once."""
         outer, results, variables, declared = self._origin, self._results, self._locals, self._globals
+        for decorator in getattr(node, "decorator_list", ()) if self._search.opens else ():
+            self.value(decorator)
         self._origin = Origin(outer.module, f"{outer.name}.{name}".lstrip("."))
         self._search.origins.add(self._origin)
         self._results, self._locals, self._globals = [], dict(variables), set()
@@ -548,7 +603,12 @@ class _Scope:
     def _store_attribute(self, owners: Values, name: str, values: Values, use: Use | None) -> None:
         for owner in owners:
             member = places.class_member(places.class_of(owner), name)[1]
-            if type(member) is property:
+            if self._is_opened(owner) and isinstance(member, property):
+                self._follow_library(member.fset, [owner], values)
+            elif self._is_opened(owner):
+                setter = places.class_member(type(member), "__set__")[1]
+                self._follow_library(setter, [Value(Kind.OBJECT, member)], [owner], values)
+            if type(member) is property and not (self._search.opens and _is_of_library(owner.thing) and owner.trail):
                 self._follow(Value(Kind.OBJECT, member.fset), Arguments([[owner], values]))
             else:
                 self._assign(places.trail_to(owner, name), values, use)
@@ -705,11 +765,22 @@ class _Scope:
         for owner in owners:
             if owner.kind is Kind.GROUP or (owner.kind is Kind.OBJECT and owner.thing is ABSENT and name in MUTATORS):
                 values.append(Value(Kind.METHOD, name, inner=(owner,)))
+            elif self._search.opens and owner.kind is Kind.OBJECT and owner.trail and _is_of_library(owner.thing):
+                values += self._library_attribute(owner, name)
             elif owner.kind in (Kind.OBJECT, Kind.INSTANCE):
                 values += self._read_attribute(places.attribute(owner, name, after))
             if owner.kind is Kind.INSTANCE:
                 values += self._search.fields.get((id(owner.thing), name), ())
         return distinct(values)
+
+    def _library_attribute(self, owner: Value, name: str) -> Values:
+        value = places.attribute(owner, name)
+        if value.kind is Kind.PROPERTY and self._is_opened(owner):
+            return self._read_library(value.thing, [owner])
+        is_computed = value.kind is not Kind.METHOD and places.field_of(owner.thing, name) is ABSENT
+        if is_computed and not issubclass(type(owner.thing), type):
+            return [Value(Kind.OBJECT, ABSENT, places.trail_to(owner, name))]
+        return self._read_attribute(value)
 
     def _read_attribute(self, value: Value) -> Values:
         if value.kind not in (Kind.PROPERTY, Kind.CACHED):
@@ -747,6 +818,8 @@ class _Scope:
         keywords = [(str(keyword.arg), self.value(keyword.value)) for keyword in node.keywords]
         arguments = Arguments([self.value(argument) for argument in node.args], keywords)
         results: Values = []
+        if self._search.opens and not _PATCHERS.isdisjoint(script.path_of(node.func)[-1:]):
+            self._patch(script.path_of(node.func), node, arguments)
         for callee in callees or [Value(Kind.OBJECT)]:
             thing = callee.thing
             if callee.kind is Kind.METHOD and type(thing) is str:
@@ -757,9 +830,41 @@ class _Scope:
                 )
             elif callee.kind is Kind.INSTANCE or _is_own(thing):
                 results += self._follow(callee, arguments)
+            elif callee.kind is Kind.METHOD and self._is_mapping_changed(callee.inner[0], node):
+                self._change(callee.inner, Use.STORE)
+            elif callee.kind is Kind.METHOD and self._search.library_depth:
+                results += self._follow_library(thing, [*callee.inner], *arguments.positional)
             else:
                 results += self._call_library(thing, node, arguments)
         return distinct(results)
+
+    def _is_mapping_changed(self, receiver: Value, node: ast.Call) -> bool:
+        """Return whether a call is like `headers.update(...)`, which is another way to assign items."""
+        is_mapping = self._is_opened(receiver) and issubclass(type(receiver.thing), Mapping)
+        return is_mapping and getattr(node.func, "attr", "") in _USE_OF_METHOD
+
+    def _patch(self, function: script.DottedName, node: ast.Call, arguments: Arguments) -> None:
+        """Follow a call of one of the _PATCHERS. Its target may be a dotted name."""
+        if not node.args or (function[-1] in ("object", "multiple", "dict") and function[-2:-1] != ("patch",)):
+            return
+        owners, key = arguments.positional[0], node.args[1] if node.args[1:] else None
+        names = [one.arg for one in node.keywords] if function[-1] == "multiple" else [_text_of(key)]
+        if dotted := _text_of(node.args[0]):
+            first, *steps = dotted.split(".")
+            if steps and function[-1] in ("patch", "setattr", "delattr"):
+                names = [steps.pop()]
+            owners = [Value(Kind.OBJECT, sys.modules.get(first, ABSENT))]
+            for step in steps:
+                owners = self._attribute(owners, step)
+        elif function[-1] == "patch":
+            return
+        if function[-1] in ("setitem", "delitem", "dict"):
+            self._special(owners, "__setitem__", Arguments([[], []]))
+            for owner in owners:
+                self._store_item(owner, key or node, [], Use.ASSIGN)
+        else:
+            for name in names:
+                self._store_attribute(owners, name or ANY_NAME, [], Use.ASSIGN)
 
     def _callees(self, node: ast.expr) -> Values:
         match node:
@@ -774,6 +879,9 @@ class _Scope:
         for owner in owners:
             if owner.kind is Kind.INSTANCE or (owner.kind is Kind.OBJECT and _is_own_instance(owner.thing)):
                 results += self._follow(places.attribute(owner, name), arguments)
+            elif name.endswith("item__") and self._is_opened(owner) and not issubclass(type(owner.thing), Mapping):
+                follow = self._read_library if name == "__getitem__" else self._follow_library
+                results += follow(places.class_member(type(owner.thing), name)[1], [owner], *arguments.positional)
         return results
 
     def _call_builtin_method(self, receiver: Value, name: str, node: ast.Call, arguments: Arguments) -> Values:

@@ -21,10 +21,11 @@ from zcluster.shipping.pickling.plain import plain_pickle
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, own_attributes
 from zcluster.shipping.setup import module_parts, own_modules
 from zcluster.shipping.setup.module_parts import OWN_PARTS, OwnParts, Part
-from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPath, value_at
-from zcluster.shipping.setup.module_values import Entry, serials
+from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPath, title_of, value_at
+from zcluster.shipping.setup.module_values import Entry, ValueReader, serials
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside
+from zcluster.shipping.setup.ownership.library_objects import LibraryObject, is_library_object
 from zcluster.shipping.setup.ownership.places import Step
 from zcluster.shipping.setup.ownership.rules import FOLLOWS, Rules, Subject, Verdict
 from zcluster.shipping.setup.ownership.tables import OccasionalCheck, long_tables
@@ -63,6 +64,7 @@ class Holding:
         self._changed: set[SlotPath] = set()  # unlike the starts, these outlast the pools
         self._foreign: set[SlotPath] = set()  # what the program has changed in a way that no search has seen
         self._reported: set[tuple[SlotPath, Part]] = set()
+        self._objects: dict[SlotPath, LibraryObject] = {}
         self._checks: dict[SlotPath, list[OccasionalCheck]] = {}
 
     # -- pools --------------------------------------------------------------------------------------------------------
@@ -79,7 +81,8 @@ class Holding:
 
     def judged_otherwise(self) -> set[SlotPath]:
         """Return the entries whose verdict has changed, after more code was submitted."""
-        return {
+        submitted = self._rules.submitted
+        return {path for path, one in self._objects.items() if one.is_judged_otherwise(submitted)} | {
             path
             for path, verdicts in self._verdicts.items()
             if path not in self.held
@@ -89,6 +92,17 @@ class Holding:
     # -- entries ------------------------------------------------------------------------------------------------------
     def note_change(self, path: SlotPath, start: Start) -> None:
         self._starts.setdefault(path, start)
+
+    def look_inside(self, entry: Entry, reader: ValueReader) -> None:
+        """Add what own code assigns in a library's object, unless each submit compares all of the object."""
+        path = entry.path
+        known, slot = self._objects.pop(path, None), entry.slots.get(path)
+        is_kept = slot is not None and (slot.action is Action.KEEP or bool(entry.rare))
+        if entry.reached and is_kept and is_library_object(entry.value):
+            if known is None or known.subject.value is not entry.value:
+                known = LibraryObject(self._subject(path), reader, self._report_inside)
+            self._objects[path] = known
+            known.describe(entry, self._rules.submitted)
 
     def held_entry(self, path: SlotPath, value: Any) -> Entry | None:
         """Return the entry of an attribute that still belongs to each process."""
@@ -184,8 +198,11 @@ class Holding:
         verdict = self._judge(entry, path)
         is_vacant = first is None or first.data == _NONE
         is_inherited = not start and len(path) > 1
-        is_library_object = verdict.own.get(()) is False and verdict.is_made_by_tasks and not verdict.checks_process
-        if is_library_object and not has_changed:  # its function is new, and may rely on the program's object
+        is_made_object = verdict.own.get(()) is False and verdict.is_made_by_tasks and not verdict.checks_process
+        if present.action is Action.TOO_BIG and () in verdict.own:  # runners keep theirs, whatever its length
+            entry.slots = {inner: slot._replace(lazy=True) for inner, slot in entry.slots.items()}
+            self._report(path, (), verdict.own[()])
+        elif is_made_object and not has_changed:  # its function is new, and may rely on the program's object
             self._starts[path] = Start(dict(entry.slots), entry.serial)
         elif verdict.is_memo and not is_vacant and present.action is not Action.KEEP:
             self._hold_memo(entry, _content_path(entry.slots, path), has_changed)
@@ -253,6 +270,15 @@ class Holding:
             notify(
                 f"tasks write {title}, so each process keeps its own, and the program's changes do not reach them. "
                 f"If they should, {self._remedy(path)}"
+            )
+
+    def _report_inside(self, path: SlotPath) -> None:
+        title = title_of(self.own.spec.name, path)
+        if title not in _reported_titles:
+            _reported_titles.add(title)
+            notify(
+                f"tasks or a library's methods write {title}, so each process keeps its own, and the program's changes "
+                f"do not reach them. If they should, add `{title} = {title}` to your script"
             )
 
     def _title(self, path: SlotPath, part: Part) -> str:

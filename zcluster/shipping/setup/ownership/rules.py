@@ -44,7 +44,7 @@ from zcluster.shipping.setup.module_state import SlotPath
 from zcluster.shipping.setup.module_values import is_data
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside
-from zcluster.shipping.setup.ownership.data_flow import READS, Budget, Origin, Search, Use, Write
+from zcluster.shipping.setup.ownership.data_flow import ANY_NAME, READS, Budget, Origin, Search, Use, Write
 from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, COUNTERS, Kind, Step, Trail, Value
 from zcluster.shipping.setup.ownership.tables import entries_of, is_collection
 from zcluster.shipping.setup.ownership.writers import Submitted, writes_of_program
@@ -86,6 +86,13 @@ class Subject(NamedTuple):
 
     def writes_of_program(self, names: set[str], budget: Budget) -> list[Write]:
         return writes_of_program(self.own, self.value, names, self.is_reached_by, budget)
+
+    def assignments(self, budget: Budget) -> list[tuple[Part, Write]]:
+        """Return all writes of the program inside a library's object. Statements that cannot be read may assign any."""
+        writes = writes_of_program(self.own, self.value, _names_of(self), self.is_reached_by, budget, opens=True)
+        if _is_typed_in(self):
+            writes.append(Write(Use.ASSIGN, (self.step, Step(id(self.value), ANY_NAME)), 0, Origin("__main__", "")))
+        return _writes_to(self, [write for write in writes if write.trail])
 
     def is_reached_by(self, value: Value) -> bool:
         is_object = value.kind is Kind.OBJECT and type(value.thing) not in PLAIN
@@ -209,7 +216,7 @@ class Rules:
             return []
         if self.submitted.other_budget.is_spent:
             return []
-        return [part for part in candidates if not any(_overlap(part, other) for other in changed)]
+        return [part for part in candidates if not any(overlap(part, other) for other in changed)]
 
     def _changed_parts(self, subject: Subject, names: set[str], tables: Container[Part]) -> list[Part]:
         changed = []
@@ -349,7 +356,7 @@ class _Trial:
         return write.use is not Use.LEND and write.origin not in self._submitted.origins and not is_own_import
 
     def _other_writes(self, part: Part) -> list[Write]:
-        return [write for other, write in self._of_program if _overlap(part, other) and self._is_by_other(write)]
+        return [write for other, write in self._of_program if overlap(part, other) and self._is_by_other(write)]
 
     def _has_other_writers(self, part: Part) -> bool:
         return bool(self._other_writes(part)) or self._budget.is_spent
@@ -406,7 +413,7 @@ def _writes_to(subject: Subject, writes: Iterable[Write]) -> list[tuple[Part, Wr
     return [(part, write) for part, write in found if part is not None]
 
 
-def _overlap(part: Part, other: Part) -> bool:
+def overlap(part: Part, other: Part) -> bool:
     return all(None in pair or pair[0] == pair[1] for pair in zip(part, other, strict=False))
 
 

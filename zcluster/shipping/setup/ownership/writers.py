@@ -67,6 +67,7 @@ class Submitted:
         self._roots: list[_Root] = []
         self._keys: set[object] = set()
         self._methods: set[str] = set()
+        self._covered = 0  # `count` at the last `all_origins`
         self._searches: dict[int, tuple[list[Write], Search]] = {}
 
     @property
@@ -109,6 +110,12 @@ class Submitted:
         """Call this before the program goes on. A search refers to objects as they were."""
         self._searches.clear()
 
+    def all_origins(self) -> set[Origin]:
+        if self._covered < self.count:
+            self.search_from(self._covered)
+            self._covered = self.count
+        return self.origins
+
     def search_from(self, start: int) -> tuple[list[Write], Search]:
         """Return the writes that the code has gained since `count` was `start`."""
         if start not in self._searches:
@@ -144,7 +151,12 @@ def _follow(search: Search, root: _Root) -> list[Write]:
 
 
 def writes_of_program(
-    home: OwnModule, data: Any, names: set[str], leads_to_data: Callable[[Value], bool], budget: Budget
+    home: OwnModule,
+    data: Any,
+    names: set[str],
+    leads_to_data: Callable[[Value], bool],
+    budget: Budget,
+    opens: bool = False,
 ) -> list[Write]:
     """Return the writes of all code that may get at some data, whether or not it was submitted.
 
@@ -153,12 +165,14 @@ def writes_of_program(
     Args:
         names: the names of the data.
         leads_to_data: tells the results of getters, whose callers are searched too.
+        opens: see `Search`. Then the top levels of other modules count with all their writes.
     """
     modules = [] if budget.is_spent else outside.modules()
     data_names, names = names, set(names)
     sought = {id(data)}  # with its getters
+    fixtures: dict[str, list[Value]] = {}
     for _ in range(GETTERS_DEPTH_MAX):
-        search, writes, getters = Search(budget, names), [], set()
+        search, writes, getters = Search(budget, names, opens), [], set()
         for own in modules:
             namespace = vars(own.module)
             namesakes = {name for name in names if own is not home and id(namespace.get(name, data)) not in sought}
@@ -169,14 +183,21 @@ def writes_of_program(
                 writes += outcome.writes
                 if any(map(leads_to_data, outcome.results)):
                     getters.add(code.co_name)
+                    fixtures[code.co_name] = outcome.results
                     sought.add(id(namespace.get(code.co_name)))
         if getters <= names:
             break
         names |= getters
     for own in modules:
-        if own is not home and not data_names.isdisjoint(own.defined) and uses(own.code, "STORE_ATTR"):
+        if opens and any(name.encode() in own.source.code for name in names) and outside.is_test(own):
+            search.fixtures = fixtures
+            writes += search.run_top_level(own.tree.body, vars(own.module)).writes
+            search.fixtures = {}
+        elif own is home or (names if opens else data_names).isdisjoint(own.defined):
+            continue
+        elif opens or uses(own.code, "STORE_ATTR"):
             outcome = search.run_top_level(without_definitions(own.tree.body), vars(own.module))
-            writes += [write for write in outcome.writes if not write.target and not write.origin.name]
+            writes += [write for write in outcome.writes if opens or (not write.target and not write.origin.name)]
     cells = [parse_cell(cell) for cell in outside.cells() if any(name in cell for name in names)]
     for body in (script.current().body, *cells):
         writes += search.run_top_level(body, script.namespace()).writes
