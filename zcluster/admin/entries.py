@@ -28,6 +28,7 @@ from zcluster.storage.recover import CHECKPOINTS, WAL
 from zcluster.storage.replay import Replay
 from zcluster.system.ask import ask
 from zcluster.system.outsiders import require_files
+from zcluster.system.scenario_files import read_trimmed
 
 ENTRIES_MAX: Final = 1000
 KEYS_MAX: Final = 10
@@ -96,7 +97,8 @@ def read_log(access: Access, name: str) -> NodeLog:
         commit_index = min(reply.commit_index, reply.log.durable)  # the files may still hold what a write will replace
     else:
         state, leads = access.conditions()[name], False
-        first = replay.final_from(checkpoint, access.spec.settings.engine)
+        trimmed = min(read_trimmed(access.directory, name), checkpoint.index)
+        first = max(replay.final_from(checkpoint, access.spec.settings.engine), trimmed + 1)
         commit_index = max(checkpoint.index, replay.chosen_after(checkpoint.index))
     held = [replay.entries[index] for index in sorted(replay.entries)[-ENTRIES_MAX:] if index >= first]
     entries = [

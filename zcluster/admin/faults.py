@@ -208,11 +208,6 @@ class NetworkFaults:
     def names(self) -> list[str]:
         return [node.name for node in self._spec.nodes]
 
-    @property
-    def is_held(self) -> bool:
-        """Whether elections are held. The files tell, so no node needs to run."""
-        return any(_read_rules(_file_of(self._spec, name, "hold")) for name in self.names)
-
     def hold(self) -> None:
         """Give every node the persistent "hold" rule, and record no event. Raises like `_tell_each`."""
         self._tell_each(dict.fromkeys(self.names, Order((), (Rule("hold", "out", persistent=True),))))
@@ -414,7 +409,7 @@ class NetworkFaults:
 
     def _give(self, orders: Mapping[str, Order]) -> tuple[list[str], list[str]]:
         """Store the orders, and send them to the nodes that are up. Return those that answered, and the others."""
-        with _open_lock(self._spec.path / LOCK) as lock:  # no context manager of ours, which a signal could interrupt
+        with open_lock(self._spec.path / LOCK) as lock:  # no context manager of ours, which a signal could interrupt
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 for (name, order), kind in product(orders.items(), KINDS):
@@ -449,7 +444,7 @@ class NetworkFaults:
         return [name for name in orders if name not in answers]
 
 
-def _open_lock(path: Path) -> BinaryIO:
+def open_lock(path: Path) -> BinaryIO:
     try:
         path.touch()
         share(path)

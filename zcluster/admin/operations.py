@@ -31,6 +31,7 @@ from zcluster.system import outsiders, receipt_ledger, run_files, selectors
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
+from zcluster.system.scenario_files import why_held
 from zcluster.text.formatting import duration_text
 
 LOOK_HEALTHY_S: Final = 0.5
@@ -431,7 +432,8 @@ def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, conseq
     status = read_status(access, measured=False)
     role = access.spec.leader_word
     if may_have_quorum(status):
-        raise Timeout(f"no {role} answered in time, although enough nodes are running. {BUSY_ADVICE}")
+        advice = why_held(access.spec) or BUSY_ADVICE
+        raise Timeout(f"no {role} answered in time, although enough nodes are running. {advice}")
     details = text(status.summary, config.command(access.directory))
     lost = f"If nodes are permanently lost: {config.program()} recover --help"
     raise NoQuorum(f"no {role} has a quorum, so {consequence}: {details}. {lost}").because(status.summary)
@@ -460,17 +462,16 @@ def transfer(access: Access, selector: str, timeout: float) -> str:
             raise
         access.wait_leader_name(timeout)  # all nodes are well, so an election is under way
         target = resolve(access, selector)[0]
-    replica_id = access.spec.replica_id(target)
     access.require_answering(target, "lead")
     try:
-        _until_it_leads(access, target, replica_id, give_up)
+        _until_it_leads(access, target, give_up)
         return target
     except Error as error:
         events.record(access.directory, "transfer_failed", target, error=type(error).__name__, reason=str(error))
         raise
 
 
-def _until_it_leads(access: Access, target: str, replica_id: int, give_up: float) -> None:
+def _until_it_leads(access: Access, target: str, give_up: float) -> None:
     """Ask the current leader to hand over, again and again, until `target` leads."""
     ask_at = 0.0
     while True:
@@ -487,14 +488,19 @@ def _until_it_leads(access: Access, target: str, replica_id: int, give_up: float
             if not ask_at:
                 events.record(access.directory, "transfer", target, previous=leader)
             settings = access.spec.settings
-            has_begun = _request_transfer(access, leader, replica_id)  # an attempt lasts for an election timeout
+            has_begun = _request_transfer(access, leader, target)  # an attempt lasts for an election timeout
             ask_at = now + (settings.election_timeout_ms if has_begun else settings.heartbeat_ms) / 1000
         time.sleep(TRANSFER_LOOK_S)
 
 
-def _request_transfer(access: Access, leader: str, replica_id: int) -> bool:
-    """Ask the leader to hand over. Return False if it does not lead any more, or does not hear the target."""
-    body = wire.encode([replica_id])
+def _request_transfer(access: Access, leader: str, target: str) -> bool:
+    """Ask the leader to hand over. Return False if it does not lead any more, or does not hear the target.
+
+    A leader notices a cut only after an election timeout, and would hold its writes in vain until then.
+    """
+    if not {(leader, target), (target, leader)}.isdisjoint(read_status(access, measured=False).network.cuts):
+        return False
+    body = wire.encode([access.spec.replica_id(target)])
     kind, answer = ask(access.spec, [leader], wire.TRANSFER, body, timeout_s=TRANSFER_ASK_S).get(leader, (0, b""))
     if kind == wire.FAILED:
         raise InvalidInput(str(wire.decode(answer)[1]))

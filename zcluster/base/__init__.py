@@ -2,6 +2,7 @@
 
 types        identifiers and value types
 wire         the bytes of entries, frames and messages
+staging      the requests that lead a node through a staged scenario
 operations   the table of operation codes
 checksum     the CRC-32 of logs and checkpoints
 history      the checksums by which replicas compare their logs

@@ -33,6 +33,10 @@ class Loads:
     def __bool__(self) -> bool:
         return bool(self._unsent or self._arrived)
 
+    @property
+    def are_pending(self) -> bool:
+        return bool(self._pending)
+
     def request(self, load: Load) -> None:
         """Queue a load for the next Ready, unless one from the same index is under way or that index is unreadable."""
         if load.first > self.unreadable and load.first not in self._pending:

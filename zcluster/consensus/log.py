@@ -392,6 +392,11 @@ class UnstableLog:
             self.durable_hard_state = done.hard_state
             self.durable_index = max(self.durable_index, done.last_index)
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a write is handed out and not persisted."""
+        return bool(self._outstanding)
+
     def first_in_flight(self) -> Index:
         """The lowest index in any write that is handed out and not persisted; NEVER if there is none."""
         return min((min(map(_index_of, write.entries)) for write in self._outstanding if write.entries), default=NEVER)

@@ -27,6 +27,7 @@
       peers             addresses and deaths of peers, network faults
       observe           log lines, events, status
       tap               records messages and syncs for `zcluster messages`
+      stage             holds elections, and takes the steps of a staged scenario
       meter             counters for metrics
       catch_up          notices followers that do not catch up, for the status
     files               writes, reads, repairs and deletes the files that services own

@@ -12,12 +12,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
-import msgspec
-
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, Index, Nanoseconds, ReplicaId
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.consensus.api import Accept, AnyMessage, AppendRequest, InstallSnapshot
+from zcluster.consensus.api import AnyMessage, InstallSnapshot
+from zcluster.node.stage import without_entries
 from zcluster.platform.clock_identity import clock_id
 from zcluster.transport.faults import STORED_ORDER, FaultyNetwork, decode_order, describe_faults
 from zcluster.transport.links import Envelope
@@ -182,11 +181,8 @@ class InjectedFaults(Generic[MessageT]):
         self.faults.rules.expire(now)
 
     def shortened(self, to: ReplicaId, message: AnyMessage) -> AnyMessage:
-        """Leave out the entries that must not cross the link. A leader with a smaller batch would send the same."""
-        stop = self.faults.rules.link("out", to).from_index
-        if isinstance(message, AppendRequest | Accept) and message.entries and message.entries[-1].index >= stop:
-            return msgspec.structs.replace(message, entries=tuple(e for e in message.entries if e.index < stop))
-        return message
+        """Leave out the entries that must not cross the link."""
+        return without_entries(message, self.faults.rules.link("out", to).from_index)
 
     def loses_snapshot(self, to: ReplicaId, index: Index) -> bool:
         """Return whether a checkpoint up to `index` is dropped on its way to a peer, and count it if so."""
