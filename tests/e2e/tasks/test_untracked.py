@@ -217,17 +217,21 @@ def test_the_assignment_of_a_dropped_object_gives_a_notice(notices):
 
 
 @pytest.mark.parametrize("method", ["spawn"])
-def test_a_late_copy_of_a_dropped_object_takes_the_present_one(notices):
+def test_a_late_copy_of_a_dropped_object_raises(notices):
     lines = notices("""
         import collections
         kept, dropped, deleted = [collections.deque([number, bytes(2 << 20)]) for number in range(3)]
         with open_pool() as pool:
             holder, kept, dropped = [kept], None, collections.deque([7])
             del deleted
-            assert call(eval("lambda: (kept[0], dropped[0])")) == (0, 7)
-            assert type(pool.submit(eval("lambda: deleted")).exception()) is NameError
+            assert call(eval("lambda: kept[0]")) == 0
+            for name in "dropped", "deleted":
+                error = pool.submit(eval(f"lambda: {name}[0]")).exception()
+                assert type(error).__name__ == "Unpicklable" and f"the global {name} had" in str(error)
+            renamed = dropped
+            assert call(eval("lambda: renamed[0]")) == 7
     """)
-    assert sum("present content" in line for line in lines) == 3
+    assert sum("present content" in line for line in lines) == 1
 
 
 def test_a_reload_gives_a_notice_and_a_later_import_works(notices, tmp_path):

@@ -53,9 +53,10 @@ CALLS = {
 }
 
 
-def check(directory: Path, text: str) -> None:
+def check(directory: Path, text: str, wrapped: str = "") -> None:
     (directory / "site-packages").mkdir()
     (directory / "site-packages/scaling.py").write_text(textwrap.dedent(LIBRARY))
+    (directory / "site-packages/wrapped.py").write_text(wrapped)
     head = "sys.path.append('site-packages')\nimport functools, operator, scaling\nfrom scaling import scaled\n"
     script(directory, head + text)
 
@@ -86,3 +87,56 @@ def test_a_decorated_function_keeps_its_identity(tmp_path: Path) -> None:
         assert run(lambda: price) is price
     """
     check(tmp_path, textwrap.dedent(text))
+
+
+def test_a_later_change_inside_a_decorator_arrives(tmp_path: Path) -> None:
+    text = """
+        @scaled
+        def price(n): return n
+        class Shop:
+            @scaling.slotted
+            def price(self): return 1
+        for price.factor, Shop.price.factor in ((2, 3), (4, 3), (4, 5)):
+            assert run(lambda: (price(1), Shop().price())) == (price.factor, Shop.price.factor)
+    """
+    check(tmp_path, textwrap.dedent(text))
+
+
+def test_a_decorator_s_cache_stays_whole_if_both_sides_change_it(tmp_path: Path) -> None:
+    text = """
+        import types
+        @scaled
+        def price(n):
+            price.cache.content[n] = price.cache.size = price.cache.size + 1
+            return len(price.cache.content) - price.cache.size
+        price.cache = types.SimpleNamespace(content={}, size=0)
+        assert [run(price, 1), run(price, 2), price(3), run(price, 4)] == [0, 0, 0, 0]
+    """
+    check(tmp_path, textwrap.dedent(text))
+
+
+WRAPPING = """
+import functools, scaling
+def bare(f): return lambda *args: 3 + f(*args)
+def closure(f): return functools.wraps(f)(lambda *args: 7 + f(*args))
+def cached(f): return functools.cache(closure(f))
+def compiled(f):
+    exec(f"def {f.__name__.replace('<lambda>', 'g')}(*args): return 11 + f(*args)", names := {"f": f})
+    return functools.wraps(f)(names.popitem()[1])
+by_name = scaling.scaled
+"""
+DECORATORS = ("bare", "closure", "cached", "compiled", "by_name")
+
+
+@pytest.mark.parametrize("outer", DECORATORS)
+def test_tasks_call_the_wrapper_that_the_script_has_put_around_a_library_s_function(tmp_path: Path, outer: str) -> None:
+    library, lines, calls = [WRAPPING, "def same(f): return f"], ["import wrapped"], []
+    for inner in ("same", *DECORATORS):
+        library.append(f"@{inner}\ndef f_{inner}(n): return n")
+        library.append(f"class C_{inner}:\n  @{inner}\n  def m(self, n): return n")
+        library.append(f"  @staticmethod\n  @{inner}\n  def s(n): return n")
+        for place, around in ((f"f_{inner}", ""), (f"C_{inner}.m", ""), (f"C_{inner}.s", "staticmethod")):
+            lines.append(f"wrapped.{place} = {around}(wrapped.{outer}(wrapped.{place}))")
+            calls.append(f"wrapped.{place.replace('.', '().')}(1)")
+    lines += [f"def look(): return {', '.join(calls)}", "assert run(look) == look(), (run(look), look())"]
+    check(tmp_path, "\n".join(lines), "\n".join(library))

@@ -1,4 +1,4 @@
-"""A runner gives a notice if a library's hook makes a part of a class again, and the class names that part."""
+"""A class keeps the values that a library's hook has stored in the library's package, or its tasks get an error."""
 
 from __future__ import annotations
 
@@ -29,12 +29,23 @@ class Counting:
         publish(f"{cls.__name__}Unused", {})
         cls.options = type("Options", (), vars(cls).get("options", {}))
         cls.shared = ByMetaclass.options
+class Nesting:
+    def __init_subclass__(cls):
+        name = f"{cls.__name__}Fields"
+        while hasattr(made, name): name += "_"
+        fields = vars(cls).get("fields", {})
+        parts = {key: publish(name + key, one) for key, one in fields.items()}
+        cls.fields = publish(name, parts | {"count": len(parts)})
+class Anonymous:
+    def __init_subclass__(cls):
+        cls.options = publish("Latest", vars(cls).get("options", {}))
+class OrderError(Exception): code = 1
 """
 HEAD = """
 import os
 os.dup2(1, 2)
 sys.path.append("site-packages")
-import forms
+import forms, pytest, zcluster
 """
 
 
@@ -48,17 +59,42 @@ def notices(directory: Path, text: str, own_module: str = "") -> list[str]:
 
 
 @pytest.mark.parametrize("base", ["ByMetaclass", "ByHook"])
-def test_a_class_that_names_what_its_library_makes_again_gives_one_notice(tmp_path: Path, base: str) -> None:
+def test_the_values_that_a_hook_has_stored_arrive(tmp_path: Path, base: str) -> None:
     text = f"""
         class Order(forms.{base}):
             options = {{"size": 3}}
-        for Order.version in range(2):
-            run(lambda: Order.options)
+            error = forms.OrderError
+        assert run(lambda: (Order.options.size, Order.error is forms.OrderError)) == (3, True)
+        Order.options.size = 4
+        assert run(lambda: Order.options.size) == run(lambda: Order.options).size == 4
     """
-    (notice,) = notices(tmp_path, text)
-    assert "the class Order " in notice
-    assert "forms.made.OrderOptions" in notice
-    assert "importable module" in notice
+    assert notices(tmp_path, text) == []
+
+
+def test_classes_of_one_name_keep_their_own_nested_values(tmp_path: Path) -> None:
+    text = """
+        def make(size):
+            class Order(forms.Nesting):
+                fields = {"box": {"size": size}}
+            return Order
+        first, second = make(1), make(2)
+        assert run(lambda: second.fields.box.size) == 2
+        assert run(lambda third: [one.fields.box.size for one in (first, second, third)], make(3)) == [1, 2, 3]
+    """
+    assert notices(tmp_path, text) == []
+
+
+@pytest.mark.parametrize(("base", "named"), [("Anonymous", "Latest"), ("Nesting", "OrderFields")])
+def test_a_class_whose_values_cannot_be_sent_raises_in_the_tasks_that_use_it(tmp_path, base, named):
+    text = f"""
+        class Order(forms.{base}):
+            options = fields = {{"box": {{}}}}
+        import own
+        with pytest.raises(zcluster.Unpicklable, match="Order is not .* forms.made.{named} .* importable module"):
+            run(lambda: Order.fields)
+        assert run(lambda: forms.OrderError.code) == 1
+    """
+    assert notices(tmp_path, text, "import forms\nclass Order(forms.Nesting): pass") == []
 
 
 def test_a_class_that_names_nothing_that_is_made_again_gives_no_notice(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ def first_b(b=B): return b
 def bump(): SHARED.value += 1
 """
 HEAD = """
-import os, warnings
+import os, warnings, zlib
 sys.path.append("site-packages")
 import marks
 warnings.simplefilter("error")
@@ -209,23 +209,38 @@ TABLES = """
 SIZE = 120_000
 FLAT, NESTED, SAME = {}, {"words": []}, dict.fromkeys(map(str, range(SIZE)), 0.5)
 COUNTS, GROUPS = collections.Counter(), collections.defaultdict(list)
-def load(table):
-    if table == "FLAT": FLAT.update(SAME)
+QUEUE, CHAIN = collections.deque(maxlen=3), collections.ChainMap({}, {'a': 1})
+def load(table, turn=0):
+    if table == "FLAT": FLAT.update(SAME | {"7": turn})
     if table == "NESTED": get(table)["words"] += [n / 2 for n in range(2 * SIZE)]
-    if table == "SAME": SAME["7"] = 1.5
+    if table == "SAME": SAME["7"] = turn
     if table == "COUNTS": COUNTS.update("abc")
     if table == "GROUPS": GROUPS["a"].append(1)
+    if table == "QUEUE": QUEUE.extend((turn, 5))
+    if table == "CHAIN": CHAIN["a"] = turn
 """
 
 
-@pytest.mark.parametrize("table", ["FLAT", "NESTED", "SAME", "COUNTS", "GROUPS"])
-def test_a_library_s_filled_table_that_is_not_sent_gives_one_notice(tmp_path, table):
+@pytest.mark.parametrize("table", ["FLAT", "NESTED", "SAME", "COUNTS", "GROUPS", "QUEUE", "CHAIN"])
+def test_a_library_s_table_that_the_script_imports_by_name_follows_the_program(tmp_path, table):
     text = f"""
         from marks import {table}, load
-        load("{table}")
-        assert run(lambda: len({table})) == run(lambda: len({table}))
+        def look(): return zlib.crc32(repr({table}).encode()), {table} is marks.get("{table}")
+        for turn in range(2):
+            load("{table}", turn)
+            assert run(look) == look()
     """
-    assert noticed(tmp_path, text, TABLES) == [f"marks.{table}"]
+    assert noticed(tmp_path, text, TABLES) == []
+
+
+def test_the_script_s_entry_arrives_in_a_library_s_table_that_cannot_be_pickled(tmp_path):
+    text = """
+        from marks import PARTS
+        def add(table): table["size"] = 3
+        add(PARTS)
+        assert run(lambda: (PARTS["size"], next(PARTS["numbers"]))) == (3, 0)
+    """
+    assert noticed(tmp_path, text, "PARTS = {'numbers': (n for n in range(3))}") == []
 
 
 def test_a_library_s_table_that_the_runner_has_too_gives_no_notice(tmp_path):

@@ -28,8 +28,9 @@ from itertools import repeat
 from operator import attrgetter, call, is_
 from typing import Any, Final
 
-from zcluster.shipping.pickling.modules import is_importable
+from zcluster.shipping.pickling.modules import has_borrowed_name, is_importable
 from zcluster.shipping.pickling.plain import Keep, dump_plain, is_being_changed
+from zcluster.shipping.pickling.special_types import reduce_decorated
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
 
 LONG_ENTRIES: Final = 1000
@@ -169,6 +170,8 @@ def snapshot(value: Any, by_value: Fingerprint) -> Snapshot:
     """
     if is_long_and_plain(value):
         return EntriesSnapshot(value)
+    if has_borrowed_name(value):
+        return PickleSnapshot(value, lambda one, keep: by_value(reduce_decorated(one)[2], keep))
     try:
         taken = PickleSnapshot(value, _array_fingerprint)
     except Exception as error:

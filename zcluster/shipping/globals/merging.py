@@ -21,8 +21,9 @@ from typing import Any, Final
 
 from zcluster.shipping.pickling.markers import adopted
 from zcluster.shipping.pickling.mocks import is_mock
-from zcluster.shipping.pickling.modules import is_importable
+from zcluster.shipping.pickling.modules import has_borrowed_name, is_importable
 from zcluster.shipping.pickling.placeholders import is_unavailable
+from zcluster.shipping.pickling.special_types import reduce_decorated
 from zcluster.shipping.pickling.value_types import (
     ABSENT,
     PLAIN,
@@ -30,6 +31,7 @@ from zcluster.shipping.pickling.value_types import (
     is_plain_instance,
     is_python_instance,
     is_query_class,
+    own_attributes,
 )
 
 _LOCKS: Final = (_thread.LockType, _thread.RLock)
@@ -114,7 +116,7 @@ def _parts(value: Any) -> list[Any]:
         return [vars(value)]
     reduced = value.__reduce_ex__(4)
     if isinstance(reduced, str):
-        return [reduced]
+        return [reduced, reduce_decorated(value)[2] if "__qualname__" in own_attributes(value) else None]
     return [*reduced[:3], *(list(items or ()) for items in reduced[3:5])]
 
 
@@ -132,7 +134,7 @@ class _Merge:
         self._keep_ours = keep_ours
         self._visited: set[int] = set()
 
-    def value(self, ours: Any, base: Any, theirs: Any) -> Any:
+    def value(self, ours: Any, base: Any, theirs: Any, is_deep: bool = True) -> Any:
         """Return the merged version of one value. ABSENT stands for an entry that a side does not have."""
         if id(theirs) in self._visited or (base is theirs and type(theirs) is type(ours) and not is_frozen(theirs)):
             return theirs  # merged already, or another global, which is merged under its own name
@@ -148,7 +150,7 @@ class _Merge:
         kind = type(theirs)
         if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs):
             return tuple(map(self.value, ours, base, theirs))
-        if kind is type(ours) is type(base) and not is_frozen(theirs) and id(theirs) not in adopted:
+        if is_deep and kind is type(ours) is type(base) and not is_frozen(theirs) and id(theirs) not in adopted:
             self._visited.add(id(theirs))
             if kind in _DICTIONARIES and all(map(is_frozen, theirs)):
                 return self._mapping(ours, base, theirs)
@@ -161,14 +163,15 @@ class _Merge:
                 return theirs
             has_caches = kind.__module__.startswith("pandas") or is_query_class(kind)
             if is_plain_instance(theirs) and not has_caches:
-                self._mapping(vars(ours), vars(base), vars(theirs))
+                # The parts of a decorator's cache must agree with each other, so each attribute comes from one side.
+                self._mapping(vars(ours), vars(base), vars(theirs), is_deep=not has_borrowed_name(theirs))
                 return theirs
             self._visited.discard(id(theirs))
         return ours if self._keep_ours and not alike(base, ours) else theirs
 
-    def _mapping(self, ours: dict[Any, Any], base: dict[Any, Any], theirs: dict[Any, Any]) -> dict[Any, Any]:
+    def _mapping(self, ours: dict[Any, Any], base: dict[Any, Any], theirs: dict[Any, Any], is_deep: bool = True) -> Any:
         for key in [*theirs, *(key for key in ours if key not in theirs)]:
-            merged = self.value(ours.get(key, ABSENT), base.get(key, ABSENT), theirs.get(key, ABSENT))
+            merged = self.value(ours.get(key, ABSENT), base.get(key, ABSENT), theirs.get(key, ABSENT), is_deep)
             if merged is ABSENT:
                 theirs.pop(key, None)
             else:

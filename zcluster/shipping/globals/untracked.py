@@ -8,6 +8,7 @@ A global is *older* if it existed at that moment, and otherwise *later*.
   4. A builtin that an older function names counts as an older global, so no later one hides it.
   5. For clean runners, the older globals are pickled at once, except for big data and objects of libraries that no
      function of the script names. If a task names such a global after all, it is pickled then, with a notice.
+     If its object no longer exists, a task that uses it raises Unpicklable.
   6. The program may drop the object of an older global; see `lifetimes`.
 """
 
@@ -36,6 +37,7 @@ from zcluster.shipping.globals.variables import (
 )
 from zcluster.shipping.pickling.modules import globals_of
 from zcluster.shipping.pickling.pickler import Pickler
+from zcluster.shipping.pickling.placeholders import Unavailable
 from zcluster.shipping.pickling.plain import TooBig
 from zcluster.shipping.pickling.rebuild import cell_content
 from zcluster.shipping.pickling.value_types import ABSENT, is_frozen, is_plain_instance, own_attributes
@@ -48,6 +50,10 @@ _ASSIGNED: Final = (
 _COPIED_LATE: Final = (
     "no function named the global {} when the pool was created, so tasks get its present content despite "
     "track_changes=False. To avoid that, define the function before the pool"
+)
+_DROPPED: Final = (
+    "the value that the global {} had when the pool was created no longer exists, and the pool has "
+    "track_changes=False. Pass the new value as an argument, give it a new name, or create a new pool"
 )
 
 
@@ -203,16 +209,15 @@ class UntrackedVariables(Variables):
         return self._select(name, older, left_out=is_untold and not is_named)
 
     def _copy_late(self, name: GlobalName, older: Variable) -> None:
-        """Pickle a global that was left out. If its older object no longer exists, take the present one."""
-        notify(_COPIED_LATE.format(name.variable))
+        """Pickle a global that was left out, or a placeholder if its older object no longer exists."""
         if name in self._weak:
             older.value = self._weak.pop(name)()
-            if older.value is None:
-                older.value = globals_of(name.module).get(name.variable, ABSENT)
-        if older.value is ABSENT:
-            older.definition = self.define(Kind.ABSENT, name, b"")
+        if older.value is None:
+            older.value = Unavailable(_DROPPED.format(name.variable))
+            self._told.add(name)
         else:
-            self._define_variable(name, older)
+            notify(_COPIED_LATE.format(name.variable))
+        self._define_variable(name, older)
         self._aliases.forget(name)
         older.left_out = False
         self._let_go(name)

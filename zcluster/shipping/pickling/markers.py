@@ -19,15 +19,11 @@ In these cases they get a copy without a notice:
 An object that the script names goes by that name, and is never copied: tasks get the runner's own, after the repeated
 set-up. Its label only shows whether the program's changes are missing. If a global holds it, also by `from ... import`,
 and its attributes differ when that global is sent, a notice says so. The remedy is to change a copy instead.
-
-A library's table that the script imports by name is treated likewise if its content is not sent, because it is large or
-has a type of `collections`. Its digest covers all of its content, as it is when a function first reads the table.
 """
 
 from __future__ import annotations
 
 import _thread
-import collections
 import functools
 import importlib
 import pickle
@@ -41,20 +37,12 @@ from typing import Any, Final, NamedTuple
 from zcluster.shipping import script
 from zcluster.shipping.pickling.modules import goes_by_value
 from zcluster.shipping.pickling.plain import BoundedFile
-from zcluster.shipping.pickling.value_types import (
-    ABSENT,
-    CONTAINERS,
-    PLAIN,
-    is_module,
-    is_plain_instance,
-    own_attributes,
-)
+from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_module, is_plain_instance, own_attributes
 from zcluster.text.notices import notify
 
 Place = tuple[str, ...]  # the name of a module, those of any classes, and that of an attribute
 STATE_BYTES_MAX: Final = 64 << 10
 DATA: Final = frozenset((str, bytes, float, tuple, frozenset, list, dict, set))
-_TABLES: Final = CONTAINERS | {collections.defaultdict, collections.OrderedDict, collections.Counter, collections.deque}
 _CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.MethodDescriptorType, types.GetSetDescriptorType)
 _NEVER: Final = (PLAIN - DATA) | {*_CODE, types.ModuleType, property, classmethod, staticmethod}
 
@@ -130,7 +118,7 @@ def _digest(value: Any, names: list[str], is_named: bool = False) -> bytes | Non
     A cached property counts if it is among `names`, the attributes that the object has in the program.
     """
     kind = type(value)
-    file = BoundedFile(sys.maxsize if is_named and kind in _TABLES else STATE_BYTES_MAX)
+    file = BoundedFile(STATE_BYTES_MAX)
     try:
         if is_plain_instance(value):
             stored = {name for name in vars(value) if not hasattr(getattr(kind, name, None), "__get__")}
@@ -155,11 +143,6 @@ def label_by_name(value: Any, place: Place) -> bytes:
     return make_label(value, [place], is_named=True) if _pickles_attributes(value) and _is_library(place[0]) else b""
 
 
-def label_of_table(value: Any, place: Place) -> bytes:
-    """Return the label of a library's table whose content is not sent; empty for any other object."""
-    return make_label(value, [place], is_named=True) if type(value) in _TABLES and _is_library(place[0]) else b""
-
-
 def _is_library(name: str) -> bool:
     module = sys.modules.get(name)
     if name.partition(".")[0] in ("zcluster", "builtins") or not is_module(module):
@@ -178,7 +161,7 @@ def resolve(label: bytes, copy: Any) -> Any:
     places, names, digest = pickle.loads(label)
     doubts.pop(places[0], None)
     if held_at(places[0]) is copy:
-        if (type(copy) in _TABLES or _pickles_attributes(copy)) and _digest(copy, names, is_named=True) != digest:
+        if _pickles_attributes(copy) and _digest(copy, names, is_named=True) != digest:
             doubts[places[0]] = _State(names, digest)
         return copy
     fitting: dict[int, Any] = {}
