@@ -67,7 +67,8 @@ OneOrBoth = Literal["in", "out", "both"]
 ErrorT = TypeVar("ErrorT", bound=Error)
 DIRECTIONS: Final = ("in", "out", "both")
 WAYS: Final[tuple[Direction, ...]] = ("in", "out")
-ANSWER_S: Final = 2.0
+ANSWER_S: Final = 10.0
+"""A node may have only just been started, on a busy machine. One that exits or is paused is not waited for."""
 SECONDS_MAX: Final = 86_400.0
 LOCK: Final = "run/faults.lock"
 
@@ -233,7 +234,7 @@ class NetworkFaults:
         if not live:
             gone = ClusterStatus.absent(sorted({n for link in links for n in link if n in down}), "down")
             raise self._refusal(Conflict, "no link would be cut", gone)
-        self._check_kept(running, [n for n in self.names if seen[n].condition == "up"], "paused")
+        self._check_kept(running, self._up(), "paused")
         lift: tuple[Kind, ...] = () if adds else ("cut",)
         orders = {name: Order(lift, self._cuts_of(name, live, seen, until)) for name in self.names}
         if stuck := [n for n in self.names if seen[n].condition == "paused" and self._ends_cuts(n, orders[n])]:
@@ -414,12 +415,15 @@ class NetworkFaults:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 for (name, order), kind in product(orders.items(), KINDS):
                     _store(_file_of(self._spec, name, kind), kind, order)
-                seen = self._read_processes()
-                up = {name: order for name, order in orders.items() if seen[name].condition == "up"}
+                up = {name: orders[name] for name in self._up() if name in orders}
                 silent = self._tell(up)
             finally:
                 fcntl.flock(lock, fcntl.LOCK_UN)  # a child that was forked meanwhile has the file open too
         return [name for name in up if name not in silent], silent
+
+    def _up(self) -> list[str]:
+        seen = self._read_processes()
+        return [name for name in self.names if seen[name].condition == "up"]
 
     def _both_ways(self, rule: Rule) -> tuple[Rule, Rule]:
         """Return a rule for incoming messages together with its copy for outgoing ones."""
@@ -436,7 +440,7 @@ class NetworkFaults:
             InvalidInput: If a node refuses.
         """
         bodies = {name: wire.encode(order) for name, order in orders.items()}
-        answers = ask(self._spec, bodies, wire.FAULTS, bodies, timeout_s=ANSWER_S)
+        answers = ask(self._spec, bodies, wire.FAULTS, bodies, timeout_s=ANSWER_S, still=self._up)
         for name, (kind, body) in answers.items():
             if kind != wire.RESULT:
                 raise InvalidInput(f"{name} refused: {wire.decode(body)}; is another zcluster version running?")

@@ -217,16 +217,15 @@ def test_a_node_cut_off_while_it_was_frozen_stays_so_until_it_is_healed() -> Non
         wait_value(cluster, follower.name, "k", b"v")
 
 
-def test_a_restarted_node_has_a_whole_network() -> None:
+def test_faults_that_do_not_persist_end_with_their_node() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster:
         follower = next(node for node in cluster.nodes.values() if node.name != cluster.wait_leader().name)
-        cluster.isolate(follower.name)
-        cluster.slow(follower.name, 30)
+        cluster.isolate(follower.name, persist=False)
+        cluster.slow(follower.name, 30, persist=False)
         assert cluster.status()["state"] == "degraded"
         follower.kill()
         follower.start()
-        status = cluster.wait_healthy()
-        assert status["network"] == {"cuts": [], "slow": {}, "flaky": {}, "seconds_left": None}
+        assert not any(cluster.wait_healthy()["network"].values())
 
 
 def test_no_checkpoint_passes_a_cut_and_one_comes_after_it() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -119,6 +120,25 @@ def test_tasks_are_drawn_and_names_stay_text(page: Page, cluster: zcluster.Local
     page.ask(f"tasks.chosen = {failed_bar}")
     page.press("\ue007")  # Enter
     assert 'in fail\n    raise ValueError("on purpose")' in page.text("#failures details[open] pre")
+
+
+@pytest.mark.parametrize("cluster", [(5, 0)], indirect=True)
+def test_isolations_add_up_and_the_replay_shows_drops_and_the_hold(page: Page, cluster: zcluster.LocalCluster) -> None:
+    def shows(cuts: int) -> bool:
+        ring = page.ask("document.querySelector('#ring').textContent")
+        lines = page.ask("document.querySelectorAll('#ring .link.wide').length")
+        return lines == cuts and "drops some to n2" in ring and "elections are held" in ring
+
+    cluster.hold_elections()
+    cluster.drop("n1", "n2", kinds="VoteReply")
+    for cuts, node in enumerate(["n4", "n5"], 1):
+        page.ask(f"choose('{node}')")
+        page.click("Isolate")
+        page.wait(partial(shows, cuts), "one more cut")
+    page.click("Heal the network")
+    page.wait(lambda: page.text("#state") == "Healthy", "a whole network")
+    page.click("Replay recent events")
+    page.wait(lambda: shows(2) or page.press("\ue012"), "the faults in the past")  # the left arrow
 
 
 @pytest.mark.parametrize("cluster", [(5, 0)], indirect=True)

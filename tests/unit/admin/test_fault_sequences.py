@@ -76,7 +76,7 @@ class Replicas:
         given = {name: fact for name, fact in facts.items() if fact is not None}
         self.events.append({"event": event, "monotonic_ns": self.now, **given})
 
-    def _ask(self, spec: object, names: Any, kind: int, bodies: Any, *, timeout_s: float) -> dict[str, Any]:
+    def _ask(self, spec: object, names: Any, kind: int, bodies: Any, **limits: Any) -> dict[str, Any]:
         return {name: (self.running[name].order(bodies[name], self.now)[0], wire.encode([])) for name in names}
 
     def _name_of(self, replica_id: int) -> str | None:

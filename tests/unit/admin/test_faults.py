@@ -50,7 +50,7 @@ class Told:
         self.faults = NetworkFaults(spec, self.processes)
         self.passing = NetworkFaults(spec, self.processes, persist=False)
 
-        def ask(spec: ClusterSpec, names: Any, kind: int, body: Any, *, timeout_s: float) -> dict[str, Any]:
+        def ask(spec: ClusterSpec, names: Any, kind: int, body: Any, **limits: Any) -> dict[str, Any]:
             assert kind == wire.FAULTS
             heard = [n for n in names if n not in self.silent]
             self.orders |= {n: decode_order(body[n]) for n in heard}

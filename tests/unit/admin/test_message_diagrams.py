@@ -247,9 +247,12 @@ def test_events_fill_in_only_what_the_notes_lack() -> None:
     assert marks == [("checkpoint_sent", 3), ("heal", 4), ("leader", 9)]
 
 
-@pytest.mark.parametrize(("fault", "awaited"), [("slow", ["n2", "n3"]), ("flaky", ["n2", "n3"]), ("cut", ["n3"])])
+@pytest.mark.parametrize(
+    ("fault", "awaited"), [("slow", ["n2", "n3"]), ("flaky", ["n2", "n3"]), ("cut", ["n3"]), ("drop", ["n3"])]
+)
 def test_a_recording_awaits_each_node_that_the_leader_reaches(fault: str, awaited: list[str]) -> None:
     rule = {"kind": fault, "direction": "in", "peer": "n1", "delay_ms": 100, "loss": 0, "duplicate": 0}
+    rule["from_index"] = 6 * (fault == "drop")
     statuses = {"n1": {"commit_index": 6}, "n2": {"commit_index": 5, "faults": [rule | {"seconds_left": None}]}}
     assert find_lagging(["n1", "n2", "n3"], statuses, "n1", 6) == awaited
 

@@ -20,7 +20,7 @@ Times count from the first row. A message stands in the row of its sending, or e
 recorded. Its label also gives a delay of 20 ms or more. A message is lost if its receiver was down, or still lacked
 it 100 ms after it was due. A question mark means that its receiver was paused or did not record. Clients share one
 column, and their times are those at the node. A network fault stands where all nodes had been told of it, and a
-heal where it began. The heading names faults that began earlier.
+heal or an allow where it began. The heading names faults that began earlier.
 
 Heartbeats also tell followers of commits. They get one row where they fill a pause or confirm a read. Equal
 messages between two nodes share the row of the first, which counts them. A batch of entries says how many writes it

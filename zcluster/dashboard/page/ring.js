@@ -153,7 +153,7 @@ function drawRing() {
   seen.nodes.forEach((a, i) => seen.nodes.slice(i + 1).forEach(b => parts.push(...drawLink(seen, a, b, at, grouped))));
   const all = [...at.values()], [xs, ys] = [all.map(place => place.x), all.map(place => place.y)];
   const [left, top] = [Math.min(...xs) - 76, Math.min(...ys) - 76], bottom = Math.max(...ys) + (seen.network.held ? 100 : 76);
-  if (seen.network.held) parts.push(make("text", {x: 0, y: bottom - 6, class: "fault"}, "elections are held"));
+  if (seen.network.held) parts.push(make("text", {x: (Math.min(...xs) + Math.max(...xs)) / 2, y: bottom - 6, class: "fault"}, "elections are held"));
   for (const x of gaps) parts.push(...drawCut(x, 8 - high, high, seen.network.deaf));
   const told = replay.step || story.now;
   if (told?.event === "election" && at.has(told.who)) {
