@@ -32,6 +32,8 @@ from zcluster.system.scenario_files import read_trimmed
 
 ENTRIES_MAX: Final = 1000
 KEYS_MAX: Final = 10
+STARTING_S: Final = 10.0
+"""A node that has just been started answers only when it has recovered its log."""
 READS_MAX: Final = 5
 """A running node may replace a file while it is read, which looks like damage. The files are then read again."""
 KIND_NAMES: Final = {KIND_FRAMES: "write", KIND_NOOP: "no-op", KIND_CONFIG: "members"}
@@ -124,7 +126,7 @@ def _ask_node(access: Access, name: str) -> NodeReply | None:
     if name not in access.answering():
         return None
     question, still = wire.LOG_QUESTION.pack(0), access.still_answering()
-    answers = ask(access.spec, [name], wire.STATUS, question, timeout_s=ANSWER_S, still=still)
+    answers = ask(access.spec, [name], wire.STATUS, question, timeout_s=STARTING_S, still=still)
     if name in answers:
         return NodeReply.read(wire.decode(answers[name][1]))
     if name in still():

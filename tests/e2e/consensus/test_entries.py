@@ -65,8 +65,11 @@ def test_a_log_begins_after_a_trim_or_a_received_checkpoint() -> None:
         for node in cluster.nodes:
             found = [(entry["index"], entry["keys"], entry["committed"]) for entry in cluster.entries(node)]
             assert found == [(index, ["new"], True)]
-        cluster.kill("n3")
-        assert [entry["index"] for entry in cluster.entries("n3")] == [index]
+        for node in ("n2", "n3"):
+            cluster.kill(node)
+            assert [entry["index"] for entry in cluster.entries(node)] == [index]
+            cluster.start(node)
+            assert [entry["index"] for entry in cluster.entries(node)] == [index]
 
 
 @both_engines

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -10,7 +11,6 @@ import pytest
 from msgspec.structs import replace
 
 import zcluster
-from examples.papers import test_figure_8 as figure_8
 from tests.e2e.manual.pages import ROOT, blocks
 from zcluster.admin.entries import read_log
 from zcluster.admin.log_picture import LogPicture
@@ -18,6 +18,7 @@ from zcluster.admin.log_picture import LogPicture
 pytestmark = pytest.mark.medium
 
 PAPERS = sorted((ROOT / "examples" / "papers").glob("test_*.py"))
+FIGURE_8 = ROOT / "examples" / "papers" / "test_figure_8.py"
 PICTURED_INDEX, PICTURED_TERM = 6, 2
 """Where `x` stands in the pictures. A cluster whose first election was slow has higher numbers."""
 
@@ -36,7 +37,7 @@ def test_every_scenario_is_listed() -> None:
 
 
 def test_the_page_shows_the_whole_code_of_figure_8() -> None:
-    _, _, code = Path(figure_8.__file__).read_text().split('"""', 2)
+    _, _, code = FIGURE_8.read_text().split('"""', 2)
     assert "\n\n".join(blocks("docs/staging.md", "python")) == code.lstrip()
 
 
@@ -52,12 +53,13 @@ def picture(cluster: zcluster.Cluster, index: int, term: int) -> str:
 
 @pytest.mark.parametrize("ending", ["d", "e"])
 def test_the_pictures_of_figure_8_are_true(ending: str, tmp_path: Path) -> None:
-    with zcluster.LocalCluster(**figure_8.pytestmark.kwargs) as cluster:
-        index = figure_8.step_a(cluster)
+    example = runpy.run_path(str(FIGURE_8))
+    with zcluster.LocalCluster(**example["pytestmark"].kwargs) as cluster:
+        index = example["step_a"](cluster)
         term = cluster.entries("n1")[-1]["term"]
         (tmp_path / "figure-8-a.svg").write_text(picture(cluster, index, term))
         for step in ("b", "c", ending):
-            getattr(figure_8, f"step_{step}")(cluster, index)
+            example[f"step_{step}"](cluster, index)
             (tmp_path / f"figure-8-{step}.svg").write_text(picture(cluster, index, term))
 
     for drawn in sorted(tmp_path.glob("*.svg")):
