@@ -45,10 +45,15 @@ def default(option: click.Option) -> str:
     return option.default if isinstance(option.default, str) else ""
 
 
+def flag(option: click.Option) -> str:
+    """Return an option's longest name. Of a switch that is on by default, return the name that turns it off."""
+    return max((option.default is True and option.secondary_opts) or option.opts, key=len)
+
+
 def options(name: str, command: click.Command) -> Options:
     shown = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
     settings = RULES if name == "up" else {}  # the table of settings has their defaults
-    return tuple((max(option.opts, key=len), "" if option.name in settings else default(option)) for option in shown)
+    return tuple((flag(option), "" if option.name in settings else default(option)) for option in shown)
 
 
 def with_defaults(own: Iterable[tuple[str, str]]) -> str:

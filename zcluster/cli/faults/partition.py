@@ -21,7 +21,7 @@ for_option = click.option(
 persist_option = click.option(
     "--persist/--no-persist",
     default=True,
-    help="Keep the fault through restarts (default), or end it for a node that exits.",
+    help="The fault holds through restarts. With --no-persist, it ends for a node that exits.",
 )
 
 
