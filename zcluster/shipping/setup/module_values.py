@@ -47,6 +47,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from zcluster.shipping import script
 from zcluster.shipping.definitions import UNNAMED, GlobalName
 from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot, Snapshot
 from zcluster.shipping.globals.reach import track_code, track_names
@@ -57,7 +58,16 @@ from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import is_importable, original_name
 from zcluster.shipping.pickling.pickler import FINGERPRINT, GLOBAL, Contents, Pickler, Root
 from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, warn
-from zcluster.shipping.pickling.plain import Evaluated, TooBig, has_other_threads, is_being_changed, plain_pickle
+from zcluster.shipping.pickling.plain import (
+    Evaluated,
+    Keep,
+    Memo,
+    TooBig,
+    dump_plain,
+    has_other_threads,
+    is_being_changed,
+    plain_pickle,
+)
 from zcluster.shipping.pickling.rebuild import Reference, cell_content, make_lasting, original
 from zcluster.shipping.pickling.special_types import reduce_to_dictionary
 from zcluster.shipping.pickling.value_types import (
@@ -109,6 +119,7 @@ class Entry:
         rare: for those that are too costly for that.
         code: see `Pickler.code`.
         reads: the globals of the script that the slots refer to.
+        named: the objects of own modules that the slots refer to. Their own entries compare them.
         proven: the value is known not to come from the import.
     """
 
@@ -122,6 +133,7 @@ class Entry:
         self.code: list[Any] = []
         self.opened: list[Any] = []  # the functions whose parts have slots
         self.reads: list[GlobalName] = []
+        self.named: Memo = {}
         self.assigned = self.reached = self.proven = self.outdated = False
 
     @property
@@ -352,10 +364,18 @@ class ValueReader:
         if is_mock(value):
             with suppress(Exception):
                 entry.detector.add_snapshot(PickleSnapshot(value, self._variables.fingerprint))
+        elif self._is_compared_elsewhere(entry, path, value):
+            pass
         elif not is_frozen(value) and filled.action is not Action.KEEP and not _is_mapped(value):
             self._track_content(entry, value, filled, _is_complete(filled))
             if may_race and filled.action is not Action.TOO_BIG and len(filled.data) <= REACHED_BYTES_MAX:
                 entry.slots[path] = self._fill(entry, path, value, slot, by_value)
+
+    def _is_compared_elsewhere(self, entry: Entry, path: SlotPath, value: Any) -> bool:
+        """Return whether a slot is a second name for an object that runners change in place."""
+        if id(value) not in entry.named or self._variables.exports.name_of(value) == (self.name, *path):
+            return False
+        return type(value) in CONTAINERS or is_plain_instance(value)
 
     def _fill(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool) -> Slot:
         """Return the slot with the pickle of its value, or with a placeholder."""
@@ -400,13 +420,28 @@ class ValueReader:
             entry.detector.add_mapping(value if type(value) is dict else own_attributes(value))
 
     def _snapshot(self, entry: Entry, value: Any) -> Snapshot:
-        """Record the state of data, without running the queries in it."""
-        if not any(is_query_class(one) for one in entry.code):
-            return self._variables.snapshot(value)
-        override = functools.partial(_withhold_resource, self._variables)
-        return PickleSnapshot(
-            value, lambda data, keep: Pickler(FINGERPRINT, keep=keep, lenient=True, override=override).dumps(data)
-        )
+        """Record the state of data up to the objects that it names, without running the queries in it."""
+        variables, inheritance = self._variables, self._variables.inheritance
+        has_queries = any(map(is_query_class, entry.code))
+        memo = {key: named for key, named in entry.named.items() if key != id(value)}
+        if not memo and not has_queries:
+            return variables.snapshot(value)
+        if not has_queries and inheritance is None:
+            with suppress(Exception):
+                return PickleSnapshot(value, functools.partial(dump_plain, use="global", memo=memo))
+
+        def dump(data: Any, keep: Keep | None) -> bytes:
+            if has_queries:
+                override = functools.partial(_withhold_resource, variables)
+                pickler = Pickler(FINGERPRINT, keep=keep, lenient=True, override=override)
+            elif inheritance is None:
+                pickler = Pickler(FINGERPRINT, variables.names, keep, lenient=True)
+            else:
+                pickler = inheritance.surveyor(variables.names, keep)
+            pickler.memo = memo
+            return pickler.dumps(data)
+
+        return PickleSnapshot(value, dump, checksum=inheritance is None or not inheritance.surveying)
 
     def _siblings(self, entry: Entry) -> set[int]:
         """Return the ids of the objects that the module makes on first use together with this one, as `fig, ax`."""
@@ -464,6 +499,10 @@ class ValueReader:
             slot = slot._replace(data=pickler.dumps(root))
         entry.reads += pickler.reads
         entry.code += pickler.code
+        if not entry.assigned and entry.path[-1] not in script.current().mentioned:  # see `ModuleDescription.watch`
+            for other, named in pickler.referred.items():
+                if variables.exports.own.get(id(named)) == other:
+                    entry.named.setdefault(id(named), (len(entry.named), named))
         track_names(entry.detector, pickler)
         held, _ = track_code(entry.detector, pickler)
         if slot.action is not Action.KEEP:
