@@ -47,6 +47,7 @@ Handlers are deferred for the whole duration of the following work. Only a repea
 the first, interrupts this work:
   * pickling a task's function and globals, a scattered value, later items of a collection in `map`, or an object's
     snapshots and checks;
+  * reading the program's own modules, except that SIGINT and SIGTERM interrupt it (see `shipping.waits`);
   * unpickling a result that holds an object of `multiprocessing`;
   * log handlers for the warnings of groups, objects and job listings.
 
@@ -263,6 +264,11 @@ def sleep_until_signal(sleep: Callable[..., T], *args: Any) -> T:
     if _deferred and _waiting_signals():
         raise SignalArrived
     return sleep(*args)
+
+
+def is_asked_to_stop() -> bool:
+    """Return whether this thread has deferred a handler of SIGINT or SIGTERM."""
+    return bool(_deferred) and any(number in (_signal.SIGINT, _signal.SIGTERM) for _, number in _waiting_signals())
 
 
 def run_deferred() -> None:

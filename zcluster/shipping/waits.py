@@ -1,4 +1,4 @@
-"""Tell the user, once, why submits are slow and what helps.
+"""Tell the user, once, why submits are slow and what helps, and let Ctrl-C stop a long reading of modules.
 
 A notice names a global once its checks of over a millisecond add up to a second, or to 0.15 s in a loop of 50 submits.
 The same limits hold for the time that goes into pickling a global again, if it has changed at least ten times.
@@ -6,10 +6,12 @@ The same limits hold for the time that goes into pickling a global again, if it 
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import defaultdict
 from typing import Final
 
+from zcluster.client.shield import SignalArrived, is_asked_to_stop
 from zcluster.platform.clock import monotonic
 from zcluster.shipping.script import named_libraries
 from zcluster.text.notices import notify
@@ -26,9 +28,14 @@ _advised: Final[set[str]] = set()
 
 
 class Reading:
-    """The processor time that one submit spends on each of the program's packages. Used under the lock of `program`."""
+    """The processor time that one submit spends on each of the program's packages. Used under the lock of `program`.
+
+    Attributes:
+        stoppable: the thread whose submit is ready for the exception of `allow_stop`, or 0.
+    """
 
     def __init__(self) -> None:
+        self.stoppable = 0
         self._has_told = False
         self.begin()
 
@@ -37,6 +44,11 @@ class Reading:
         self._spent_s: dict[str, float] = defaultdict(float)
         self._package = ""
         self._since = 0.0
+
+    def allow_stop(self) -> None:
+        """Raise SignalArrived after Ctrl-C. Call this only where the next submit can take up the reading again."""
+        if self.stoppable and is_asked_to_stop() and self.stoppable == threading.get_ident():
+            raise SignalArrived
 
     def turn_to(self, module: str) -> None:
         """Count the time from here on for this module; for none if the name is empty."""

@@ -47,7 +47,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from zcluster.shipping import script
+from zcluster.shipping import script, waits
 from zcluster.shipping.definitions import UNNAMED, GlobalName
 from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot, Snapshot
 from zcluster.shipping.globals.reach import track_code, track_names
@@ -186,6 +186,7 @@ class ValueReader:
     def add(self, entry: Entry, path: SlotPath, value: Any) -> None:
         """Add the slots for an attribute's value, or for a value inside it."""
         assert self.own is not None
+        waits.reading.allow_stop()
         kind = type(value)
         if kind in PLAIN and sys.getsizeof(value) < SLOT_BYTES_MAX:
             entry.slots[path] = Slot(Action.REBIND, plain_pickle(value), entry.assigned)
@@ -364,18 +365,17 @@ class ValueReader:
         if is_mock(value):
             with suppress(Exception):
                 entry.detector.add_snapshot(PickleSnapshot(value, self._variables.fingerprint))
-        elif self._is_compared_elsewhere(entry, path, value):
-            pass
-        elif not is_frozen(value) and filled.action is not Action.KEEP and not _is_mapped(value):
+        elif filled.action is not Action.KEEP and self._needs_comparing(entry, path, value):
             self._track_content(entry, value, filled, _is_complete(filled))
             if may_race and filled.action is not Action.TOO_BIG and len(filled.data) <= REACHED_BYTES_MAX:
                 entry.slots[path] = self._fill(entry, path, value, slot, by_value)
 
-    def _is_compared_elsewhere(self, entry: Entry, path: SlotPath, value: Any) -> bool:
-        """Return whether a slot is a second name for an object that runners change in place."""
-        if id(value) not in entry.named or self._variables.exports.name_of(value) == (self.name, *path):
+    def _needs_comparing(self, entry: Entry, path: SlotPath, value: Any) -> bool:
+        """Return False for what cannot change, and for a second name of an object that runners change in place."""
+        is_alias = id(value) in entry.named and self._variables.exports.name_of(value) != (self.name, *path)
+        if is_alias and (type(value) in CONTAINERS or is_plain_instance(value)):
             return False
-        return type(value) in CONTAINERS or is_plain_instance(value)
+        return not is_frozen(value) and not _is_mapped(value)
 
     def _fill(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool) -> Slot:
         """Return the slot with the pickle of its value, or with a placeholder."""
@@ -567,6 +567,7 @@ def _is_mapped(value: Any) -> bool:
 
 def _name_in_slot(variables: Variables, assigned: bool, siblings: set[int], value: Any) -> GlobalName | None:
     """Refer to the objects of modules by name, and to the script's data only in a slot that the script has assigned."""
+    waits.reading.allow_stop()
     if id(value) in siblings:
         raise ValueError("its copy would no longer share its parts with another global")
     return variables.exports.name_of(value) or (variables.name_of(value) if assigned or callable(value) else None)

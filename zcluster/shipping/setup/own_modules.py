@@ -111,8 +111,15 @@ class OwnModule:
 
     def users_of(self, name: object) -> list[CodeInfo]:
         """Return the module's functions that use a name."""
-        functions = [code for code in self._functions if name in code.co_names]
-        return [analyze(code) for code in functions if code.co_flags & inspect.CO_NEWLOCALS]
+        return list(map(analyze, self._users.get(name, ())))
+
+    @functools.cached_property
+    def _users(self) -> dict[object, list[types.CodeType]]:
+        users: dict[object, list[types.CodeType]] = {}
+        for code in self._functions:
+            for name in code.co_names if code.co_flags & inspect.CO_NEWLOCALS else ():
+                users.setdefault(name, []).append(code)
+        return users
 
     def functions_naming(self, names: set[str]) -> list[types.CodeType]:
         """Return the module's functions and methods that use one of the names, themselves or in an inner function."""
@@ -208,6 +215,7 @@ class OwnModule:
     @functools.cached_property
     def tree(self) -> ast.Module:
         """The module's syntax tree; empty if its file has become unreadable."""
+        waits.reading.allow_stop()
         try:
             with open(self.file, "rb") as file:
                 return script.parse(file.read(), self.file)
@@ -313,7 +321,11 @@ def current(modules: dict[str, types.ModuleType] | None = None) -> dict[str, Own
     sent = [
         name for name, module in modules.items() if type(vars(module)["__spec__"].loader) in (SourceFileLoader, _Loader)
     ]
-    return {name: read(name, modules[name]) for name in sent}
+    found = {}
+    for name in sent:
+        waits.reading.allow_stop()
+        found[name] = read(name, modules[name])
+    return found
 
 
 def read(name: str, module: types.ModuleType) -> OwnModule:

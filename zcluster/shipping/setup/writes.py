@@ -8,9 +8,11 @@ from __future__ import annotations
 import ast
 import sys
 import types
+import weakref
 from collections.abc import Container, Iterable, Iterator
 from typing import Any, Final
 
+from zcluster.shipping import waits
 from zcluster.shipping.script import assignments, path_of, unguarded
 
 Position = tuple[int, int]
@@ -21,6 +23,7 @@ MUTATORS: Final = {*dir(list), *dir(dict), *dir(set)} - {*dir(tuple), *dir(froze
 """The names of the methods that change a list, a dict or a set."""
 _ALIAS_ROUNDS: Final = 3
 """A change is followed through at least this many assignments of the form `alias = original`."""
+_names: Final[weakref.WeakKeyDictionary[ast.AST, set[str]]] = weakref.WeakKeyDictionary()
 
 
 class Writes:
@@ -44,6 +47,7 @@ class Writes:
         self.changed: dict[str, Position] = {}
         self.volatile: set[str] = set()
         for node in sorted(positions, key=positions.__getitem__):
+            waits.reading.allow_stop()
             position = positions[node]
             for expression in _changed_by(node, parameters):
                 self.changed.update(dict.fromkeys(_names_in(expression), position))
@@ -70,6 +74,7 @@ class Writes:
 def _all_nodes(roots: Iterable[ast.AST]) -> list[ast.AST]:
     nodes: list[ast.AST] = []
     for root in roots:
+        waits.reading.allow_stop()
         nodes += ast.walk(root)
     return nodes
 
@@ -138,6 +143,8 @@ def computed_from(sources: set[str], body: list[ast.stmt]) -> set[str]:
 def _receivers(node: ast.AST, sources: set[str]) -> Iterator[str]:
     """Yield the names to which one node passes a value of `sources`. "return" stands for a function's result."""
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        if sources.isdisjoint(_names_inside(node)):
+            return
         nodes = list(unguarded(node.body))
         hidden = set()
         if not isinstance(node, ast.ClassDef):
@@ -157,6 +164,12 @@ def _receivers(node: ast.AST, sources: set[str]) -> Iterator[str]:
             yield from assigned_by(part)
             for changed in () if isinstance(part, ast.Expr) else _changed_by(part, ()):
                 yield from _names_in(changed)
+
+
+def _names_inside(node: ast.AST) -> set[str]:
+    if node not in _names:
+        _names[node] = {one.id for one in ast.walk(node) if type(one) is ast.Name}
+    return _names[node]
 
 
 def _changed_by(node: ast.AST, own_functions: Container[str]) -> list[ast.AST]:
