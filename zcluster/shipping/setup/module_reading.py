@@ -345,6 +345,8 @@ class ModuleDescription:
         elif self._is_sent(path, value):
             entry.proven = own.has_changed(path, value) or path[0] not in own.defined or path[0] in own.rebound
             self._reader.add(entry, path, value)
+            if self._holding is not None:
+                self._holding.look_inside(entry, self._reader)
             if entry.reached and not entry.assigned and self._variables.inheritance is None:
                 self._add_doubt(entry, own)
         return entry

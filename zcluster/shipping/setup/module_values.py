@@ -57,7 +57,7 @@ from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import is_importable, original_name
 from zcluster.shipping.pickling.pickler import FINGERPRINT, GLOBAL, Contents, Pickler, Root
-from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, warn
+from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable
 from zcluster.shipping.pickling.plain import (
     Evaluated,
     Keep,
@@ -82,6 +82,7 @@ from zcluster.shipping.pickling.value_types import (
 from zcluster.shipping.script import GENERATORS
 from zcluster.shipping.setup import own_modules
 from zcluster.shipping.setup.module_state import (
+    CHANGED,
     LAYERS_MAX,
     MOCK,
     WRAPPERS,
@@ -92,6 +93,7 @@ from zcluster.shipping.setup.module_state import (
     layers_of,
     length_of,
     mark_of,
+    title_of,
     value_at,
 )
 from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
@@ -155,7 +157,6 @@ class ValueReader:
         self.owners = owners
         self.setup = False
         self._variables = variables
-        self._warned: set[str] = set()
 
     def is_home(self, path: SlotPath, value: Any) -> bool:
         """Return whether the value is a function or class that carries the name of this attribute."""
@@ -179,8 +180,17 @@ class ValueReader:
         elif original_name(value) == (self.name, ".".join(map(str, path))):
             entry.slots[path] = Slot(Action.RESTORE, b"", True)
         else:
-            in_place = type(value) in CONTAINERS and path[-1] not in self._variables.exports.assigned
-            self._add_pickle(entry, path, value, Slot(Action.REFILL if in_place else Action.REBIND, b"", True))
+            is_by_script = path[-1] in self._variables.exports.assigned
+            action = Action.REFILL if type(value) in CONTAINERS and not is_by_script else Action.REBIND
+            self._add_pickle(entry, path, value, Slot(action, b"", True, CHANGED if is_by_script else ""))
+
+    def add_inner(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, in_place: bool) -> None:
+        """Describe a value inside a library's object. Another such object is pickled, but not compared."""
+        if in_place or is_mock(value) or is_data(value, True):
+            self._add_pickle(entry, path, value, slot._replace(mark=MOCK) if is_mock(value) else slot)
+        else:
+            entry.slots[path] = self._fill(entry, path, value, slot, False)
+        entry.slots[path] = entry.slots[path]._replace(lazy=slot.lazy, peers=())
 
     # -- values -------------------------------------------------------------------------------------------------------
     def add(self, entry: Entry, path: SlotPath, value: Any) -> None:
@@ -343,7 +353,7 @@ class ValueReader:
             self._add_pickle(entry, path, value, slot)
         else:
             is_set_up = self.setup and len(path) == 1 and type(value).__name__ not in GENERATORS
-            if is_set_up and type(value).__module__ != "typing":
+            if is_set_up and type(value).__module__ not in ("typing", "sys"):
                 self._add_pickle(entry, path, value, slot._replace(action=Action.REFILL))
             if path not in entry.slots or b"Unavailable" in entry.slots[path].data:
                 entry.slots[path] = slot._replace(lazy=entry.reached and own_modules.assigns(path))
@@ -384,11 +394,12 @@ class ValueReader:
         except TooBig:
             slot = slot._replace(action=Action.TOO_BIG, data=plain_pickle(length_of(value)))
         except Exception as error:
-            subject = ".".join(map(str, (self.name, *entry.path)))
+            is_written_so = all(isinstance(step, str) and step[:2] != "__" for step in path)
+            subject = title_of(self.name, path if is_written_so else entry.path)
             slot = slot._replace(data=plain_pickle(Unavailable(f"{subject} is not available here: {error}. {REMEDY}")))
-            if entry.reached and is_being_changed(error) and subject not in self._warned:
-                self._warned.add(subject)
-                warn(f"the content of {subject}", "another thread keeps changing it")
+            if entry.reached and is_being_changed(error):
+                reason = f"another thread keeps changing {subject}. Pause that thread, or pass the task a copy"
+                slot = slot._replace(data=plain_pickle(Unavailable(reason)), mark=CHANGED)
         is_object = not is_frozen(value) and type(value) not in (*CONTAINERS, Evaluated)
         may_not_load = path == entry.path and is_object and entry.detailed
         if self.own is not None and (not _is_complete(slot) or may_not_load):
