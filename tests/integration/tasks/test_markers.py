@@ -84,6 +84,18 @@ def test_each_marker_of_a_generated_library_keeps_its_identity(tmp_path: Path, s
     assert noticed(tmp_path, "\n".join([*lines, "assert not wrong, wrong"]), "\n".join(library)) == []
 
 
+def test_a_marker_in_a_library_s_container_keeps_its_identity(tmp_path: Path) -> None:
+    library = """
+_UNITS, _ORDER = {"m": Box("m"), 2: object()}, (Empty(), Empty())
+def every(): return [*_UNITS.values(), *_ORDER]
+"""
+    text = """
+        held = marks.every()
+        assert run(lambda: [one is own for one, own in zip(held, marks.every())]) == [True] * 4
+    """
+    assert noticed(tmp_path, text, library) == []
+
+
 def test_a_marker_may_be_a_global_itself_or_be_in_an_own_module(tmp_path: Path) -> None:
     (tmp_path / "work.py").write_text("table = {}")
     text = """

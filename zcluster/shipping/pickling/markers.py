@@ -10,7 +10,8 @@ Tasks get a copy in these cases:
   * It is missing in the runner. That gives a notice only if the object has no attributes.
 
 In these cases they get a copy without a notice:
-  * The object is above 64 KiB, or the library keeps it only inside a container or a function.
+  * The object is above 64 KiB, or the library keeps it only inside a function, another object, or a container other
+    than a dictionary, list or tuple of up to 1,000 entries that is an attribute of a module or a class.
   * It is a string, a float or a built-in container that follows no object of its library in the global.
   * It is a bare `object()` that the script assigns to the library. If a call of the library stores it in place of
     another, tasks get that other one.
@@ -40,11 +41,14 @@ from zcluster.shipping.pickling.plain import BoundedFile
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_module, is_plain_instance, own_attributes
 from zcluster.text.notices import notify
 
-Place = tuple[str, ...]  # the name of a module, those of any classes, and that of an attribute
+Place = tuple[Any, ...]  # the name of a module, those of any classes, that of an attribute, and any key or index
 STATE_BYTES_MAX: Final = 64 << 10
+ENTRIES_MAX: Final = 1000
 DATA: Final = frozenset((str, bytes, float, tuple, frozenset, list, dict, set))
 _CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.MethodDescriptorType, types.GetSetDescriptorType)
 _NEVER: Final = (PLAIN - DATA) | {*_CODE, types.ModuleType, property, classmethod, staticmethod}
+_SEARCHED: Final = (dict, list, tuple)
+_NEVER_AS_ENTRY: Final = _NEVER | DATA | {type}
 
 adopted: Final[dict[int, Any]] = {}  # in a runner: the instances that have taken the place of a copy, by `id`
 doubts: Final[dict[Place, Any]] = {}  # in a runner: the copies for `report_doubts`; a _State if only a name came
@@ -68,6 +72,10 @@ def index(module_count: int, package: str = "") -> dict[int, list[Place]]:
                 continue
             if not issubclass(kind, type):
                 places.setdefault(id(value), []).append((*path, name))
+                if kind in _SEARCHED and len(value) <= ENTRIES_MAX:
+                    for key, entry in value.copy().items() if kind is dict else enumerate(tuple(value)):
+                        if type(entry) not in _NEVER_AS_ENTRY and type(key) in (str, int):
+                            places.setdefault(id(entry), []).append((*path, name, key))
             elif value.__module__ == path[0] and value.__qualname__ == ".".join((*path[1:], name)):
                 add((*path, name), value)
 
@@ -82,7 +90,10 @@ def held_at(place: Place) -> Any:
     """Return the object at a place, or ABSENT."""
     found: Any = sys.modules.get(place[0])
     for name in place[1:]:
-        found = getattr(found, "__dict__", {}).get(name, ABSENT)
+        try:
+            found = (found if type(found) in _SEARCHED else vars(found))[name]
+        except (LookupError, TypeError):
+            return ABSENT
     return found
 
 
@@ -212,4 +223,6 @@ def report_doubts() -> None:
         else:
             continue
         _reported.add(place)
-        notify(f"a global holds {'.'.join(place)}, which differs between the program and its runner. {effect}")
+        notify(
+            f"a global holds {'.'.join(map(str, place))}, which differs between the program and its runner. {effect}"
+        )
