@@ -2,6 +2,9 @@
 
 The order is: the code of the program's own modules, the settings that imports depend on, the steps at the top of the
 script, the other settings, and the changes to modules.
+
+If a setting or a repeated call fails, the tasks that use its library raise (`refusals`). For a setting of the standard
+library, all tasks do. A warning is enough if an initializer may make up for the failure, or if tasks may lack nothing.
 """
 
 from __future__ import annotations
@@ -16,10 +19,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zcluster.errors import Unpicklable
 from zcluster.shipping.definitions import UnpackedDefinition
 from zcluster.shipping.pickling import classes, rebuild
-from zcluster.shipping.pickling.placeholders import warn
-from zcluster.shipping.setup import own_modules, replay, settings
+from zcluster.shipping.pickling.placeholders import FORK, warn
+from zcluster.shipping.setup import own_modules, refusals, replay, settings
 from zcluster.shipping.setup.module_state import ModuleApplier, ModuleState
 from zcluster.shipping.setup.replay import Step
 
@@ -42,6 +46,7 @@ fatal_imports: Final[set[str]] = set()
 received_steps: Final[list[Step]] = []
 received_states: Final[dict[str, ModuleState]] = {}
 received_settings: Final[set[str]] = set()
+_SETTING: Final = "the change of the {}"
 
 
 class SetupApplier:
@@ -101,18 +106,29 @@ class SetupApplier:
         return entries
 
     def apply(self, changed_files: list[str]) -> None:
-        """Apply what `read` has loaded.
+        """Apply what `read` has loaded. After an exception, `read` finds it new again, so no task runs without it.
 
         Raises:
+            Conflict: See `ModuleApplier.check`.
+            Unpicklable: A setting of the standard library cannot be applied.
             RuntimeWarning: If the program turns warnings into errors.
-            Conflict: See `ModuleApplier.check`. Nothing is applied, and the next task fails in the same way.
         """
+        try:
+            with refusals.lifted():
+                self._apply(changed_files)
+        except BaseException:
+            self._parts = {}
+            raise
+
+    def _apply(self, changed_files: list[str]) -> None:
         self._own = self._gather("sources")
         received_states.update(dict.fromkeys(received_states, ModuleState({}, False)))
         received_states.update({**self._inherited.states, **self._gather("states")})
         for (name, path), slot in self._gather("slots").items():
             received_states[name] = received_states[name]._replace(slots={**received_states[name].slots, path: slot})
-        self._check()
+        for name in self._modules.keys() & received_states.keys():
+            self._modules[name].keep_ours = self.keep_ours
+            self._modules[name].check(received_states[name])
         received_settings.update({*settings.CHANGED_BY.values()} & {*map(settings.kind_of, self._gather("settings"))})
         received_steps[:] = [step for part in self._parts.values() for step in part.get("steps", ())]
         self._replaying = True
@@ -127,8 +143,8 @@ class SetupApplier:
                     self._applier(name).assign_constants(state)
             for step in received_steps:
                 if step[:3] not in self._done:
-                    self._done.add(step[:3])
                     self._run(step)
+                    self._done.add(step[:3])
             self._write_settings(early=False)
         finally:
             self._replaying = False
@@ -137,15 +153,10 @@ class SetupApplier:
                 self._pending[name] = None
         self.settle()
 
-    def _check(self) -> None:
-        parts, self._parts = self._parts, {}  # after an error, `read` finds the same set-up new again
-        for name in self._modules.keys() & received_states.keys():
-            self._modules[name].keep_ours = self.keep_ours
-            self._modules[name].check(received_states[name])
-        self._parts = parts
-
     def _run(self, step: Step) -> None:
-        """Repeat a call or an import of the script. A failure gives a warning."""
+        """Repeat a call or an import of the script."""
+        subject = f"`{step.text}`" if step.data else f"the import of {step.text}"
+        refusals.failures.pop(subject, None)  # a later call with the same text may make up for it
         try:
             if step.data:
                 replay.run(step)
@@ -154,8 +165,21 @@ class SetupApplier:
             else:
                 importlib.import_module(step.text)
         except (Exception, SystemExit) as error:
-            subject = f"`{step.text}`" if step.data else f"the import of {step.text}"
-            warn(subject, f"{type(error).__name__}: {error}", step.line)
+            if step.library and not replay.is_needless(error):
+                self._fail(step.library, subject, error, "Move it below the `__main__` guard and into an initializer")
+            else:
+                warn(subject, f"{type(error).__name__}: {error}", step.line)
+
+    def _fail(self, library: str, subject: str, error: BaseException, remedy: str) -> None:
+        """Keep tasks from using a library that lacks a part of its set-up."""
+        reason = f"{type(error).__name__}: {error}"
+        message = f"{subject} has failed in a worker ({reason}), so tasks lack it. {remedy}, or pass {FORK}"
+        if self.keep_ours:  # there is an initializer
+            warn(subject, reason)
+        elif library in sys.stdlib_module_names or library == "zcluster":
+            raise Unpicklable(message) from error
+        else:
+            refusals.failures[subject] = library, message
 
     def _write_settings(self, early: bool) -> None:
         """Apply the changed settings that belong before the script's steps (`early`), or after them."""
@@ -163,17 +187,20 @@ class SetupApplier:
         for name in self._first_settings.keys() - wanted.keys():  # for a task that was submitted before the change
             settings.write(name, self._first_settings.pop(name))
             self._settings.pop(name, None)
+            refusals.failures.pop(_SETTING.format(name), None)
         for name, data in wanted.items():
             phases = settings.phases(name)
             if early in phases and self._settings.get(name) != data:
+                refusals.failures.pop(_SETTING.format(name), None)
+                try:
+                    if settings.has_default(name) and name not in self._first_settings:
+                        self._first_settings[name] = settings.read_one(name)
+                    settings.write(name, rebuild.load(data), name not in self._settings)
+                except Exception as error:
+                    library = settings.setting_of(name).module.partition(".")[0]
+                    self._fail(library, _SETTING.format(name), error, "Set it in an initializer")
                 if early == phases[-1]:
                     self._settings[name] = data
-                try:
-                    if name in settings.DEFAULTS and name not in self._first_settings:
-                        self._first_settings[name] = settings.read_one(name)
-                    settings.write(name, rebuild.load(data))
-                except Exception as error:
-                    warn(f"the change of the {name}", f"{type(error).__name__}: {error}")
 
     def _applier(self, name: str) -> ModuleApplier:
         importlib.import_module(name)

@@ -4,8 +4,9 @@ Each submit compares the settings, and the attributes of modules that its call r
 Reading the whole set-up takes milliseconds, so that is done only at the first submit of each pool and of each
 function, after a reload, and when a change is not confined to the modules that were reached.
 
-The umask and the ignored signals are read only at those rarer moments. So are the globals of a callback that only a
-library's own registry holds, or that is not among the nearest 2,000 objects inside a library's object.
+The umask, the ignored signals and the stack size are read only at those rarer moments. So are the globals of a
+callback that only a library's own registry holds, or that is not among the nearest 2,000 objects inside a library's
+object.
 
 A module's data above 1 MiB is sent if the function reaches it. Except in arrays and long tables (`ownership.tables`), a
 change in place that keeps its length is found only at the rarer moments, and above 32 MiB not at all. Above that size,
@@ -33,6 +34,7 @@ from zcluster.shipping.pickling.modules import goes_by_value, is_library, replac
 from zcluster.shipping.pickling.pickler import GLOBAL, Pickler
 from zcluster.shipping.pickling.placeholders import Unavailable, warn
 from zcluster.shipping.pickling.plain import Evaluated, plain_pickle
+from zcluster.shipping.pickling.value_types import PLAIN
 from zcluster.shipping.setup import module_state, own_modules, settings
 from zcluster.shipping.setup.applying import Baseline, baselines, received_settings, received_states, received_steps
 from zcluster.shipping.setup.module_reach import Reached
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
 
 _THREAD_LIMITERS: Final = frozenset(("threadpool_limits", "ThreadpoolController"))
 _CODECS: Final = ("codec error handler", "codec search function")
+_NO_PICKLE: Final = "it cannot be pickled"
 REACHED_MAX: Final = 256
 CHANGED_MODULES_MAX: Final = 32
 """So many changed modules are sent as definitions of their own. Beyond that, all modules become one again."""
@@ -352,11 +355,11 @@ class SetupDescriber:
     def _take_steps(self, plan: Plan, own: Container[str]) -> None:
         """Pickle the calls of a new plan, and warn once about each that it reports and no fork inherits."""
         inheritance = self._variables.inheritance
-        self._steps = []
+        self._steps, libraries = [], plan.libraries()
         for step in plan.steps:
             call = plan.calls.get(step)
             data, reads = self._dump((call.use.target.module, call.operations)) if call else (b"", ())
-            self._steps.append(step._replace(data=data, reads=reads))
+            self._steps.append(step._replace(data=data, reads=reads, library=libraries.get(step, "")))
         if not script.current().body:  # a notebook, whose imports are known only by their results
             modules = [value for value in _main_values() if type(value) is types.ModuleType]
             self._steps = [Step(0, module.__name__) for module in modules if module.__name__ in own]
@@ -372,7 +375,7 @@ class SetupDescriber:
         try:
             data = pickler.dumps(value)
         except Exception as error:
-            return plain_pickle(Evaluated(bool, Unavailable(f"it cannot be pickled: {error}"))), ()
+            return plain_pickle(Evaluated(bool, Unavailable(f"{_NO_PICKLE}: {error}"))), ()
         return data, tuple(pickler.reads)
 
     def _find_assigned(self, plan: Plan | None, own: Iterable[str]) -> None:
@@ -437,18 +440,30 @@ class SetupDescriber:
         self.probe.sample(requested)
         self._interpreter_probe.sample(requested)
         values = settings.read(requested).items()
-        dumped = {
-            name: self._dump(one)
-            for name, one in values
-            if name in self._settings or not settings.is_default(name, one)
-        }
+        chosen = {name: one for name, one in values if name in self._settings or not settings.is_default(name, one)}
         self._read_by_settings = []
-        self._settings = {}
-        for name, (data, reads) in dumped.items():
-            self._read_by_settings += reads
-            self._settings[name] = data
+        self._settings = {name: self._dump_setting(name, value) for name, value in chosen.items()}
         if seed:
             self._settings["NumPy seed"] = seed
+
+    def _dump_setting(self, name: str, value: Any) -> bytes:
+        """Pickle a setting. If that fails, and for a registry's entry, each object in it may become a placeholder."""
+        data, reads = self._dump(value)
+        self._read_by_settings += reads
+        if name in settings.SETTINGS and _NO_PICKLE.encode() not in data:
+            return data
+        return plain_pickle(self._in_parts(name, value))
+
+    def _in_parts(self, name: str, value: Any) -> Any:
+        if type(value) in (tuple, list):
+            return type(value)(self._in_parts(name, one) for one in value)
+        if type(value) is dict and PLAIN.issuperset(map(type, value)):
+            return {key: self._in_parts(name, one) for key, one in value.items()}
+        if type(value) in PLAIN:
+            return value
+        data, reads = self._dump(value)
+        self._read_by_settings += reads
+        return Evaluated(settings.load_part, name, data)
 
 
 def _words_in(data: bytes) -> set[str]:

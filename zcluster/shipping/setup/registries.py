@@ -8,6 +8,7 @@ and a writer removes the entry if its value is None.
 from __future__ import annotations
 
 import builtins
+import copy
 import encodings
 import functools
 import gc
@@ -16,6 +17,10 @@ import signal
 import types
 from collections.abc import Callable
 from typing import Any, Final
+
+from zcluster.shipping.pickling.placeholders import is_unavailable
+from zcluster.shipping.pickling.plain import Evaluated
+from zcluster.shipping.setup.own_modules import is_own_function
 
 Entries = dict[Any, Any]
 
@@ -33,6 +38,7 @@ _STOCK_DIALECTS: Final = {
     "excel-tab": ("\t", True, None, "\r\n", '"', 0, False, False),
     "unix": (",", True, None, "\n", '"', 1, False, False),
 }
+_STOCK_FORMATS: Final = ("tar", "gztar", "bztar", "xztar", "zstdtar", "zip")
 _STOCK_ERROR_HANDLERS: Final = (
     *("strict", "ignore", "replace", "xmlcharrefreplace", "backslashreplace"),
     *("namereplace", "surrogateescape", "surrogatepass"),
@@ -121,6 +127,81 @@ def write_mime_type(mimetypes: Any, place: tuple[str, str], value: Any) -> None:
     _put(_mime_tables(mimetypes._db)[table], key, value)
 
 
+# -- shutil and copyreg ------------------------------------------------------------------------------------------------
+def _format_tables(shutil: Any) -> dict[str, Entries]:
+    return {"packing": shutil._ARCHIVE_FORMATS, "unpacking": shutil._UNPACK_FORMATS}
+
+
+def read_archive_formats(shutil: Any) -> Entries:
+    entries: Entries = {}
+    for use, table in _format_tables(shutil).items():
+        for name, entry in ({"tar": None, "gztar": None, "zip": None} | table).items():
+            function = entry and entry[0 if use == "packing" else 1]
+            if name not in _STOCK_FORMATS or getattr(function, "__module__", None) != "shutil":
+                entries[use, name] = entry
+    return entries
+
+
+def write_archive_format(shutil: Any, place: tuple[str, str], entry: Any) -> None:
+    _put(_format_tables(shutil)[place[0]], place[1], entry)
+    # An import or the initializer may register the same format again, which `shutil` would refuse.
+    shutil._check_unpack_options = lambda *_: None
+
+
+def read_reducers(copyreg: Any) -> Entries:
+    """Return the program's own reducers. Those of a library come with its import."""
+    return {kind: reducer for kind, reducer in copyreg.dispatch_table.copy().items() if is_own_function(reducer)}
+
+
+def write_reducer(copyreg: Any, kind: type, reducer: Any) -> None:
+    _put(copyreg.dispatch_table, kind, reducer)
+
+
+# -- urllib ------------------------------------------------------------------------------------------------------------
+def _shape(handler: Any) -> tuple[object, ...]:
+    """Return a value that is equal for two handlers that `build_opener()` has made."""
+    data = {name: value for name, value in vars(handler).items() if name != "parent" and not callable(value)}
+    context = data.pop("_context", None)
+    return type(handler), data, context and (context.verify_mode, context.check_hostname, context.post_handshake_auth)
+
+
+@functools.cache
+def _stock_opener(request: Any) -> tuple[Any, list[Any]]:
+    opener = request.build_opener()
+    return opener.addheaders, list(map(_shape, opener.handlers))
+
+
+def read_opener(request: Any) -> Entries:
+    """Return the headers and handlers of an installed opener. The stock ones may hold what cannot be pickled."""
+    opener = request._opener
+    if type(opener) is not request.OpenerDirector:
+        return {} if opener is None else {"urlopen": opener}
+    stock = _stock_opener(request)
+    if (opener.addheaders, list(map(_shape, opener.handlers))) == stock:
+        return {}
+    handlers: list[Any] = []
+    for handler in opener.handlers:
+        if type(handler) is request.ProxyHandler:
+            handlers.append(Evaluated(request.ProxyHandler, handler.proxies))
+        elif _shape(handler) in stock[1]:
+            handlers.append(Evaluated(type(handler)))
+        else:
+            handlers.append(copy.copy(handler))
+            handlers[-1].parent = None
+    return {"urlopen": (opener.addheaders, *handlers)}
+
+
+def write_opener(request: Any, _: str, opener: Any) -> None:
+    if type(opener) is tuple:
+        headers, *handlers = opener
+        opener = next(filter(is_unavailable, handlers), request.OpenerDirector())
+        if not is_unavailable(opener):
+            opener.addheaders = headers
+            for handler in handlers:
+                opener.add_handler(handler)
+    request.install_opener(opener)
+
+
 # -- codecs ------------------------------------------------------------------------------------------------------------
 def _holder_of(member: Any, is_wanted: Callable[[Any], bool]) -> Any:
     """Return the interpreter's container of `member`. Python has no function that lists codecs or error handlers.
@@ -189,7 +270,7 @@ def read_signal_handlers(_: Any) -> Entries:
 
 
 def write_signal_handler(_: Any, name: str, handler: Any) -> None:
-    signal.signal(signal.Signals[name], handler or signal.SIG_DFL)
+    signal.signal(signal.Signals[name], signal.SIG_DFL if handler is None else handler)
 
 
 def read_translations(gettext: Any) -> Entries:

@@ -34,6 +34,7 @@ _OUTSIDE_EFFECTS: Final = re.compile(
 )
 _REQUESTS: Final = frozenset(("send", "sendall", "sendmsg", "execute", "executemany", "executescript", "_connect"))
 _CLIENTS: Final = ("zcluster.api", "zcluster.executor", "zcluster.client.", "zcluster.tasks.client.")
+_DONE: Final = re.compile(r"already|duplicate|\bexists|\bonce\b|\btwice\b", re.IGNORECASE)
 CALLEES: Final = "_zcluster_callees"
 """The parameter whose default gives an excerpt the excerpts of the functions that it calls."""
 
@@ -46,6 +47,7 @@ class Step(NamedTuple):
         data: the pickle of a module's name and of operations, each of which applies to the result of the one before.
         reads: the globals of the script that `data` refers to.
         tolerant: the script catches the call's exceptions.
+        library: the package that lacks the program's set-up if the call fails. Empty if that is not certain.
     """
 
     line: int
@@ -54,6 +56,7 @@ class Step(NamedTuple):
     data: bytes = b""
     reads: tuple[GlobalName, ...] = ()
     tolerant: bool = False
+    library: str = ""
 
 
 def run(step: Step) -> None:
@@ -62,6 +65,7 @@ def run(step: Step) -> None:
     Raises:
         Exception: Its exception, or PermissionError if it tries to act outside the process.
     """
+    _Guard.has_stopped = False
     module, operations = rebuild.load(step.data)
     value = importlib.import_module(module)
     try:
@@ -73,6 +77,11 @@ def run(step: Step) -> None:
     except Exception as error:
         if not step.tolerant or isinstance(error, PermissionError):
             raise
+
+
+def is_needless(error: BaseException) -> bool:
+    """Return whether a call was stopped, or says that its work is done. Tasks may then lack nothing."""
+    return _Guard.has_stopped or isinstance(error, FileExistsError) or bool(_DONE.search(str(error)))
 
 
 class Excerpt(NamedTuple):
@@ -140,6 +149,7 @@ def _guarded(function: Callable[..., Any], *arguments: Any) -> Any:
             sys.setprofile(_refuse_requests)
         return function(*arguments)
     except _Request as request:
+        _Guard.has_stopped = True
         raise PermissionError(f"repeating it would act outside the worker's process: {request}") from None
     finally:
         _Guard.thread = 0
@@ -152,6 +162,7 @@ class _Guard:
 
     thread = 0
     installed = False
+    has_stopped = False  # a library may raise another exception in place of the guard's
 
     @staticmethod
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
@@ -159,6 +170,7 @@ class _Guard:
             return
         writes = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
         if (writes or _OUTSIDE_EFFECTS.fullmatch(event)) and not _is_importing():
+            _Guard.has_stopped = True
             effect = "writing a file" if writes else event
             raise PermissionError(f"repeating it would act outside the worker's process: {effect}")
 

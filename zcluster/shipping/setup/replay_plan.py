@@ -48,7 +48,7 @@ from zcluster.shipping.pickling.pickler import FINGERPRINT, Pickler
 from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, is_frozen
 from zcluster.shipping.setup.effects import Effects
 from zcluster.shipping.setup.excerpts import excerpt
-from zcluster.shipping.setup.module_state import SlotPath, is_defined_by_script, value_at
+from zcluster.shipping.setup.module_state import SlotPath, value_at
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.registries import TASK_SIGNALS
 from zcluster.shipping.setup.replay import Step
@@ -162,6 +162,17 @@ class Plan:
                 self._add_imports(use)
         self._decide()
 
+    def libraries(self) -> dict[Step, str]:
+        """Return the steps that are exact calls to a library, like all earlier calls to it, each with that library."""
+        exact, found, incomplete = set(self.steps) - self.reported.keys(), {}, set(self._own)
+        for step, call in self.calls.items():
+            package = call.use.target.module.partition(".")[0]
+            if step not in exact and not COVERED.match(call.use.target.dotted):
+                incomplete.add(package)
+            elif package not in incomplete and is_library(package):
+                found[step] = package
+        return found
+
     def add_others(self) -> None:
         """Send what the `script.others` of the program's own assign to libraries. Report the rest of their set-up."""
         for source, namespace, remedy in script.others():
@@ -243,10 +254,6 @@ class Plan:
             return _configures_or_ignored(
                 self._seeds and not _NEVER.match(target.dotted) and _CONFIGURES.fullmatch(name)
             )
-        if target.module == "warnings" and name in ("simplefilter", "filterwarnings"):
-            # Only a filter for a category of the script is repeated. `environment` sends the others.
-            names = [node.id for node in ast.walk(first) if isinstance(node, ast.Name)]
-            return _configures_or_ignored(any(is_defined_by_script(use.scope.namespace.get(one)) for one in names))
         if _NEVER.match(target.dotted):
             return Verdict.IGNORED
         if name == "signal" and not _TASK_SIGNALS.search(ast.unparse(first)):

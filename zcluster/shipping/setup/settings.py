@@ -3,14 +3,28 @@
 Settings are read from the running program, so it does not matter where or how it has set them. No library is imported
 just to read its settings.
 
-The interpreter's settings are the recursion limit, the decimal context, the locale, the umask, the socket timeout, the
-garbage collector and the ignored signals. `registries` adds SQLite's adapters and converters, CSV dialects, MIME types
-and codec error handlers. The libraries' settings are `django.setup()` and `override_settings`, the limits of
-threadpoolctl, and the settings of NumPy, pandas, Matplotlib and scikit-learn.
+The standard library's settings are those of `sys` (recursion limit, integer digits, switch interval, `dlopen` flags),
+the decimal context, the locale, the umask, the socket timeout, the garbage collector, the ignored signals, the stack
+size of threads, the size of CSV fields, and the `ATTRIBUTES`. `REGISTRIES` lists its tables, and `environment` has the
+rest. The libraries' settings are `django.setup()` and `override_settings`, the limits of threadpoolctl, and the
+settings of NumPy, pandas, Matplotlib, scikit-learn, PyTorch and Dask.
+
+These stay out, although a call at the top of the script may be repeated:
+
+    what the system keeps for a process   resource limits, priority, user, timers, signal masks, C's gettext and syslog
+    what runs or watches a process        `atexit`, hooks for imports, forks, audits and exceptions, tracers,
+                                          `tracemalloc`, asyncio's policy, the start method of `multiprocessing`
+    what belongs to a thread              context variables, the event loop
+    what changes only diagnostics         debug levels, `sys.tracebacklimit`, the flags of `logging` and of test runners
+    what needs a desktop or a terminal    `webbrowser`, `readline`, `curses`, `tkinter`
+    what a method changes in its object   `register` of an abstract class, the handlers of a `ContentManager`
+
+An object in a setting that cannot be sent becomes a placeholder. `applying` handles a setting that cannot be written.
 """
 
 from __future__ import annotations
 
+import binascii
 import functools
 import gc
 import importlib
@@ -18,14 +32,18 @@ import os
 import re
 import signal
 import sys
+import sysconfig
+import types
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from operator import attrgetter, call
 from typing import Any, Final, NamedTuple
 
 from zcluster import platform
-from zcluster.shipping.pickling.placeholders import warn
-from zcluster.shipping.setup import registries
+from zcluster.shipping.globals import merging
+from zcluster.shipping.pickling import rebuild
+from zcluster.shipping.pickling.placeholders import FORK, Unavailable, is_unavailable, warn
+from zcluster.shipping.setup import environment, registries
 
 
 class Setting(NamedTuple):
@@ -74,6 +92,22 @@ def _write_ignored_signals(_: Any, numbers: list[int]) -> None:
     for number in numbers:
         if signal.getsignal(number) == signal.SIG_DFL:
             signal.signal(number, signal.SIG_IGN)
+
+
+def _write_locale(locale: Any, names: str) -> None:
+    """Python sets only LC_CTYPE by itself. A runner in a container may lack that locale, and still serve."""
+    try:
+        locale.setlocale(locale.LC_ALL, names)
+    except locale.Error as error:
+        if not re.fullmatch(r"LC_CTYPE=[^;]+(;\w+=C)+", names):
+            raise
+        warn("the locale", str(error))
+
+
+def _read_stack_size(threading: Any) -> int:
+    size: int = threading.stack_size()  # which also resets it
+    threading.stack_size(size)
+    return size
 
 
 def _read_decimal(decimal: Any) -> list[Any]:
@@ -155,8 +189,8 @@ def _read_pandas(config: Any) -> dict[str, Any]:
 
 def _write_pandas(config: Any, options: dict[str, Any]) -> None:
     for name, ours in _read_pandas(config).items():
-        if options.get(name, ours) != ours:
-            config.set_option(name, options[name])
+        if is_unavailable(options.get(name)) or is_unavailable(ours) or options.get(name, ours) != ours:
+            config.set_option(name, options.get(name, ours))
 
 
 def _read_plot_settings(matplotlib: Any, table: str = "rcParams") -> dict[str, Any]:
@@ -181,18 +215,79 @@ def _torch_setting(reader: str, writer: str) -> Setting:
     return Setting("torch", lambda m: getattr(m, reader)(), lambda m, v: getattr(m, writer)(v), early=False)
 
 
+def _sums_to(checksum: int) -> Callable[[Any, Any], bool]:
+    """Recognize a new interpreter's table without a copy of it. If a later Python has another, that is merely sent."""
+    return lambda _, table: binascii.crc32(repr(table).encode()) == checksum
+
+
+ATTRIBUTES: Final[dict[str, dict[str, Any]]] = {
+    "calendar": {"c._firstweekday": 0},
+    "copyreg": {"_extension_registry": {}, "_inverted_registry": {}},
+    "email.charset": {
+        "CHARSETS": _sums_to(0xD4CD82EB),
+        "ALIASES": _sums_to(0x5B9A280),
+        "CODEC_MAP": _sums_to(0x734EB3F),
+    },
+    "gettext": {"_current_domain": "messages", "_localedirs": {}},
+    "reprlib": {"aRepr.__dict__": lambda m, limits: limits == vars(m.Repr())},
+    "ssl": {"_create_default_https_context": lambda m, factory: factory is m.create_default_context},
+    "tarfile": {"TarFile.extraction_filter": None},
+    "tempfile": {"tempdir": lambda m, path: path in (None, m._candidate_tempdir_list()[0].rstrip("/"))},
+    "urllib.parse": dict.fromkeys(("uses_netloc", "uses_params", "uses_relative"), lambda *_: False),
+    "xml.dom.domreg": {"registered": {}},
+    "xml.etree.ElementTree": {"_namespace_map": _sums_to(0x3321514)},
+    "xml.sax": {"default_parser_list": ["xml.sax.expatreader"]},
+    "zoneinfo": {"_tzpath.TZPATH": lambda _, path: ":".join(path) == sysconfig.get_config_var("TZPATH")},
+}
+"""Where modules of the standard library keep their settings, each with its default or a test for that."""
+_written: Final[dict[tuple[str, str], Any]] = {}
+"""In a runner, the tables among the `ATTRIBUTES` as the program had them last."""
+
+
+def _has_default(module: Any, path: str, value: Any) -> bool:
+    default = ATTRIBUTES[module.__name__][path]
+    return bool(default(module, value) if callable(default) else value == default)
+
+
+def _read_attributes(module: Any) -> dict[str, Any]:
+    return {path: _copy(attrgetter(path)(module)) for path in ATTRIBUTES[module.__name__]}
+
+
+def _write_attributes(module: Any, values: dict[str, Any]) -> None:
+    """A table is filled in place, and keeps the entries that this process has added."""
+    for path, value in values.items():
+        *way, name = path.split(".")
+        owner = functools.reduce(getattr, way, module)
+        ours = getattr(owner, name)
+        if type(value) not in (dict, list):
+            is_method = isinstance(owner, type) and type(value) is types.FunctionType
+            setattr(owner, name, staticmethod(value) if is_method else value)
+            continue
+        before = _written.get((module.__name__, path), _copy(ours) if _has_default(module, path, ours) else ())
+        _written[module.__name__, path] = value
+        added = [key for key in ours if key not in value and key not in before]
+        merging.refill(ours, value + added if type(value) is list else value | {key: ours[key] for key in added})
+
+
+_OF_ATTRIBUTES: Final = {
+    f"settings of {name}": Setting(name, _read_attributes, _write_attributes) for name in ATTRIBUTES
+}
 _REDIRECTION: Final = "zcluster.databases.redirection"
 SETTINGS: Final = {
     "recursion limit": Setting("sys", lambda m: m.getrecursionlimit(), lambda m, v: m.setrecursionlimit(v)),
     "integer digits": Setting("sys", lambda m: m.get_int_max_str_digits(), lambda m, v: m.set_int_max_str_digits(v)),
     "switch interval": Setting("sys", lambda m: m.getswitchinterval(), lambda m, v: m.setswitchinterval(v)),
+    "dlopen flags": Setting("sys", lambda m: m.getdlopenflags(), lambda m, v: m.setdlopenflags(v)),
+    "stack size": Setting("threading", _read_stack_size, lambda m, v: m.stack_size(v)),
     "umask": Setting("os", _read_umask, lambda _, v: os.umask(v)),
-    "garbage collector": Setting("sys", lambda _: (gc.isenabled(), gc.get_threshold()), _write_collector),
+    "garbage collector": Setting("gc", lambda _: (gc.isenabled(), gc.get_threshold()), _write_collector),
     "ignored signals": Setting("signal", _read_ignored_signals, _write_ignored_signals),
-    "locale": Setting("_locale", lambda m: m.setlocale(m.LC_ALL), lambda m, v: m.setlocale(m.LC_ALL, v)),
+    "locale": Setting("_locale", lambda m: m.setlocale(m.LC_ALL), _write_locale),
     "socket timeout": Setting("socket", lambda m: m.getdefaulttimeout(), lambda m, v: m.setdefaulttimeout(v)),
     "CSV field size": Setting("_csv", lambda m: m.field_size_limit(), lambda m, v: m.field_size_limit(v)),
     "decimal context": Setting("decimal", _read_decimal, _write_decimal),
+    "warning filters": Setting("warnings", environment.read_script_filters, environment.write_script_filters, False),
+    **_OF_ATTRIBUTES,
     "Django settings": Setting("django.conf", _read_django, _write_django),
     "test databases": Setting(_REDIRECTION, lambda m: m.read(), lambda m, v: m.write(v)),
     "test environment": Setting(_REDIRECTION, lambda m: m.read_environment(), lambda m, v: m.write_environment(v)),
@@ -215,6 +310,9 @@ REGISTRIES: Final = {
     "SQLite converter": Registry("sqlite3", registries.read_converters, registries.write_converter),
     "CSV dialect": Registry("csv", registries.read_dialects, registries.write_dialect, early=True),
     "MIME table": Registry("mimetypes", registries.read_mime_types, registries.write_mime_type, early=True),
+    "archive format": Registry("shutil", registries.read_archive_formats, registries.write_archive_format),
+    "reducer": Registry("copyreg", registries.read_reducers, registries.write_reducer),
+    "opener": Registry("urllib.request", registries.read_opener, registries.write_opener),
     "codec error handler": Registry("codecs", registries.read_error_handlers, registries.write_error_handler),
     "codec search function": Registry("codecs", registries.read_search_functions, registries.write_search_function),
     "signal handler": Registry("signal", registries.read_signal_handlers, registries.write_signal_handler),
@@ -233,6 +331,8 @@ CHANGED_BY: Final = {
     "signal.signal": "signal handler",
     "gettext.install": "translation",
     "gettext.translation": "translation",
+    "calendar.setfirstweekday": "settings of calendar",
+    "xml.etree.ElementTree.register_namespace": "settings of xml.etree.ElementTree",
     "torch.set_num_threads": "PyTorch threads",
     "torch.set_default_dtype": "PyTorch default type",
     "torch.set_grad_enabled": "PyTorch gradient mode",
@@ -283,8 +383,14 @@ def _thread_pools(module_count: int) -> Any:
 
 
 _decimal_fields: Final = attrgetter("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
-_GLANCES: Final[dict[str, Callable[[Any], Any] | None]] = {
-    "decimal context": lambda decimal: list(_decimal_fields(decimal.getcontext())),
+_GLANCES: Final[dict[str, Callable[[Any], Any] | str | None]] = {
+    "recursion limit": "getrecursionlimit",
+    "integer digits": "get_int_max_str_digits",
+    "switch interval": "getswitchinterval",
+    "dlopen flags": "getdlopenflags",
+    "garbage collector": "isenabled get_threshold",
+    "socket timeout": "getdefaulttimeout",
+    "decimal context": lambda decimal: _decimal_fields(decimal.getcontext()),
     "NumPy print options": lambda numpy: numpy.get_printoptions(),
     "pandas options": attrgetter("_global_config"),
     "Matplotlib settings": lambda matplotlib: list(dict.values(matplotlib.rcParams)),
@@ -294,9 +400,16 @@ _GLANCES: Final[dict[str, Callable[[Any], Any] | None]] = {
     "CSV dialect": lambda _: sys.modules["_csv"]._dialects,
     "MIME table": lambda mimetypes: mimetypes._db and tuple(map(len, mimetypes._db.types_map)),
     "thread limits": lambda _: [pool.get_num_threads() for pool in _thread_pools(len(sys.modules))],
-    **dict.fromkeys(("umask", "ignored signals", "signal handler", "translation", "NumPy seed", "Matplotlib backend")),
+    "warning filters": attrgetter("filters"),
+    "archive format": attrgetter("_ARCHIVE_FORMATS", "_UNPACK_FORMATS"),
+    "reducer": attrgetter("dispatch_table"),
+    "opener": lambda request: (request._opener, getattr(request._opener, "addheaders", None)),
+    **{name: attrgetter(*ATTRIBUTES[setting.module]) for name, setting in _OF_ATTRIBUTES.items()},
+    **dict.fromkeys(("umask", "stack size", "ignored signals", "signal handler", "translation")),
+    **dict.fromkeys(("NumPy seed", "Matplotlib backend")),
 }
-"""Quick substitutes for the readers of settings. None: the setting is not compared at each submit."""
+"""Quick substitutes for the readers of settings. A string names functions of the module that need no argument.
+None: the setting is not compared at each submit."""
 
 
 class Probe:
@@ -304,29 +417,35 @@ class Probe:
 
     def __init__(self, names: Iterable[str]) -> None:
         self._names = list(names)
-        self._glances: list[Callable[[Any], Any]] = []
-        self._modules: list[Any] = []
+        self._glances: list[Callable[[], Any]] = []
         self._seen: list[Any] = []
         self._absent: set[str] = set()
+        self._module_count = 0  # when `sys.modules` last had none of the absent ones
 
     def sample(self, requested: set[str]) -> None:
-        self._glances, self._modules, self._seen, self._absent = [], [], [], set()
+        self._glances, self._seen, self._absent, self._module_count = [], [], set(), 0
         for name in self._names:
-            setting = SETTINGS.get(name) or REGISTRIES[name]
-            glance: Callable[[Any], Any] | None = _GLANCES.get(name, setting.read)
+            setting = setting_of(name)
+            glance = _GLANCES.get(name, setting.read)
             module = sys.modules.get(setting.module)
             if module is None:
                 self._absent.add(setting.module)
             elif glance is not None and (name not in ON_REQUEST or name in requested):
                 with suppress(AttributeError, LookupError, OSError):  # see `read`
-                    self._seen.append(_copy(glance(module)))
-                    self._glances.append(glance)
-                    self._modules.append(module)
+                    if isinstance(glance, str):
+                        bound = [getattr(module, one) for one in glance.split()]
+                    else:
+                        bound = [functools.partial(glance, module)]
+                    seen = map(call, bound)
+                    self._seen += [tuple(map(_copy, one)) if type(one) is tuple else _copy(one) for one in seen]
+                    self._glances += bound
 
     def unchanged(self) -> bool:
-        return list(map(call, self._glances, self._modules)) == self._seen and sys.modules.keys().isdisjoint(
-            self._absent
-        )
+        if (count := len(sys.modules)) != self._module_count:
+            if not sys.modules.keys().isdisjoint(self._absent):
+                return False
+            self._module_count = count
+        return list(map(call, self._glances)) == self._seen
 
 
 def _copy(value: Any) -> Any:
@@ -357,31 +476,55 @@ def kind_of(name: str) -> str:
 
 def phases(name: str) -> tuple[bool, ...]:
     """Return when a setting is written: True stands for before the script's imports, and False for after them."""
-    if name in SETTINGS:
+    if name in SETTINGS and name not in _OF_ATTRIBUTES:
         return (SETTINGS[name].early,)
-    if REGISTRIES[kind_of(name)].early:
-        return (True, False)
-    return (False,)
+    return (True, False) if setting_of(name).early else (False,)
 
 
-def write(name: str, value: Any) -> None:
-    """Apply a setting.
+def setting_of(name: str) -> Setting | Registry:
+    return SETTINGS.get(name) or REGISTRIES[kind_of(name)]
+
+
+def load_part(name: str, data: bytes) -> Any:
+    """Unpickle an object of a setting, or return a placeholder."""
+    try:
+        return rebuild.load(data)
+    except Exception as error:
+        return Unavailable(
+            f"the program's {name} is not available here: {error}. Set it in an initializer, or pass {FORK}"
+        )
+
+
+def _has_placeholder(value: Any) -> bool:
+    return any(map(_has_placeholder, value)) if type(value) in (tuple, list) else is_unavailable(value)
+
+
+def write(name: str, value: Any, is_first: bool = False) -> None:
+    """Apply a setting. At first, a placeholder does not replace the entry that an import has made in a registry.
 
     Raises:
         Exception: Any error of the library.
     """
-    if name in SETTINGS:
-        setting = SETTINGS[name]
-        setting.write(importlib.import_module(setting.module), value)
+    setting = setting_of(name)
+    module = importlib.import_module(setting.module)
+    if isinstance(setting, Setting):
+        setting.write(module, value)
+    elif is_unavailable(value[0]) or (is_first and _has_placeholder(value) and value[0] in setting.read(module)):
+        warn(f"the {name}", "it cannot be sent", is_certain=False)
     else:
-        registry = REGISTRIES[kind_of(name)]
-        registry.write(importlib.import_module(registry.module), *value)
+        setting.write(module, *value)
 
 
 def is_default(name: str, value: Any) -> bool:
     """Return whether a library's setting has its default value, so that a runner need not import the library."""
+    if name in _OF_ATTRIBUTES:
+        return all(_has_default(sys.modules[SETTINGS[name].module], *item) for item in value.items())
     default = DEFAULTS.get(name)
     return default is not None and bool(default(value))
+
+
+def has_default(name: str) -> bool:
+    return name in DEFAULTS or name in _OF_ATTRIBUTES
 
 
 _DECIMAL_DEFAULT: Final = "Context(prec=28, rounding=ROUND_HALF_EVEN, Emin=-999999, Emax=999999, capitals=1, clamp=0, "
