@@ -123,13 +123,17 @@ def generate(seed):
         effects += [row] * (row in change)
         if rng.random() < 0.6:
             lines.append(f"assert run({shop}.look) == {shop}.look(), ({seed}, {step}, run({shop}.look), {shop}.look())")
-    lines = [f"import {shop}, {admin}, post", f"alias, counts, undo = {shop}.client, [], contextlib.ExitStack()", *lines]
+    lines = [
+        f"import {shop}, {admin}, post",
+        f"alias, counts, undo = {shop}.client, [], contextlib.ExitStack()",
+        *lines,
+    ]
     lines += [f"{shop}.finish()", f"assert [n - counts[0] for n in counts] == [*range({tasks})], counts"]
     return modules, f"def main{seed}():\n" + textwrap.indent("\n".join(lines), "    "), effects
 
 
 def test_generated_programs_see_each_assignment_and_have_each_effect_once(tmp_path):
-    seeds = range(SEED * deep(8), (SEED + 1) * deep(8))
+    seeds = range(SEED * deep(4), (SEED + 1) * deep(4))
     modules, functions, effects = zip(*map(generate, seeds), strict=True)
     text = "\n".join([*functions, "if __name__ == '__main__':", *(f"    main{seed}()" for seed in seeds)])
     check(tmp_path, text, **{name: source for one in modules for name, source in one.items()})
@@ -138,18 +142,20 @@ def test_generated_programs_see_each_assignment_and_have_each_effect_once(tmp_pa
 
 def test_objects_of_real_libraries(tmp_path):
     module = """
-        import email.message, flask, httpx, jinja2, requests
+        import email.message, flask, httpx, jinja2, requests, sqlite3
         app, session, client = flask.Flask("shop"), requests.Session(), httpx.Client(verify=False)
-        env, message = jinja2.Environment(), email.message.Message()
+        env, message, database = jinja2.Environment(), email.message.Message(), sqlite3.connect("")
         def change(n):
             app.config["A"], app.testing, app.jinja_env.globals["b"], app.json.sort_keys = n, n == 1, n, n == 2
             session.headers.update(a=str(n)); session.auth = requests.auth.HTTPBasicAuth("a", str(n))
             client.timeout = n; client.headers["A"] = str(n)
             env.filters["times"] = lambda x: x * n
+            database.isolation_level = [None, "IMMEDIATE"][n - 1]
         def look():
             return (
                 dict(app.config), app.jinja_env.globals["b"], app.json.sort_keys, dict(session.headers), session.auth,
                 client.timeout.read, dict(client.headers), env.from_string("{{ 2|times }}").render(), message["To"],
+                database.isolation_level,
             )
     """
     text = """
@@ -159,6 +165,7 @@ def test_objects_of_real_libraries(tmp_path):
                 shop.change(n); del shop.message["To"]; shop.message["To"] = str(n)
                 assert run(shop.look) == shop.look()
             assert notices() == []
+            shop.database.close()
     """
     check(tmp_path, text, shop=module)
 

@@ -6,8 +6,8 @@
     session.headers["Accept"] = "*"     slot ("session", "headers", "_store"), where the mapping keeps its items
 
 The object itself is not sent, because the rows in its buffer would be written twice. `data_flow` finds the places that
-own code may assign, and each place's present value is sent, which covers a deletion and an undo. No code of the library
-runs here, so a store behind `cache[key] = value` is neither read nor written again.
+own code may assign, and each place's present value is sent, which covers a deletion and an undo. No method of the
+library runs here, so a store behind `cache[key] = value` is neither read nor written again.
 
 A place belongs to each process if tasks or the library's methods count in it, append to it or keep a run-once flag in
 it, or if only tasks fill it on first use. The program's change then gives a notice. That does not hold for a place that
@@ -20,6 +20,7 @@ import functools
 import sys
 import types
 from collections.abc import Callable, Iterator, Mapping, MutableSequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
@@ -29,7 +30,6 @@ from zcluster.shipping.pickling.modules import MAIN_MODULES
 from zcluster.shipping.pickling.value_types import (
     ABSENT,
     CONTAINERS,
-    PLAIN,
     is_frozen,
     is_python_instance,
     is_query_class,
@@ -120,8 +120,9 @@ class LibraryObject:
 
     def _moment(self) -> object:
         """Return a value that is equal for as long as a search would find the same."""
-        kinds = {(place.path, type(place.value)) for place, _ in self._places(ChangeDetector())}
-        return script.current(), len(outside.cells()), len(sys.modules), {one for one in kinds if one[1] not in PLAIN}
+        found = [place for place, _ in self._places(ChangeDetector())]
+        kinds = {(place.path, type(place.value)) for place in found if not is_frozen(place.value)}
+        return script.current(), len(outside.cells()), len(sys.modules), kinds | {place.path[:-1] for place in found}
 
     def _search(self) -> None:
         subject, budget = self.subject, Budget(EXPRESSIONS_MAX)
@@ -233,7 +234,18 @@ def _steps(holder: Any, name: str, detector: ChangeDetector) -> list[tuple[str, 
         if item is not ABSENT or not key:
             return [(key, table), (key_step(name), item)][not key :]
     member = type(places.class_member(type(holder), name)[1])
+    if member is types.GetSetDescriptorType and (field := _compiled_field(holder, name)) is not ABSENT:
+        detector.add_part(lambda one: _compiled_field(one, name) in [field], holder, True)
+        return [(name, field)]
     return [] if hasattr(member, "__set__") and member is not types.MemberDescriptorType else [(name, ABSENT)]
+
+
+def _compiled_field(holder: Any, name: str) -> Any:
+    """Return an attribute that compiled code keeps, such as a connection's `isolation_level`, if it is immutable."""
+    with suppress(Exception):
+        if is_frozen(value := getattr(holder, name)):
+            return value
+    return ABSENT
 
 
 def _item(name: str, table: dict[str, Any]) -> Any:
