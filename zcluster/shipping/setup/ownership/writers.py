@@ -150,6 +150,20 @@ def _follow(search: Search, root: _Root) -> list[Write]:
     return []
 
 
+def _without_namesakes(modules: list[OwnModule], data: Any, names: set[str]) -> list[OwnModule]:
+    """Leave out the modules that have other data under these names, and name no module that has this."""
+    owners = [own for own in modules if any(vars(own.module).get(name) is data for name in names)]
+    words = [own.spec.name.rpartition(".")[2].encode() for own in owners]
+    return [
+        own
+        for own in modules
+        if own in owners
+        or not words
+        or not names <= vars(own.module).keys()
+        or any(word in own.source.code for word in words)
+    ]
+
+
 def writes_of_program(
     home: OwnModule,
     data: Any,
@@ -168,6 +182,8 @@ def writes_of_program(
         opens: see `Search`. Then the top levels of other modules count with all their writes.
     """
     modules = [] if budget.is_spent else outside.modules()
+    if opens:
+        modules = _without_namesakes(modules, data, names)
     data_names, names = names, set(names)
     sought = {id(data)}  # with its getters
     fixtures: dict[str, list[Value]] = {}
