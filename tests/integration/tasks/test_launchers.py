@@ -6,6 +6,7 @@ import importlib
 import os
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -121,6 +122,16 @@ def test_a_script_that_has_left_its_directory_gets_a_notice(tmp_path: Path) -> N
     profiler = ("-m", "cProfile", "-o", "profile")
     assert script(tmp_path, text, *profiler, "script.py").count("absolute path") == 1
     assert script(tmp_path, text, *profiler, str(tmp_path / "script.py")) == RIGHT
+
+
+def test_a_script_whose_file_is_gone_gets_a_notice(tmp_path: Path) -> None:
+    assert script(tmp_path, f"import os; os.remove(__file__)\n{PROGRAM}").count("Keep the file") == 1
+
+
+def test_a_zip_application_has_its_set_up(tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "shop.pyz", "w") as archive:
+        archive.writestr("__main__.py", f"{HEAD}\n{PROGRAM}\nrunner.close()")
+    assert script(tmp_path, "", "shop.pyz") == RIGHT
 
 
 LINTER = """
