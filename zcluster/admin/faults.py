@@ -279,7 +279,7 @@ class NetworkFaults:
         for sender, receiver in links:
             rules.setdefault(sender, []).extend(drop_rules(self._spec.replica_id(receiver), kinds, from_index))
         self._tell_each({name: Order((), tuple(own)) for name, own in rules.items()})
-        self._record_step("drop", links, kinds, from_index=from_index)
+        self._record("drop", **self._describe("drops", links, kinds, from_index), from_index=from_index)
 
     def allow(self, links: Collection[Link], kinds: Collection[str] = ()) -> None:
         """End the drops and cuts of these kinds of message or, if none is given, all of them."""
@@ -292,7 +292,7 @@ class NetworkFaults:
                 openings.setdefault(name, []).extend(Opening(direction, one, still_lost) for one in ids)
         began = monotonic_ns()
         self._tell_each({name: Order((), (), tuple(own)) for name, own in openings.items()})
-        self._record_step("allow", links, kinds, took_ms=round((monotonic_ns() - began) / MS, 3))
+        self._record("allow", **self._describe("allows", links, kinds), took_ms=round((monotonic_ns() - began) / MS, 3))
 
     def pass_on(self, old: ReplicaId, new: ReplicaId) -> None:
         """Let the cuts and drops of a wiped node hold for its new replica, in place of those meant for new nodes."""
@@ -304,11 +304,14 @@ class NetworkFaults:
         if orders and old != new:
             self._give(orders)
 
-    def _record_step(self, verb: str, links: Collection[Link], kinds: Collection[str], **facts: Any) -> None:
+    def _describe(
+        self, verb: str, links: Collection[Link], kinds: Collection[str], from_index: int | None = None
+    ) -> dict[str, Any]:
+        """Return the fields that the events of `drop` and `allow` share."""
         sides = [sorted(set(ends)) for ends in zip(*links, strict=True)]
         senders, receivers = ("all" if side == sorted(self.names) else " ".join(side) for side in sides)
-        said = f"{senders} -> {receivers}: {verb}s {lost_text(kinds, facts.get('from_index'))}"
-        self._record(verb, links=[list(link) for link in links], kinds=list(kinds), text=said, **facts)
+        said = f"{senders} -> {receivers}: {verb} {lost_text(kinds, from_index)}"
+        return {"links": [list(link) for link in links], "kinds": list(kinds), "text": said}
 
     def slow(
         self, names: Sequence[str], ms: float, seconds: float | None = None, *, only_incoming: bool = False

@@ -17,13 +17,13 @@ import pytest
 from msgspec.structs import replace
 
 from tests.depth import SEED, deep
-from tests.unit.admin.test_faults import make_spec
 from zcluster import events
 from zcluster.admin import faults
 from zcluster.admin.access import Seen
 from zcluster.admin.faults import NetworkFaults, links_between, links_of_isolation, links_of_partition, stored_rules
 from zcluster.base import wire
 from zcluster.base.types import SECOND, Entry
+from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.consensus.api import AppendRequest
 from zcluster.dashboard.replay import Past
 from zcluster.node.peers import InjectedFaults
@@ -53,7 +53,15 @@ class Loss:
 
 class Replicas:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.spec = make_spec(directory, len(NAMES))
+        self.spec = ClusterSpec(
+            format=1,
+            name="c",
+            cluster_id="0",
+            settings=make_settings(nodes=len(NAMES), workers=0),
+            nodes=tuple(NodeSpec(name, number) for number, name in enumerate(NAMES, 11)),
+            socket_directory="/s",
+            directory=str(directory / "c"),
+        )
         (self.spec.path / "run").mkdir(parents=True)
         self.now = SECOND
         self.events: list[dict[str, Any]] = []
