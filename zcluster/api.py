@@ -528,10 +528,12 @@ class Client(metaclass=HidesInternals):
 
     def close(self) -> None:
         """End this client's job runners, unnamed actors, locks and connections. Idempotent."""
-        self._close_own_parts()
-        if self._origin is None:
-            self.systems.close()
-            leaving.note_closed(self)
+        try:
+            self._close_own_parts()
+        finally:
+            if self._origin is None and self._closed:
+                self.systems.close()
+                leaving.note_closed(self)
 
     def _close_own_parts(self) -> None:
         """Close everything but the systems, which an `AsyncClient` shares with its blocking helper."""
@@ -546,11 +548,11 @@ class Client(metaclass=HidesInternals):
             if self._pool is not None:
                 self.systems.tasks.end_actors(self._pool)
         self._closed = True
-        if self._origin is None:
-            for part in (self._kv, self._pool, self._aio):
-                if part is not None:
-                    part.close()
-        self._kv = self._pool = self._aio = None
+        with ExitStack() as closing:  # in reverse order. A pool may raise; see `Program.close_pool`
+            for part in (self._aio, self._pool, self._kv):
+                if part is not None and self._origin is None:
+                    closing.callback(part.close)
+            self._kv = self._pool = self._aio = None
 
     def _release_locks(self) -> None:
         async_kv = None if self._aio is None else self._aio._kv

@@ -114,12 +114,12 @@ LOSING = {
         def step(n): _data.rows.append(n)
         def task(n): return _data.rows.pop() if _data.rows else None
     """,
-    "table_changed_out_of_sight": """
-        _data = dict.fromkeys(range(30_000), 0)
-        def step(n): globals()["_da" + "ta"[: n + 2]][7] = n
-        def task(n): return _data[7]
-    """,
 }
+CHANGED_OUT_OF_SIGHT = """
+    _data = dict.fromkeys(range(30_000), 0)
+    def step(n): globals()["_da" + "ta"[: n + 2]][7] = n
+    def task(n): return _data[7]
+"""
 STEPPING = """
     def main():
         runner.program.open_pool(runner)
@@ -135,8 +135,7 @@ STEPPING = """
 
 @pytest.mark.parametrize("name", LOSING)
 def test_a_losing_program_gets_one_notice_whose_remedy_works(tmp_path, name):
-    rare_checks = "from zcluster.shipping.setup.ownership import tables; tables.TIME_SHARE_MAX = 1e-9"
-    text = f"    {rare_checks}\n    import shop\n    REMEDY\n{STEPPING}"
+    text = f"    import shop\n    REMEDY\n{STEPPING}"
     seen, (notice,) = ast.literal_eval(check(tmp_path, text.replace("REMEDY", ""), shop=LOSING[name]))
     assert seen != [1, 2, 3]
     remedy = re.search(r"add `(.*)` to your script", notice)[1]
@@ -432,7 +431,7 @@ def test_with_a_spent_budget_a_table_is_compared_and_a_memo_follows(tmp_path):
         run(shop.alias, "a"); run(table.task, 0); later = shop.alias("b"); table.step(1)
         assert (run(table.task, 1), run(shop.alias, "b"), notices()) == (1, later, [])
     """
-    check(tmp_path, text, shop=ALIASES, table=LOSING["table_changed_out_of_sight"])
+    check(tmp_path, text, shop=ALIASES, table=CHANGED_OUT_OF_SIGHT)
 
 
 def test_a_memo_that_a_later_task_counts_in_gets_its_notice(tmp_path):
@@ -448,15 +447,17 @@ def test_a_memo_that_a_later_task_counts_in_gets_its_notice(tmp_path):
 
 
 def test_a_late_change_is_reported_although_the_table_is_then_replaced(tmp_path):
-    module = f"{LOSING['table_changed_out_of_sight']}    def shorten(): global _data; _data = {{7: 9}}"
+    module = f"{CHANGED_OUT_OF_SIGHT}    def shorten(): global _data; _data = {{7: 9}}"
     text = """
         import shop
         from zcluster.shipping.setup.ownership import tables
         tables.TIME_SHARE_MAX = 1e-9
         run(shop.task, 0); shop.step(1); run(shop.task, 1); shop.shorten()
-        assert (run(shop.task, 2), ["found late" in notice for notice in notices()]) == (9, [True])
+        try: run(shop.task, 2)
+        except __import__("zcluster").Conflict as error: print(error)
+        assert (run(shop.task, 2), notices()) == (9, [])
     """
-    check(tmp_path, text, shop=module)
+    assert "found late" in check(tmp_path, text, shop=module)
 
 
 def test_a_library_s_object_from_before_its_function_s_first_submit_is_copied(tmp_path):

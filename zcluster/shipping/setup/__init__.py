@@ -9,6 +9,7 @@ neither, so the program describes it. Most modules here have a half for the clie
         module_reading     choosing those attributes in the program, and noticing their changes
         module_values      describing the value of each attribute
         module_reach       which attributes a call reaches, so that its submit must compare them
+        module_lists       sending only the new items of a list
         module_parts       the fields of a value that a runner keeps
         ownership/         which attributes belong to each process, because tasks write them
       replay_plan, replay  the imports and configuring calls at the top of the script: choose them, repeat them

@@ -13,8 +13,10 @@ import functools
 import importlib
 import sys
 import types
+from contextlib import suppress
 from typing import Any, Final
 
+from zcluster.shipping import waits
 from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variables, is_light
@@ -28,7 +30,9 @@ from zcluster.shipping.pickling.value_types import (
     CLASS_CACHES,
     PLAIN,
 )
+from zcluster.shipping.setup.module_lists import GrowingList
 from zcluster.shipping.setup.module_state import (
+    TAIL,
     WRAPPERS,
     Action,
     ModuleState,
@@ -69,6 +73,7 @@ class ModuleDescription:
         values: their attributes, as they were read.
         entries: lacks the attributes that are simple and not detailed, which are most.
         light, large: `state` in two parts, so that a small change does not send the large slots again.
+        growing: the entries whose new items go into `large`; see `module_lists`.
         detector: for any change of the module, except those of `Entry.rare`.
         reads: the globals of the script that the slots refer to.
     """
@@ -85,7 +90,10 @@ class ModuleDescription:
         self._rare = ChangeDetector()
         self.light = ModuleState({}, False)
         self.large: dict[SlotPath, Slot] = {}
+        self.growing: list[Entry] = []
         self._variables = variables
+        self._written: set[SlotPath] = set()  # see `Entry`
+        self._changed: set[SlotPath] = set()
         self._assigned: frozenset[SlotPath] | None = None
         self._reader = ValueReader(name, own, variables, self.owners)
         self._simple: dict[SlotPath, Slot] = {}
@@ -111,7 +119,23 @@ class ModuleDescription:
             self.light = self._state
             if self.large:
                 self.light = self._state._replace(slots={path: slots[path] for path in slots if path not in self.large})
+            self._add_tails()
         return self._state
+
+    def _add_tails(self) -> None:
+        self.growing = [entry for entry in self.entries.values() if entry.growing is not None]
+        for entry in self.growing:
+            for number, group in enumerate(entry.growing.groups if entry.growing else ()):
+                self.large[TAIL, number, *entry.path] = Slot(Action.KEEP, b"", False, tail=group)
+
+    def grown_lists(self) -> list[GrowingList]:
+        return [entry.growing for entry in self.growing if entry.growing and entry.growing.has_grown()]
+
+    def take_new_items(self) -> None:
+        for growing in self.grown_lists():
+            with suppress(Exception):  # then the list is read again
+                growing.take_new_items()
+        self._add_tails()
 
     def is_current(self, assigned: frozenset[SlotPath], setup: bool) -> bool:
         """Compare everything, including the data that is too costly for each submit."""
@@ -171,6 +195,17 @@ class ModuleDescription:
 
     def read(self, assigned: frozenset[SlotPath], setup: bool) -> None:
         """Describe the attributes again, and keep the entries of those that have not changed."""
+        waits.reading.allow_stop()
+        before, owners = vars(self).copy(), self.owners.copy()
+        try:
+            self._read(assigned, setup)
+        except BaseException:  # Ctrl-C: the next reading must find the same changes
+            vars(self).update(before, _assigned=None)
+            self.owners.clear()
+            self.owners.update(owners)
+            raise
+
+    def _read(self, assigned: frozenset[SlotPath], setup: bool) -> None:
         self._known, self._earlier_values, self._earlier_simple = self.entries, self.values, self._simple
         for entry in self._known.values():
             entry.outdated |= setup != self._reader.setup or entry.assigned != (entry.path in assigned)
@@ -202,8 +237,8 @@ class ModuleDescription:
         entry = self.entries.get(path)
         if entry is None or not entry.reached:
             self._known = {path: entry} if entry else {}
-            self._simple.pop(path, None)
             self._read_entry(path, self.values[path[:-1]][str(path[-1])])
+            self._simple.pop(path, None)
             self._state = None
         return self.entries[path]
 
@@ -228,8 +263,8 @@ class ModuleDescription:
     def add_displaced(self, path: SlotPath, cls: type) -> None:
         """Describe a class of this module that is still in use, although its name now stands for another object."""
         self._displaced[path] = cls
-        self._read_owner(path, cls)
         self._state = None
+        self._read_owner(path, cls)
 
     # -- attributes ---------------------------------------------------------------------------------------------------
     def _read_owner(self, owner_path: SlotPath, owner: Any) -> None:
@@ -307,16 +342,32 @@ class ModuleDescription:
             is_current = known.reached == (path in self._reached) and known.detector.all_unchanged()
             entry = known if is_current else None
         if entry is None:
-            has_changed = holding is not None and not holding.is_starting and self._has_changed(path, value)
-            if holding and has_changed:
-                holding.note_change(path, self._start_of(path))
-            entry = self._new_entry(path, value, known.serial if known and known.value is value else next(serials))
-            if holding:
-                holding.review(entry, has_changed)
+            serial = known.serial if known and known.value is value else next(serials)
+            entry = self._review(holding, path, value, serial) if holding else self._new_entry(path, value, serial)
         self.entries[path] = entry
         self.reads += entry.reads
         self.detector.add(entry.detector)
         self._rare.add(entry.rare)
+
+    def _review(self, holding: Holding, path: SlotPath, value: Any, serial: int) -> Entry:
+        """Return a new entry for an attribute of an own module, with the rules of ownership applied."""
+        has_changed = self._has_changed(path, value)
+        if has_changed:
+            self._changed.add(path)
+        has_changed &= not holding.is_starting
+        if has_changed:
+            holding.note_change(path, self._start_of(path))
+        entry = self._new_entry(path, value, serial)
+        inheritance = self._variables.inheritance
+        is_needed = entry.reached or (inheritance is not None and inheritance.surveying)
+        is_left_out = is_needed and any(slot.action is Action.TOO_BIG for slot in entry.slots.values())
+        if is_left_out and not entry.written and holding.may_change(entry):
+            self._written.add(path)
+            entry = self._new_entry(path, value, serial)
+        holding.review(entry, has_changed)
+        if type(value) is list and entry.changed and entry.reached and holding.follows_program(path):
+            self._reader.let_grow(entry)
+        return entry
 
     def _has_changed(self, path: SlotPath, value: Any) -> bool:
         """Return whether an attribute differs from the reading before, if there was one."""
@@ -335,6 +386,7 @@ class ModuleDescription:
         entry = Entry(path, value, serial)
         entry.assigned = path in (self._assigned or ())
         entry.reached = path in self._reached
+        entry.written, entry.changed = path in self._written, path in self._changed
         own = self.own
         if own is None or path[:-1] not in self.owners:
             self._reader.add_assigned(entry)

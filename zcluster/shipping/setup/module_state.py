@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 from zcluster.errors import Conflict
 from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals import merging
+from zcluster.shipping.globals.changes import PickleSnapshot, all_unchanged
 from zcluster.shipping.pickling import classes, rebuild
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.mocks import is_mock
@@ -39,7 +40,7 @@ from zcluster.shipping.pickling.placeholders import (
     reason_of,
     warn,
 )
-from zcluster.shipping.pickling.plain import plain_pickle
+from zcluster.shipping.pickling.plain import dump_plain, plain_pickle
 from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_plain_instance, own_attributes
 from zcluster.shipping.setup import module_parts
 
@@ -49,6 +50,8 @@ ITEMS: Final = "<items>"
 """The last step of a path to all items of a dictionary that has a class of its own."""
 IMPORTED: Final = "<imported>"
 """The second step of a path into a class whose name the program has given to another object."""
+TAIL: Final = "<tail>"
+"""The first step of the path of a group in a list's tail. Its number and the list's path follow."""
 MOCK: Final = "a mock"
 """The mark of every mock. If one cannot be sent, the real object must not take its place."""
 CHANGED: Final = "a changed value"
@@ -90,6 +93,7 @@ class Slot(NamedTuple):
         merges: a task's changes of the object survive the program's. That would spoil a module's own bookkeeping.
         doubt: why a copy may not work. A runner warns with this, unless its own value is the same.
         unwritten: a plain global that no task is seen to write. See `ModuleApplier.check`.
+        tail: the pickles of the items that a list has gained since `data`. See `module_lists`.
     """
 
     action: Action
@@ -104,6 +108,13 @@ class Slot(NamedTuple):
     merges: bool = True
     doubt: str = ""
     unwritten: bool = False
+    tail: tuple[bytes, ...] = ()
+
+    def load(self) -> Any:
+        value = rebuild.load(self.data)
+        for data in self.tail:
+            value += rebuild.load(data)
+        return value
 
     def is_same_object(self, other: Slot | None) -> bool:
         return other is not None and (other.address, other.serial) == (self.address, self.serial)
@@ -228,6 +239,7 @@ class ModuleApplier:
         self._assignments: dict[SlotPath, _Assignment] = {}
         self._imported: dict[SlotPath, dict[str, Any]] = {}  # the attributes of the module and its classes, at first
         self._lists: dict[SlotPath, list[Any]] = {}  # those that were refilled
+        self._grown: dict[SlotPath, PickleSnapshot] = {}  # those that have a tail, as they were after the last one
         self._taken: set[SlotPath] = set()  # those whose data has differed from the program's
         self._warned: set[SlotPath] = set()
         self._own_parts: dict[SlotPath, set[module_parts.Part]] = {}
@@ -263,6 +275,7 @@ class ModuleApplier:
     def begin(self, state: ModuleState) -> None:
         """Restore the attributes that the program has given up, and note the slots that have changed."""
         self.state = state
+        state = state._replace(slots=_with_tails(state.slots))
         rebound = {path for path, slot in state.slots.items() if not slot.is_same_object(self._applied.get(path))}
         rebound |= self._applied.keys() - state.slots.keys()
         for path in [path for path in self._blocked if state.slots.get(path) != self._applied.get(path)]:
@@ -358,9 +371,24 @@ class ModuleApplier:
                     "it is too large" if slot.reached else "it is large, and no submitted function names it"
                 )
         elif slot.action is not Action.KEEP:
-            self._apply_data(path, slot, previous)
+            grown = self._grown.pop(path, None)
+            if grown is None or previous is None or not self._append(path, slot, previous, grown):
+                self._apply_data(path, slot, previous)
+            if slot.tail:
+                with suppress(Exception):  # what cannot be compared is loaded as a whole again
+                    self._grown[path] = PickleSnapshot(self._current(path), functools.partial(dump_plain, use="global"))
         elif not slot.is_same_object(previous) or path in self._assignments or not self._has_mark(path, slot):
             self._keep(path, slot, previous)
+
+    def _append(self, path: SlotPath, slot: Slot, previous: Slot, grown: PickleSnapshot) -> bool:
+        """Add the new items of a tail, and return True, if that has the same result as `_apply_data`."""
+        known = len(previous.tail)
+        if slot._replace(tail=slot.tail[:known]) != previous or grown.value is not self._current(path):
+            return False
+        if not slot.merges and not self.keep_ours and not all_unchanged([grown]):
+            return False
+        grown.value.extend([item for data in slot.tail[known:] for item in rebuild.load(data)])
+        return True
 
     def _keep(self, path: SlotPath, slot: Slot, previous: Slot | None) -> None:
         """Use the imported object, or one that it wraps, if that has the slot's mark. Otherwise use the program's."""
@@ -389,8 +417,8 @@ class ModuleApplier:
         ours = self._current(path)
         base = ABSENT
         if previous is not None and has_base and (is_same or self.keep_ours):
-            base = rebuild.load(previous.data)  # first, because loading a class by value updates it
-        theirs = rebuild.load(slot.data)
+            base = previous.load()  # first, because loading a class by value updates it
+        theirs = slot.load()
         own = self.state.slots.get((module_parts.OWN_PARTS, *path))
         if own is None:
             self._own_parts.pop(path, None)
@@ -523,6 +551,15 @@ class ModuleApplier:
                 del items[length:]
             for owner, name, _, value in lifted:
                 _put(owner, name, value)
+
+
+def _with_tails(slots: dict[SlotPath, Slot]) -> dict[SlotPath, Slot]:
+    """Move the groups of each tail into the slot of their list."""
+    joined = slots.copy()
+    for group in sorted(path for path in slots if path[0] == TAIL):
+        slot = joined[group[2:]]
+        joined[group[2:]] = slot._replace(tail=slot.tail + joined.pop(group).tail)
+    return joined
 
 
 def _put(owner: Any, name: str | int, value: Any) -> None:

@@ -81,6 +81,7 @@ from zcluster.shipping.pickling.value_types import (
 )
 from zcluster.shipping.script import GENERATORS
 from zcluster.shipping.setup import own_modules
+from zcluster.shipping.setup.module_lists import GrowingList
 from zcluster.shipping.setup.module_state import (
     CHANGED,
     LAYERS_MAX,
@@ -101,7 +102,7 @@ from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
 T = TypeVar("T")
 SLOT_BYTES_MAX: Final = 1 << 20
 REACHED_BYTES_MAX: Final = 32 << 20
-"""Larger data is taken to come from the import, unless the program is known to have put it there."""
+"""Larger data is taken to come from the import, unless the program has put it there, or code is seen to change it."""
 CHANGED_BYTES_MAX: Final = 1 << 30
 RETRIES_MAX: Final = 4
 _DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "configparser", "array"))
@@ -123,6 +124,9 @@ class Entry:
         reads: the globals of the script that the slots refer to.
         named: the objects of own modules that the slots refer to. Their own entries compare them.
         proven: the value is known not to come from the import.
+        written: the value is too big to send on a mere chance, but code is seen to change it.
+        changed: the program has changed the value since zcluster first read it.
+        growing: takes the place of the snapshot of a list that has grown.
     """
 
     def __init__(self, path: SlotPath, value: Any, serial: int) -> None:
@@ -136,7 +140,8 @@ class Entry:
         self.opened: list[Any] = []  # the functions whose parts have slots
         self.reads: list[GlobalName] = []
         self.named: Memo = {}
-        self.assigned = self.reached = self.proven = self.outdated = False
+        self.assigned = self.reached = self.proven = self.outdated = self.written = self.changed = False
+        self.growing: GrowingList | None = None
 
     @property
     def detailed(self) -> bool:
@@ -393,6 +398,8 @@ class ValueReader:
             slot = _retry_if_changed(entry, lambda: self._dump(entry, path, value, slot, by_value))
         except TooBig:
             slot = slot._replace(action=Action.TOO_BIG, data=plain_pickle(length_of(value)))
+            if self.own is not None and self._limit(entry) == CHANGED_BYTES_MAX:
+                slot = slot._replace(mark=CHANGED)
         except Exception as error:
             is_written_so = all(isinstance(step, str) and step[:2] != "__" for step in path)
             subject = title_of(self.name, path if is_written_so else entry.path)
@@ -411,12 +418,12 @@ class ValueReader:
         return slot
 
     def _track_content(self, entry: Entry, value: Any, slot: Slot, is_complete: bool) -> None:
-        """Compare data at each submit. Of what is costly to compare, check only the length or the attributes then."""
+        """Compare data at each submit. For what is costly to compare, `Holding` may ask for more than the length."""
         if type(value) is dict and len(value) <= LONG_ENTRIES and all(map(is_frozen, [*value, *value.values()])):
             entry.detector.add_mapping(value)
             return
-        is_array = type(value).__name__ == "ndarray"
-        if slot.action is not Action.TOO_BIG and (entry.assigned or is_array or len(slot.data) <= REACHED_BYTES_MAX):
+        is_moderate = len(slot.data) <= REACHED_BYTES_MAX or entry.assigned or is_data(value, True)
+        if entry.written or (slot.action is not Action.TOO_BIG and is_moderate):
             with suppress(Exception):
                 taken = _retry_if_changed(entry, lambda: self._snapshot(entry, value))
                 size_bytes = len(taken.data if isinstance(taken, PickleSnapshot) else slot.data)  # without arrays
@@ -454,6 +461,22 @@ class ValueReader:
 
         return PickleSnapshot(value, dump, checksum=inheritance is None or not inheritance.surveying)
 
+    def let_grow(self, entry: Entry) -> None:
+        """Prepare to send only the new items of a list, if its slot has all of it and each submit compares it."""
+        slot, taken = entry.slots.get(entry.path), entry.detector.snapshot_of(entry.value)
+        if slot is None or taken is None or len(entry.slots) > 1 or any(map(is_query_class, entry.code)):
+            return
+        if slot.action > Action.REBIND or slot.address != id(entry.value) or not _is_complete(slot):
+            return
+        fingerprint = taken.dump if isinstance(taken, PickleSnapshot) else self._variables.fingerprint
+        dump = functools.partial(_dump_items, self._variables, set(map(id, entry.code)))
+        with suppress(Exception):
+            growing = GrowingList(entry.value, len(slot.data), fingerprint, dump)
+            if taken.unchanged():  # another thread may have changed the list since its pickle
+                entry.detector.remove_snapshot(taken)
+                entry.detector.add_part(GrowingList.unchanged, growing, True)
+                entry.growing = growing
+
     def _siblings(self, entry: Entry) -> set[int]:
         """Return the ids of the objects that the module makes on first use together with this one, as `fig, ax`."""
         if self.own is None or entry.assigned or entry.path[0] not in self.own.rebound:
@@ -465,7 +488,8 @@ class ValueReader:
         return {id(value) for value in values if value is not entry.value and not is_frozen(value)}
 
     def _limit(self, entry: Entry) -> int:
-        if entry.assigned or self.own is None:
+        is_written = entry.written and self._variables.inheritance is None  # a fork has it, until it changes
+        if entry.assigned or self.own is None or (entry.reached and (entry.changed or is_written)):
             return CHANGED_BYTES_MAX
         is_inherited = self._variables.inheritance is not None and not self.own.has_changed(entry.path, entry.value)
         if not self.setup and (is_inherited or not entry.reached):
@@ -489,10 +513,11 @@ class ValueReader:
         root = Contents(value) if type(value) in CONTAINERS else value
         is_named = issubclass(type(value), type | types.ModuleType | types.FunctionType | types.BuiltinFunctionType)
         is_inherited = variables.inheritance is not None and variables.inheritance.surveying
+        place = GlobalName(self.name, ".".join(map(str, path))) if entry.assigned or entry.proven else UNNAMED
         pickler = Pickler(
             GLOBAL,
             variables.names,
-            root=Root(UNNAMED, 1, root) if by_value or not is_named else None,
+            root=Root(UNNAMED, 1, root, place) if by_value or not is_named else None,
             lenient=True,
             bytes_max=self._limit(entry),
             inheritance=variables.inheritance,
@@ -521,6 +546,25 @@ class ValueReader:
                 if not is_frozen(part) and is_data(part, False):
                     self._track_content(entry, part, slot, True)
         return slot
+
+
+def _dump_items(variables: Variables, known: set[int], items: list[Any]) -> tuple[bytes, dict[int, Any]]:
+    """Implement `module_lists.DumpItems`. `known` has the `id` of all code that the list had before."""
+    if _is_small_and_flat(items):
+        return plain_pickle(items), {}
+    pickler = Pickler(
+        GLOBAL,
+        variables.names,
+        inheritance=variables.inheritance,
+        find_name=variables.name_or_export,
+        tokens={},
+        override=functools.partial(_withhold_resource, variables),
+    )
+    data = pickler.dumps(items)
+    is_new = pickler.referred or pickler.functions or pickler.classes or not known.issuperset(map(id, pickler.code))
+    if is_new or b"Unavailable" in data:
+        raise ValueError("the items need more than their pickle")
+    return data, pickler.contents
 
 
 def _is_small_and_flat(value: Any) -> bool:

@@ -8,9 +8,9 @@ The umask, the ignored signals and the stack size are read only at those rarer m
 callback that only a library's own registry holds, or that is not among the nearest 2,000 objects inside a library's
 object.
 
-A module's data above 1 MiB is sent if the function reaches it. Except in arrays and long tables (`ownership.tables`), a
-change in place that keeps its length is found only at the rarer moments, and above 32 MiB not at all. Above that size,
-data that the import loads is the runner's own.
+A module's data above 1 MiB is sent if the function reaches it, and `ownership.tables` says when it is compared. Above
+32 MiB, data that the import loads and that no code is seen to change is the runner's own, and only its length is
+compared. With forks, that holds above 1 MiB. Data above 1 GiB is never sent: a task that needs it gets an error.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from itertools import filterfalse
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
+from zcluster.errors import Conflict
 from zcluster.shipping import script, waits
 from zcluster.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 from zcluster.shipping.globals.changes import ChangeDetector
@@ -72,6 +73,7 @@ class SetupDescriber:
         probe: for changes of the settings.
         reflective: one of the program's modules refers to `__main__`.
         pools: how many pools the program has opened.
+        is_interrupted: Ctrl-C has stopped a reading, so `refresh` must come first.
     """
 
     def __init__(self, variables: Variables, seeds: bool, on_change: Callable[[], None]) -> None:
@@ -80,6 +82,7 @@ class SetupDescriber:
         self.detector = ChangeDetector()
         self.reflective = False
         self.pools = 0
+        self.is_interrupted = False
         self._variables = variables
         self._seeds = seeds
         self._on_change = on_change
@@ -152,6 +155,22 @@ class SetupDescriber:
         self._rules.submitted.drop_searches()
         self._define()
         self._on_change()
+        self.is_interrupted = False
+
+    def note_interruption(self) -> None:
+        self.is_interrupted = True
+        self._planned_for = None  # the steps of the latest plan may not have been taken
+        self._reached.clear()
+        self._on_change()
+
+    def take_new_items(self) -> None:
+        """Send what the program has appended to lists, so that their modules need not be read again."""
+        grown = [described for described in self._modules.values() if described.growing and described.grown_lists()]
+        if grown and not self.is_interrupted:
+            self._on_change()  # first, or another thread might find the lists unchanged, and use an old context
+            for described in grown:
+                described.take_new_items()
+            self._define()
 
     def _find_modules(self) -> None:
         self._loaded_count = len(sys.modules)
@@ -183,6 +202,13 @@ class SetupDescriber:
         """Compare the long tables that submits have only glanced at."""
         for described in self._modules.values():
             described.finish_comparing()
+
+    def raise_if_late(self) -> None:
+        """Raise `Conflict`, once, if a comparison has found a change that earlier tasks may have missed."""
+        if late := self._rules.found_late:
+            message = late[0]
+            late.clear()
+            raise Conflict(message)
 
     # -- what a call reaches ------------------------------------------------------------------------------------------
     def follow(self, code: list[Any], with_settings: bool) -> ChangeDetector:

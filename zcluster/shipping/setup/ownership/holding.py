@@ -22,13 +22,13 @@ from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, own
 from zcluster.shipping.setup import module_parts, own_modules
 from zcluster.shipping.setup.module_parts import OWN_PARTS, OwnParts, Part
 from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPath, title_of, value_at
-from zcluster.shipping.setup.module_values import Entry, ValueReader, serials
+from zcluster.shipping.setup.module_values import Entry, ValueReader, is_data, serials
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside
 from zcluster.shipping.setup.ownership.library_objects import LibraryObject, is_library_object
 from zcluster.shipping.setup.ownership.places import Step
 from zcluster.shipping.setup.ownership.rules import FOLLOWS, Rules, Subject, Verdict
-from zcluster.shipping.setup.ownership.tables import OccasionalCheck, long_tables
+from zcluster.shipping.setup.ownership.tables import OccasionalCheck, is_collection, long_tables
 from zcluster.text.notices import notify
 
 Slots = dict[SlotPath, Slot]
@@ -90,6 +90,14 @@ class Holding:
         }
 
     # -- entries ------------------------------------------------------------------------------------------------------
+    def may_change(self, entry: Entry) -> bool:
+        """Return whether code is seen to change data."""
+        is_judged = is_data(entry.value, True)
+        return is_judged and not self._rules.constant_parts(self._subject(entry.path), {(): entry.value})
+
+    def follows_program(self, path: SlotPath) -> bool:
+        return all(verdict == FOLLOWS for verdict in self._verdicts.get(path, {}).values())
+
     def note_change(self, path: SlotPath, start: Start) -> None:
         self._starts.setdefault(path, start)
 
@@ -127,7 +135,10 @@ class Holding:
         self._verdicts.pop(path, None)
         if path in self._starts and len(path) == 1 and type(entry.value) in PLAIN and not entry.assigned:
             self._mark_unwritten(entry)
-        if not entry.reached or entry.assigned or is_mock(entry.value) or path in self._foreign:
+        if not entry.reached or entry.assigned or is_mock(entry.value):
+            return
+        if path in self._foreign:
+            _compare_at_each_submit(entry)
             return
         if any(slot.doubt for slot in entry.slots.values()) and self._judge(entry, path).own.get(()) is False:
             entry.slots = {inner: slot._replace(doubt="") for inner, slot in entry.slots.items()}
@@ -300,13 +311,19 @@ class Holding:
 
     # -- comparing ----------------------------------------------------------------------------------------------------
     def _compare_less(self, entry: Entry, settled: list[Part]) -> None:
-        """Leave the `settled` parts out of each submit's comparison, and compare constant tables only now and then."""
+        """Leave the `settled` parts out of each submit's comparison, and compare constant data only now and then."""
         value = entry.value
         if not settled and not entry.detector.big and not entry.rare.big:
             return
-        tables = {} if entry.path in self._changed and not settled else long_tables(value)
+        tables = long_tables(value)
+        is_costly = not tables and bool(entry.rare.big) and is_data(value, True)
+        tables = {} if entry.path in self._changed and not settled else {(): value} if is_costly else tables
         if tables:
             tables = {part: tables[part] for part in self._rules.constant_parts(self._subject(entry.path), tables)}
+        if is_costly and any(b"Unavailable" in slot.data for slot in entry.slots.values()) and tables:
+            tables = {}  # a library may keep changing its connection in there, which is no reason for an error
+        else:
+            _compare_at_each_submit(entry)
         if not settled and not tables:
             return
         detector = entry.detector if entry.detector.snapshot_of(value, own_attributes(value)) else entry.rare
@@ -331,12 +348,20 @@ class Holding:
     def _check_occasionally(self, entry: Entry, part: Part, taken: Snapshot) -> None:
         name = ".".join(map(str, (self.own.spec.name, *entry.path)))
         remedy = f"add `{name} = {name}` to your script"
-        check = OccasionalCheck(taken, self._title(entry.path, part), remedy)
+        check = OccasionalCheck(taken, self._title(entry.path, part), remedy, self._rules.found_late)
         self._checks.setdefault(entry.path, []).append(check)
-        entry.detector.add_length(taken.value)
+        if is_collection(taken.value):
+            entry.detector.add_length(taken.value)
         entry.detector.add_part(OccasionalCheck.seems_unchanged, check, True)
         entry.rare.add_part(OccasionalCheck.is_unchanged, check, True)
         outside.watch(entry.detector)
+
+
+def _compare_at_each_submit(entry: Entry) -> None:
+    """Move the snapshots of costly data to the detector. What a library's object does inside is its own affair."""
+    if is_data(entry.value, True):
+        entry.detector.big += entry.rare.big
+        entry.rare.big = []
 
 
 def _is_code(value: Any) -> bool:

@@ -50,6 +50,8 @@ from zcluster.shipping.setup.ownership.tables import entries_of, is_collection
 from zcluster.shipping.setup.ownership.writers import Submitted, writes_of_program
 from zcluster.text.notices import notify
 
+SHARERS_MAX: Final = 16
+"""A table whose rows more globals share counts as changing, since each of these takes a search of all modules."""
 _TALLIES: Final = frozenset((Use.ADD, Use.REMOVE))
 
 
@@ -137,13 +139,18 @@ class _Finding:
 
 
 class Rules:
-    """Judges the data of one program's modules."""
+    """Judges the data of one program's modules.
+
+    Attributes:
+        found_late: the messages about changes that tasks may have missed, until they are raised. See `tables`.
+    """
 
     def __init__(self, variables: Variables) -> None:
         self.submitted = Submitted()
         self._variables = variables
         self._findings: dict[tuple[OwnModule, SlotPath], _Finding] = {}
         self._failed: set[str] = set()
+        self.found_late: list[str] = []
 
     def restart(self) -> None:
         self.submitted = Submitted()
@@ -204,12 +211,17 @@ class Rules:
 
     def constant_parts(self, subject: Subject, candidates: dict[Part, Any]) -> list[Part]:
         """Return those of the tables that no code is seen to change, and that no cell or test names."""
+        if self.submitted.other_budget.is_spent:
+            return []
         names = _names_of(subject)
         if outside.is_test(subject.own) or _is_typed_in(subject) or any(map(outside.is_named_without_script, names)):
             return []
         try:
             changed = self._changed_parts(subject, names, candidates)
-            for other in _sharing_rows(subject, candidates.values()):
+            others = list(_sharing_rows(subject, filter(is_collection, candidates.values())))
+            if len(others) > SHARERS_MAX:
+                return []
+            for other in others:
                 if outside.is_named_without_script(other.name) or self._changed_parts(other, {other.name}, ()):
                     return []
         except Exception:  # as in `judge`

@@ -1,13 +1,15 @@
-"""Compare a long table only now and then, because that takes a hundred times as long as the rest of a submit.
+"""Compare costly data only now and then if no code is seen to change it. That takes far longer than a submit.
 
-A long table is a list, dictionary or set with more than 1,000 entries, counting those of its rows. It is a module's
-attribute, or a field of one. It is compared at each submit if it has changed before, or if code is seen to change it:
+Costly data is a long table, or other data whose pickle is above 1 MiB without its arrays. A long table is a list,
+dictionary or set with more than 1,000 entries, counting those of its rows. It is a module's attribute, or a field of
+one. Such data is compared at each submit, whatever its size, if it has changed before, or if code is seen to change it:
 the code writes into it or one of its rows after the import, the script hands it to a library, or a cell or a test names
 it.
 
-Of any other table, each submit checks the identity and the length. It is compared in full within 5% of the time, and at
-shutdown. If that finds a change late, earlier tasks may have seen the old content, and the notice names a line that has
-the table compared each time. A change that is undone before the next comparison is never found.
+Of other costly data, each submit checks the identity, and the length or the fields. It is compared in full within 5% of
+the time, and at shutdown. If that finds a change late, earlier tasks may have seen the old content, so the submit or
+the shutdown raises `Conflict`. A change goes unreported if the program undoes it before that comparison, or hides it
+behind a change that a submit finds at once.
 """
 
 from __future__ import annotations
@@ -19,7 +21,6 @@ from zcluster.shipping.globals.changes import LONG_ENTRIES, Snapshot, all_unchan
 from zcluster.shipping.pickling.value_types import own_attributes
 from zcluster.shipping.setup.module_parts import Part
 from zcluster.shipping.setup.ownership.places import COLLECTION_MODULES, COLLECTIONS
-from zcluster.text.notices import notify
 
 TIME_SHARE_MAX: Final = 0.05
 
@@ -53,19 +54,27 @@ def entries_of(collection: Any) -> list[Any]:
     return list(collection.values() if isinstance(collection, dict) else collection)
 
 
+def _outline(value: Any) -> list[Any]:
+    """Return what each submit checks of costly data: the fields of an object or a short dictionary, or the length."""
+    fields = value if type(value) is dict and len(value) <= LONG_ENTRIES else own_attributes(value)
+    return [len(value) if is_collection(value) else 0, *map(id, fields.copy().values())]
+
+
 class OccasionalCheck:
     """Compares one snapshot within a share of the time.
 
     Args:
         subject: the table's name, with its module.
         remedy: a line of Python that has it compared at each submit.
+        found_late: receives the message for an error. A detector would swallow an exception.
     """
 
-    def __init__(self, taken: Snapshot, subject: str, remedy: str) -> None:
+    def __init__(self, taken: Snapshot, subject: str, remedy: str, found_late: list[str]) -> None:
+        self._found_late = found_late
         self._taken = taken
         self._subject = subject
         self._remedy = remedy
-        self._length = len(taken.value)
+        self._outline = _outline(taken.value)
         self._due = 0.0
         self._is_unchanged = True
         self._was_skipped = False
@@ -81,9 +90,9 @@ class OccasionalCheck:
             began = monotonic()
             self._is_unchanged = all_unchanged([self._taken])
             self._due = began + (monotonic() - began) / TIME_SHARE_MAX
-            if self._was_skipped and not self._is_unchanged and len(self._taken.value) == self._length:
-                notify(
-                    f"the program has changed the long table {self._subject} in a way that zcluster found late, so "
+            if self._was_skipped and not self._is_unchanged and _outline(self._taken.value) == self._outline:
+                self._found_late.append(
+                    f"the program has changed {self._subject} in a way that zcluster found late, so "
                     f"some tasks may have seen its earlier content. To have it compared at each submit, {self._remedy}"
                 )
             self._was_skipped = False
