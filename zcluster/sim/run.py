@@ -51,9 +51,11 @@ from zcluster.sim.world.faults import (
     NETWORK,
     RESTORE,
     RESTORES,
+    STAGE,
     Fault,
     draw_file_damage,
     draw_restores,
+    draw_scenarios,
     draw_schedule,
     draw_table_faults,
 )
@@ -87,6 +89,8 @@ LATENCIES: Final = ((MS // 20, MS // 2), (MS // 20, 5 * MS), (MS // 5, 30 * MS))
 """From a machine at rest to one that swaps."""
 RESTORED_SHARE: Final = 0.25
 """Of the worlds with all kinds of faults, those in which clusters are restored."""
+STAGED_SHARE: Final = 0.25
+"""Of the same worlds, those in which elections are held and steps are staged."""
 STREAMS_SHARE: Final = 0.6
 """Of the worlds that use the features after cluster version 1, those that use streams."""
 CACHED_SHARE: Final = 0.7
@@ -329,6 +333,9 @@ class Run:
         share = RESTORED_SHARE if DISK in case.groups else 1.0
         if RESTORE in case.groups and self.restores is not None and draw.random() < share:
             schedule += draw_restores(draw, self.span)
+        draw = self.world.random("scenarios")
+        if STAGE in case.groups and draw.random() < (STAGED_SHARE if DISK in case.groups else 1.0):
+            schedule += draw_scenarios(draw, self.span, plan.election_timeout)
         # With weak durability a file may have no other copy, and where members change every disk is needed some day.
         if self.uses_streams and DISK in case.groups and not plan.weak and not self.changes:
             schedule += draw_file_damage(self.world.random("file damage"), self.span)

@@ -580,6 +580,18 @@ def test_commit_by_the_own_disk_needs_a_turn() -> None:
     assert effects(replica) == {"replies": [result(A, 7, b"X")]}
 
 
+def test_a_held_leader_sleeps_although_a_mark_is_due_and_writes_it_after_the_hold() -> None:
+    replica, core, _ = make(digest_interval=1_000)
+    core.commit(b"x")
+    core.is_held = True
+    effects(replica)
+    effects(replica, now=2_000)
+    assert (replica.next_deadline(), core.last_index) == (NEVER, 0)
+    core.is_held = False
+    effects(replica, now=2_000)
+    assert core.told[-1] == ("propose", core.last_index, [wire.MARK_FRAME])
+
+
 def test_leader_marks_periodically_if_written() -> None:
     replica, core, _ = make(digest_interval=1_000)
     assert replica.next_deadline() == NEVER, "nothing was written"

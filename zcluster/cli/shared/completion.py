@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 Words = Callable[[click.Context, click.Parameter], Iterable[str]]
 
-SIMULATED_FAULTS: Final = "network,crash,disk,pause,clock,membership,restore"
+SIMULATED_FAULTS: Final = "network,crash,disk,pause,clock,membership,restore,stage"
 """The simulator's kinds of faults, repeated here because help and completion must not wait for its import."""
 
 

@@ -17,20 +17,22 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from random import Random
-from typing import Final, Protocol
+from typing import Final, Literal, Protocol
 
 import msgspec
 
-from zcluster.base.types import MS, PAXOS, Index, Nanoseconds
+from zcluster.base import wire
+from zcluster.base.staging import Cue
+from zcluster.base.types import MS, NEVER, PAXOS, Index, Nanoseconds
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import InvalidInput
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import World
 from zcluster.sim.world.cluster import Cluster
 from zcluster.sim.world.disk import UNIT
-from zcluster.sim.world.network import PARTITIONS, Network, partition
+from zcluster.sim.world.network import PARTITIONS, DroppedPart, Network, partition
 from zcluster.sim.world.operator import Operator
-from zcluster.sim.world.process import AMPLE_BYTES, Life, Node
+from zcluster.sim.world.process import AMPLE_BYTES, Life, Node, core_of
 from zcluster.storage.record import cluster_digest, find_frames
 from zcluster.storage.wal import SEGMENT_HEADER_BYTES, parse_segment_name
 
@@ -41,7 +43,8 @@ PAUSE: Final = "pause"
 CLOCK: Final = "clock"
 MEMBERSHIP: Final = "membership"
 RESTORE: Final = "restore"
-GROUPS: Final = (NETWORK, CRASH, DISK, PAUSE, CLOCK, MEMBERSHIP, RESTORE)
+STAGE: Final = "stage"
+GROUPS: Final = (NETWORK, CRASH, DISK, PAUSE, CLOCK, MEMBERSHIP, RESTORE, STAGE)
 
 BACKUP: Final = "backup"
 RECOVER: Final = "recover"
@@ -86,6 +89,21 @@ FILE_DAMAGE: Final = ("flip_file", "lose_file", "lose_all_files")
 
 TABLE_FAULTS: Final = ("delete_table", "withhold_table")
 """Done to the file of the change table; they are drawn by `draw_table_faults`."""
+
+STAGED_STEPS: Final = ("campaign", "campaign", "challenge", "resign", "propose", "drop", "drop", "trim", "transfer")
+"""The steps of a staged scenario; they are drawn by `draw_scenarios`."""
+MESSAGE_FAMILIES: Final = (
+    ("Heartbeat",),
+    ("Heartbeat", "AppendRequest", "Accept"),
+    ("AppendRequest", "Accept"),
+    ("HeartbeatReply", "AppendReply", "Accepted"),
+    ("VoteRequest", "Prepare"),
+    ("VoteReply", "Promised", "Rejected"),
+    ("InstallSnapshot", "TimeoutNow"),
+    (),
+)
+"""What a drop may lose, in both engines. With no kinds, it loses the newer entries."""
+DIRECTOR: Final = b"director"
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -188,6 +206,20 @@ def draw_table_faults(draw: Random, span: Nanoseconds) -> list[Fault]:
     ]
 
 
+def draw_scenarios(draw: Random, span: Nanoseconds, election_timeout: Nanoseconds) -> list[Fault]:
+    """Draw holds of the elections, and steps during each. Some holds last until the faults are healed."""
+    faults: list[Fault] = []
+    pause = draw.choice((0.1, 0.3, 1)) * election_timeout
+    begin, *ends = sorted(draw.randrange(span) for _ in range(draw.choice((1, 2, 4))))
+    times = [begin // 4, *ends, span]
+    for at, end in zip(times[::2], times[1::2], strict=False):
+        faults.append(Fault(at, "hold", end - at + 1, 0))
+        while (at := at + int(draw.expovariate(1.0) * pause)) < end:
+            length = int(draw.expovariate(1.0) * 3 * election_timeout)
+            faults.append(Fault(at, draw.choice(STAGED_STEPS), length, draw.getrandbits(32)))
+    return faults
+
+
 # -- how they are done ------------------------------------------------------------------------------------------------
 
 
@@ -240,6 +272,7 @@ class Faults:
         self._healed = True
         self._operator.hurry()
         self._network.heal_all()
+        self._cluster.loop.hold(False)
         self._allow_table()
         for node in self._cluster.nodes.values():
             node.disk.recover_from_faults()
@@ -595,6 +628,54 @@ class Faults:
         self._some_change(draw)
         self._later(draw.randrange(60 * MS), self._transfer, fault, draw)
 
+    # -- staged scenarios ---------------------------------------------------------------------------------------------
+
+    def _hold(self, fault: Fault, draw: Random) -> None:
+        self._cluster.loop.hold(True)
+        self._later(fault.span, self._cluster.loop.hold, False)
+
+    def _cue(self, node: Node, verb: Literal["resign", "campaign", "propose", "trim"], frame: bytes = b"") -> None:
+        self._cluster.ask(DIRECTOR, node.id, wire.STAGE, wire.encode(Cue(verb, node.trimmed, frame)))
+
+    def _campaign(self, fault: Fault, draw: Random) -> None:
+        """Tell a node to campaign. Unlike `admin.stage`, this waits for no promise to run out."""
+        self._cue(self._any_node(draw), "campaign")
+
+    def _challenge(self, fault: Fault, draw: Random) -> None:
+        """Cut a node off from the leader alone, and let it campaign about when its promise runs out."""
+        leader, node = self._leader_or_any_node(draw), self._any_node(draw)
+        self._partition_count += 1
+        self._network.cut(self._partition_count, [(leader.id, node.id), (node.id, leader.id)])
+        delay = int(draw.uniform(0.5, 1.5) * self._election_timeout)
+        self._later(delay, self._cue, node, "campaign")
+        self._later(delay + fault.span, self._network.heal, self._partition_count)
+
+    def _resign(self, fault: Fault, draw: Random) -> None:
+        self._cue(self._leader_or_any_node(draw), "resign")
+
+    def _propose(self, fault: Fault, draw: Random) -> None:
+        """Have every leader append a put, also a deposed one. Its session is unknown, so it only fills the log."""
+        for node in self._cluster.present():
+            self._cue(node, "propose", wire.encode((1 << 40, 1, 0, [(wire.OP_PUT, "staged", b"%d" % fault.dice)])))
+
+    def _drop(self, fault: Fault, draw: Random) -> None:
+        sender, kinds = draw.choice((self._any_node, self._leader_or_any_node))(draw), draw.choice(MESSAGE_FAMILIES)
+        others = [other for other in self._reachable() if draw.random() < 0.6]
+        last = core_of(sender.life).log.last_index if sender.life is not None else 0
+        links = [(sender.id, other) for other in others]
+        if draw.random() < 0.5:
+            links += [(other, sender.id) for other in others]
+        drop = DroppedPart(links, list(kinds), NEVER if kinds else max(1, last + draw.randint(-2, 3)))
+        self._network.drops.append(drop)
+        self._later(fault.span, self._network.drops.remove, drop)
+
+    def _trim(self, fault: Fault, draw: Random) -> None:
+        """Write checkpoints, and soon forget the log that they cover. Some nodes have not finished theirs by then."""
+        for life in self._cluster.lives():
+            life.node.trimmed = life.replica.applied.index
+            self._cluster.checkpoint(life.node.id)
+            self._later(draw.randrange(50 * MS), self._cue, life.node, "trim")
+
     # -- clocks -------------------------------------------------------------------------------------------------------
 
     def _wall_jump(self, fault: Fault, draw: Random) -> None:
@@ -656,6 +737,13 @@ INJECTORS: Final[dict[str, Callable[[Faults, Fault, Random], None]]] = {
     "lose_all_files": Faults._lose_all_files,
     "delete_table": Faults._delete_table,
     "withhold_table": Faults._withhold_table,
+    "hold": Faults._hold,
+    "campaign": Faults._campaign,
+    "challenge": Faults._challenge,
+    "resign": Faults._resign,
+    "propose": Faults._propose,
+    "drop": Faults._drop,
+    "trim": Faults._trim,
     "wall_jump": Faults._wall_jump,
     "late_timers": Faults._late_timers,
     "deaf_leader": Faults._deaf_leader,

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from zcluster.base.types import MS, Nanoseconds
+from zcluster.base.types import MS, NEVER, Index, Nanoseconds
 from zcluster.sim.world import World
 
 CLIENTS: Final = 1000
@@ -18,6 +18,14 @@ LATENCY: Final[tuple[Nanoseconds, Nanoseconds]] = (MS // 20, MS // 2)
 COPY_LATER_MAX: Final[Nanoseconds] = 20 * MS
 
 PARTITIONS: Final = ("halves", "isolate", "one_way", "bridge", "ring", "flapping")
+
+
+class DroppedPart(NamedTuple):
+    """What a staged scenario loses on some links: these kinds of message, and the entries from an index on."""
+
+    links: list[tuple[int, int]]
+    kinds: list[str]
+    from_index: Index
 
 
 class Network:
@@ -35,6 +43,7 @@ class Network:
         self.slow_max: Nanoseconds = 0
         self.slow_nodes: dict[int, Nanoseconds] = {}
         self.flaky_nodes: dict[int, float] = {}
+        self.drops: list[DroppedPart] = []
         self.sent = 0
         self._boot = 0
         self._world = world
@@ -48,6 +57,13 @@ class Network:
 
     def reaches(self, source: int, target: int) -> bool:
         return not self._cut or (source, target) not in self._cut
+
+    def dropped(self, source: int, target: int) -> tuple[Sequence[str], Index]:
+        """Return the kinds of message that a link loses, and the first entry that it loses."""
+        if not self.drops:
+            return (), NEVER
+        drops = [drop for drop in self.drops if (source, target) in drop.links]
+        return [kind for drop in drops for kind in drop.kinds], min([NEVER, *(drop.from_index for drop in drops)])
 
     def cut(self, key: int, pairs: Iterable[tuple[int, int]]) -> None:
         """Cut these directions until `heal(key)`."""
@@ -72,6 +88,7 @@ class Network:
         self.latency = LATENCY
         self.slow_nodes.clear()
         self.flaky_nodes.clear()
+        self.drops.clear()
         self._cuts.clear()
         self._cut.clear()
 

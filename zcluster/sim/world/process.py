@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
@@ -23,12 +24,13 @@ import msgspec
 
 from zcluster.base import wire
 from zcluster.base.owned_files import OwnedFile
+from zcluster.base.staging import Cue
 from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term
 from zcluster.config import ClusterSpec
 from zcluster.consensus.api import AnyMessage, CoreSettings, HeartbeatReply, InstallSnapshot, Load, TimeoutNow
 from zcluster.consensus.core import Core
 from zcluster.consensus.raft import Raft
-from zcluster.errors import StorageError
+from zcluster.errors import Busy, NotLeader, StorageError
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
@@ -39,6 +41,7 @@ from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.invariants import check_invariants
 from zcluster.node.loop import Loop, LoopInputs, Request
 from zcluster.node.replica import Replica
+from zcluster.node.stage import take_step, without_entries
 from zcluster.sim.checkers.recovery import LogModel
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
@@ -183,6 +186,7 @@ class Node:
         self.slow_disk: Nanoseconds = 0
         self.slow_install: Nanoseconds = 0
         self.drift = 0
+        self.trimmed: Index = 0  # each of its processes forgets the log up to here
 
 
 # -- the loop ---------------------------------------------------------------------------------------------------------
@@ -217,7 +221,11 @@ class _Environment:
         return WALL_MS + self._world.now // MS + self._life.node.wall_offset_ms
 
     def answer(self, request: Request, now: Nanoseconds) -> bool:
-        return False
+        client, kind, number, body = request
+        if kind == wire.STAGE:
+            with suppress(Busy, NotLeader):
+                take_step(self._life.replica, msgspec.msgpack.decode(body, type=Cue), (client, number), now)
+        return kind == wire.STAGE
 
     def feed_events(self, now: Nanoseconds) -> None:
         events, self._life.events = self._life.events, []
@@ -245,6 +253,8 @@ class _Environment:
         driver, life, me = self._driver, self._life, self._life.node.id
         encoded, body = None, b""
         for to, message in messages:
+            lost_kinds, lost_from = driver.network.dropped(me, to)
+            message = without_entries(message, lost_from)
             if message is not encoded:
                 encoded, body = message, _encode(message)
             if type(message) is HeartbeatReply:
@@ -252,7 +262,8 @@ class _Environment:
             elif type(message) is TimeoutNow:
                 driver.checkers.handed_over[me] = core_of(life), message.term
             driver.checkers.sent(me, to, message)
-            driver.network.send(me, to, driver.peer_arrived, to, (me, life.incarnation, body))
+            if type(message).__name__ not in lost_kinds:
+                driver.network.send(me, to, driver.peer_arrived, to, (me, life.incarnation, body))
 
     def send_replies(self, replies: list[tuple[bytes, bytes, bytes]]) -> None:
         for client, head, body in replies:
@@ -264,7 +275,12 @@ class _Environment:
             self._driver.on_reply(client, self._life.node.id, head, body)
 
     def send_snapshot(self, to: ReplicaId, meta: SnapshotMeta) -> None:
-        self._driver.transfers.send(self._life, to, meta, self._driver.local_time(self._life.node))
+        lost_kinds, lost_from = self._driver.network.dropped(self._life.node.id, to)
+        now = self._driver.local_time(self._life.node)
+        if InstallSnapshot.__name__ in lost_kinds or meta.index >= lost_from:
+            self._life.replica.core.snapshot_status(to, False, now)
+        else:
+            self._driver.transfers.send(self._life, to, meta, now)
 
     def load_entries(self, load: Load) -> None:
         self._driver.schedule_load(self._life, load)
@@ -284,6 +300,7 @@ class Driver:
         guard: runs code of a process, and handles a crash in it.
         on_reply: called with every answer to a client.
         on_turn: called after every whole turn.
+        is_held: elections are held.
         exited: (replica, incarnation) of each process whose exit the kernel knows.
         old_code: the processes that run older code, each with the newest cluster version that it knows.
     """
@@ -302,6 +319,7 @@ class Driver:
         self.on_turn: Callable[[Life], None] = _nothing
         self.exited: dict[tuple[ReplicaId, int], None] = {}
         self.old_code: dict[tuple[ReplicaId, int], int] = {}
+        self.is_held = False
         self.guard = guard
         self._world = world
         self.network = network
@@ -333,7 +351,18 @@ class Driver:
         environment, clock = _Environment(self._world, self, life), partial(self.local_time, life.node)
         life.loop = Loop(life.replica, life.store, life.writer, life.files, environment, clock)
         life.files.start()
+        if self.is_held:
+            core_of(life).hold(True, clock())
+        core_of(life).trim(life.node.trimmed)
         self.guard(life, self._turn, life)
+
+    def hold(self, is_held: bool) -> None:
+        """Hold elections, or end the hold. Each process learns of that in its next turn."""
+        if is_held != self.is_held:
+            self.is_held = is_held
+            for life in [node.life for node in self.nodes.values() if node.life is not None]:
+                life.events.append(partial(core_of(life).hold, is_held))
+                self.poke(life)
 
     # -- turns --------------------------------------------------------------------------------------------------------
 
