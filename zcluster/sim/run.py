@@ -90,7 +90,7 @@ LATENCIES: Final = ((MS // 20, MS // 2), (MS // 20, 5 * MS), (MS // 5, 30 * MS))
 RESTORED_SHARE: Final = 0.25
 """Of the worlds with all kinds of faults, those in which clusters are restored."""
 STAGED_SHARE: Final = 0.25
-"""Of the same worlds, those in which elections are held and steps are staged."""
+"""Of the cases that ask for no particular world and are no storms, those in which elections are held."""
 STREAMS_SHARE: Final = 0.6
 """Of the worlds that use the features after cluster version 1, those that use streams."""
 CACHED_SHARE: Final = 0.7
@@ -228,17 +228,20 @@ class Run:
         return self.generation.operator
 
     def _is_storm(self) -> bool:
+        if self.case.storm is not None:
+            return self.case.storm
+        return self._is_plain() and self.world.random("is storm").random() < STORM_SHARE
+
+    def _is_plain(self) -> bool:
+        """Return whether the case asks for no particular clients or faults."""
         case = self.case
-        if case.storm is not None:
-            return case.storm
-        plain = Case(
+        return case == Case(
             seed=case.seed,
             nodes=case.nodes,
             accept_quorum=case.accept_quorum,
             only=case.only,
             core_class=case.core_class,
         )
-        return case == plain and self.world.random("is storm").random() < STORM_SHARE
 
     def _draw_storm_plan(self, draw: Random, count: int) -> Plan:
         self.changes = draw.random() < 0.3 and count > 1 and not self._draw_quorum(count)
@@ -334,7 +337,8 @@ class Run:
         if RESTORE in case.groups and self.restores is not None and draw.random() < share:
             schedule += draw_restores(draw, self.span)
         draw = self.world.random("scenarios")
-        if STAGE in case.groups and draw.random() < (STAGED_SHARE if DISK in case.groups else 1.0):
+        is_asked_for = STAGE in case.groups and case.groups != GROUPS
+        if is_asked_for or (self._is_plain() and draw.random() < STAGED_SHARE):
             schedule += draw_scenarios(draw, self.span, plan.election_timeout)
         # With weak durability a file may have no other copy, and where members change every disk is needed some day.
         if self.uses_streams and DISK in case.groups and not plan.weak and not self.changes:

@@ -215,6 +215,9 @@ def test_older_nodes_keep_cuts_and_refuse_drops(tmp_path: Path, private_home: Pa
         for control in (cluster.drop, cluster.allow):
             with pytest.raises(zcluster.NotSupported, match=f"runs on {still_old};"):
                 control("n1", "n2", kinds="Heartbeat")
+        for step in (cluster.hold_elections, lambda: cluster.campaign("n1"), lambda: cluster.checkpoint(trim=True)):
+            with pytest.raises(zcluster.NotSupported, match=f"runs on {still_old};"):
+                step()
         cluster.isolate("n1")
         cluster.isolate("n2", direction="in")
         cluster.restart(renewed)
