@@ -27,7 +27,7 @@ from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.store import KvStore
 from zcluster.sim.prove import run_many, seeds_from, shrink
 from zcluster.sim.run import Case, Run, run_case
-from zcluster.sim.world.faults import ALWAYS, FILE_DAMAGE, GROUPS, INJECTORS, KINDS, TABLE_FAULTS
+from zcluster.sim.world.faults import ALWAYS, FILE_DAMAGE, GROUPS, INJECTORS, KINDS, STAGED_STEPS, TABLE_FAULTS
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -247,5 +247,5 @@ def test_stale_read_in_history_is_found() -> None:
 
 
 def test_each_kind_of_fault_has_an_injector() -> None:
-    drawn = {*ALWAYS, *FILE_DAMAGE, *TABLE_FAULTS}.union(*KINDS.values())
+    drawn = {*ALWAYS, *FILE_DAMAGE, *TABLE_FAULTS, "hold", *STAGED_STEPS}.union(*KINDS.values())
     assert set(INJECTORS) == drawn
