@@ -14,10 +14,10 @@ What a task finds in an attribute of the program's own modules:
     use, such as `ready`, or that are in the same object. It also holds for a flag such as `done` in `if not done:
     prepare(); done = True`.
   * What the import makes from the process id, random numbers or a temporary file is the runner's own. So is a library's
-    object other than data, such as an engine or a session. It lacks later changes inside it, such as Flask's
-    `app.config`, a context variable's value or a `singledispatch` registration. A replacement of the same class goes
-    unnoticed if it comes before the first submit, unless the script itself assigns it or the tests use zcluster's
-    fixtures.
+    object other than data, such as an engine or a session. It gets what own code assigns in it
+    (`ownership.library_objects`), but not what its methods change, such as a context variable's value or a
+    `singledispatch` registration. A replacement of the same class goes unnoticed if it comes before the first submit,
+    unless the script itself assigns it or the tests use zcluster's fixtures.
   * A table that its module computes from `hash()` or `id()` gives a warning, unless it is a memo that only tasks use.
     It is the runner's own if it was still empty at an earlier submit and tasks make it on first use. Otherwise it is
     copied.
