@@ -128,6 +128,17 @@ by_name = scaling.scaled
 DECORATORS = ("bare", "closure", "cached", "compiled", "by_name")
 
 
+def test_tasks_call_the_wrapper_that_the_script_has_put_around_an_own_module_s_function(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text("def f(n): return n\nclass C:\n  @staticmethod\n  def s(n): return n")
+    text = """
+        import own, wrapped
+        own.f = scaled(own.f)
+        own.C.s = staticmethod(wrapped.closure(own.C.s))
+        assert run(lambda: (own.f(1), own.C.s(1))) == (10, 8)
+    """
+    check(tmp_path, textwrap.dedent(text), WRAPPING)
+
+
 @pytest.mark.parametrize("outer", DECORATORS)
 def test_tasks_call_the_wrapper_that_the_script_has_put_around_a_library_s_function(tmp_path: Path, outer: str) -> None:
     library, lines, calls = [WRAPPING, "def same(f): return f"], ["import wrapped"], []

@@ -89,3 +89,28 @@ class Lazy(Module):
 real, sys.modules[__name__] = sys.modules[__name__], Lazy(__name__)
 """
     check(tmp_path, "site-packages", module, "import shop\nassert run(lambda: shop.price(3)) == 6")
+
+
+def test_a_setter_changes_a_part_that_an_own_module_s_object_shares(tmp_path: Path) -> None:
+    module = """
+sys.modules[__name__].__class__ = Module
+class Context:
+    def __init__(self):
+        self.shared, self.changes = [2], 0
+    @property
+    def digits(self): return self.shared[0]
+    @digits.setter
+    def digits(self, n): self.shared[0], self.changes = n, self.changes + 1
+context = Context()
+def look(): return context.digits, context.changes, Number.__shared__[0]
+class Number: __shared__ = context.shared
+"""
+    text = """
+from shop import context, look
+context.digits = 4
+context.digits = 5
+assert run(look) == (5, 2, 5)
+context.digits = 6
+assert run(look) == (6, 3, 6)
+"""
+    check(tmp_path, "own", module, text)

@@ -226,8 +226,11 @@ class ModuleDescription:
         self._known, self._earlier_values, self._earlier_simple = {}, {}, {}
 
     def _is_inside_data(self, path: SlotPath) -> bool:
-        """Return whether a slot has the content of the object to which this attribute belongs."""
+        """Return whether a slot has the content of the object to which this attribute belongs, and no setter runs."""
         entry = self.entries.get(path[:1])
+        member = getattr(type(entry.value), str(path[-1]), None) if entry else None
+        if isinstance(member, property) and member.fget and member.fset:
+            return False  # it may change a part that the object shares, which a refill would replace by a copy
         slot = entry.slots.get((path[0], "__dict__")) if entry else None
         return slot is not None and len(path) == 2 and slot.action is Action.REFILL and b"Unavailable" not in slot.data
 

@@ -317,11 +317,16 @@ class ModuleApplier:
                     yield *path, name
 
     def finish(self) -> None:
-        """Apply the slots that have changed, first those that may hold others back."""
+        """Apply the slots that have changed, first properties of objects, and those that may hold others back."""
+        setters = [path for path, slot in self._due.items() if slot.assigned and self._is_property(path)]
         with_peers = {path: slot for path, slot in self._due.items() if slot.peers}
         incomplete = [path for path, slot in with_peers.items() if not slot.data or b"Unavailable" in slot.data]
-        for path in [*incomplete, *with_peers, *self._due]:
+        for path in [*setters, *incomplete, *with_peers, *self._due]:
             self.need(path)
+
+    def _is_property(self, path: SlotPath) -> bool:
+        owner = own_attributes(self._module).get(str(path[0])) if len(path) == 2 else None
+        return isinstance(getattr(type(owner), str(path[-1]), None), property)
 
     def need(self, path: SlotPath, with_content: bool = True) -> None:
         """Apply a slot now if it is due, since another pickle refers to its value."""
