@@ -351,12 +351,8 @@ class ModuleApplier:
             warn(f"the work behind {title_of(self._name, path)}", slot.doubt, is_certain=False)
 
     def _is_held_back(self, path: SlotPath, slot: Slot) -> bool:
-        if (
-            not slot.assigned
-            and any(path[:length] in self._held_back for length in range(1, len(path)))
-            and slot.reached
-        ):
-            return True
+        if not slot.assigned and path[:-1] in self._held_back and self._current(path[:-1]) is None:
+            return True  # this process has yet to make the object
         if slot.assigned or not any(path[-1] in peers for held, peers in self._held_back.items() if held != path):
             return False
         ours = self._current(path)
