@@ -139,7 +139,7 @@ class Past:
         found: dict[str, list[FaultRule]] = {}
         for (sender, receiver), rules in self._rules.items():
             for facts in describe_faults(str, rules, self._now):
-                found.setdefault(sender, []).append(FaultRule(**facts | {"peer": receiver}))
+                found.setdefault(sender, []).append(replace(FaultRule(**facts), peer=receiver))
         return network.describe_network(names, found)
 
     def describe(self) -> Json:
