@@ -129,12 +129,15 @@ DECORATORS = ("bare", "closure", "cached", "compiled", "by_name")
 
 
 def test_tasks_call_the_wrapper_that_the_script_has_put_around_an_own_module_s_function(tmp_path: Path) -> None:
-    (tmp_path / "own.py").write_text("def f(n): return n\nclass C:\n  @staticmethod\n  def s(n): return n")
+    (tmp_path / "own.py").write_text(
+        "def f(n): return n\ndef g(n): return n\nclass C:\n  @staticmethod\n  def s(n): return n"
+    )
     text = """
         import own, wrapped
         own.f = scaled(own.f)
+        kept = own.g = scaled(own.g)
         own.C.s = staticmethod(wrapped.closure(own.C.s))
-        assert run(lambda: (own.f(1), own.C.s(1))) == (10, 8)
+        assert run(lambda: (own.f(1), own.C.s(1), kept(1), kept is own.g)) == (10, 8, 10, True)
     """
     check(tmp_path, textwrap.dedent(text), WRAPPING)
 
