@@ -134,6 +134,23 @@ def test_a_zip_application_has_its_set_up(tmp_path: Path) -> None:
     assert script(tmp_path, "", "shop.pyz") == RIGHT
 
 
+def test_tasks_get_what_the_cells_of_a_notebook_assign(tmp_path: Path) -> None:
+    text = """
+        import os; os.environ["IPYTHONDIR"] = "ipython"
+        from IPython.core.interactiveshell import InteractiveShell
+        shell = InteractiveShell.instance(user_ns={"run": run})
+        for cell in (
+            "import json; from json import JSONEncoder",
+            "def line(): return json.dumps({1: 2, 3: 4})",
+            "JSONEncoder.item_separator = ';'; print(run(line))",
+            "json.JSONEncoder.key_separator = '='",
+            "print(run(line))",
+        ):
+            shell.run_cell(cell, store_history=True).raise_error()
+    """
+    assert script(tmp_path, text) == '{"1": 2;"3": 4}\n{"1"=2;"3"=4}\n'
+
+
 LINTER = """
 checks, level = [], 1
 def register_check(name): checks.append(name)

@@ -249,6 +249,8 @@ class SetupDescriber:
         self._define()
         detector = reached.detector
         reached.uses_libraries |= self._inherited is not None  # what a fork inherits is not searched
+        if reached.uses_libraries and (cells := script.cells()):  # the next one may assign to a library
+            detector.add_length(cells)
         if reached.any_module:
             detector.add_length(sys.modules)
         for described in self._modules.values():
@@ -368,13 +370,12 @@ class SetupDescriber:
         line = source.current_line()
         begun = sum(statement.lineno < line for statement in source.body)
         ended = sum((statement.end_lineno or 0) < line for statement in source.body)
-        moment = (source, begun + ended, list(own.values()))
+        moment = (source, begun + ended + len(script.cells()), list(own.values()))
         if moment != self._planned_for:
             if source.edited and self._plan is None:
                 warn(f"{source.file} was edited while it ran, so the set-up of libraries at its top")
             self._plan = Plan(own, self._seeds)
-            if self._variables.inheritance is None:
-                self._plan.add_others()
+            self._plan.add_others(self._variables.inheritance is not None)
             self._planned_for = moment
         return self._plan
 

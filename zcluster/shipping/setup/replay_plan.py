@@ -173,9 +173,9 @@ class Plan:
                 found[step] = package
         return found
 
-    def add_others(self) -> None:
-        """Send what the `script.others` of the program's own assign to libraries. Report the rest of their set-up."""
-        for source, namespace, remedy in script.others():
+    def add_others(self, is_inherited: bool) -> None:
+        """Send what the `script.others` of the program's own assign. Report the rest, unless forks inherit it."""
+        for source, namespace, remedy in script.others(is_inherited):
             scope = Scope(namespace, source.imports, Writes([], []))
             assigned = [target for target in map(scope.resolve, sorted(source.assigned)) if target]
             lost = []
@@ -189,7 +189,7 @@ class Plan:
                     called = scope.resolve(script.path_of(node.value.func))
                     if called and called.path and called.module not in self._own and _needs_repeating(called):
                         lost.append(f"`{ast.unparse(node)}`")
-            for subject in lost:
+            for subject in () if is_inherited else lost:
                 script.report_lost_setup(subject, f"{source.file} does not count as the script", remedy)
 
     def _add_imports(self, statement: ast.stmt) -> None:
