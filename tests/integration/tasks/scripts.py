@@ -29,3 +29,24 @@ def script(directory: Path, text: str, *command: str, stdin: str | None = None) 
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+_STRICT_HEAD = """
+import contextlib, importlib, io, runpy, warnings
+from unittest import mock
+importlib.import_module("zcluster.shipping.waits").STANDSTILL_S = float("inf")  # no notice depends on the load
+warnings.simplefilter("error")
+sys.stderr = errors = io.StringIO()
+sys.excepthook = lambda *error: __import__("traceback").print_exception(*error, file=sys.__stderr__)
+def notices():
+    lines = errors.getvalue().splitlines()
+    errors.seek(0); errors.truncate()
+    return lines
+"""
+
+
+def check(directory, text, *command, **modules):
+    """Write the modules, and run a script in which warnings raise and `notices()` takes the notices."""
+    for name, source in modules.items():
+        (directory / f"{name}.py").write_text(textwrap.dedent(source).replace("MODULE", name))
+    return script(directory, _STRICT_HEAD + textwrap.dedent(text), *command)

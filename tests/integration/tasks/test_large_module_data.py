@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.tasks.test_module_data import check
+from tests.integration.tasks.scripts import check
 
 RARE_CHECKS = """
         from zcluster.shipping.setup import module_values

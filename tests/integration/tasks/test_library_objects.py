@@ -10,7 +10,7 @@ import textwrap
 import pytest
 
 from tests.depth import SEED, deep
-from tests.integration.tasks.test_module_data import check as check_with_modules
+from tests.integration.tasks.scripts import check as check_with_modules
 
 LIBRARY = """
 import collections.abc

@@ -10,21 +10,9 @@ import pytest
 
 from tests.integration.tasks.module_patterns import OF_BOTH, OF_EACH_PROCESS, OF_THE_PROGRAM
 from tests.integration.tasks.scripts import HEAD as SCRIPT_HEAD
-from tests.integration.tasks.scripts import script
+from tests.integration.tasks.scripts import check, script
 
 STEPS = 5
-HEAD = """
-import contextlib, importlib, io, runpy, warnings
-from unittest import mock
-importlib.import_module("zcluster.shipping.waits").STANDSTILL_S = float("inf")  # no notice depends on the load
-warnings.simplefilter("error")
-sys.stderr = errors = io.StringIO()
-sys.excepthook = lambda *error: __import__("traceback").print_exception(*error, file=sys.__stderr__)
-def notices():
-    lines = errors.getvalue().splitlines()
-    errors.seek(0); errors.truncate()
-    return lines
-"""
 PATTERNS = f"""
 outcomes = {{}}
 for name in NAMES:
@@ -41,12 +29,6 @@ for name in NAMES:
     outcomes[name] = dict(seen=seen, alone=alone, direct=direct, notices=notices())
 print(outcomes)
 """
-
-
-def check(directory, text, *command, **modules):
-    for name, source in modules.items():
-        (directory / f"{name}.py").write_text(textwrap.dedent(source).replace("MODULE", name))
-    return script(directory, HEAD + textwrap.dedent(text), *command)
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ import ast
 import random
 
 from tests.depth import SEED, deep
-from tests.integration.tasks.test_module_data import check
+from tests.integration.tasks.scripts import check
 
 COUNTERS = """
     last_a = last_b = 0

@@ -82,7 +82,7 @@ class OwnModule:
         self.classes &= self.defined
         assigning = [code for code in self._functions if _STORE_GLOBAL in code.co_code[::2]]
         self.rebound = {name for code in assigning for name in analyze(code).stores}
-        self._initial: dict[SlotPath, list[tuple[str, ast.expr]]] = {}
+        self._initial: dict[SlotPath, dict[object, list[ast.expr]]] = {}
         self._first_ids: dict[SlotPath, dict[str, int]] = {}
         self._first_objects: dict[tuple[SlotPath, str], weakref.ref[Any] | int] = {}
 
@@ -111,7 +111,7 @@ class OwnModule:
 
     def users_of(self, name: object) -> list[CodeInfo]:
         """Return the module's functions that use a name."""
-        return list(map(analyze, self._users.get(name, ())))
+        return [analyze(code) for code in self._users.get(name, ())]
 
     @functools.cached_property
     def _users(self) -> dict[object, list[types.CodeType]]:
@@ -176,12 +176,14 @@ class OwnModule:
 
     def starts_empty(self, path: SlotPath) -> bool:
         """Return whether the import gives an attribute only literals, or a value like `defaultdict(list)`."""
-        body = self.tree.body
-        for name in path[:-1]:
-            body = next((node.body for node in body if isinstance(node, ast.ClassDef) and node.name == name), [])
         if path[:-1] not in self._initial:
-            self._initial[path[:-1]] = list(script.assignments(script.unguarded(body)))
-        values = [value for name, value in self._initial[path[:-1]] if name == path[-1]]
+            body = self.tree.body
+            for name in path[:-1]:
+                body = next((node.body for node in body if isinstance(node, ast.ClassDef) and node.name == name), [])
+            initial = self._initial[path[:-1]] = {}
+            for name, value in script.assignments(script.unguarded(body)):
+                initial.setdefault(name, []).append(value)
+        values = self._initial[path[:-1]].get(path[-1], [])
         return bool(values) and all(map(_is_empty_or_literal, values))
 
     def _loaded_code(self) -> tuple[types.CodeType, bool]:
