@@ -58,7 +58,12 @@ def test_generated_programs_get_a_conflict_exactly_where_a_task_s_count_would_be
 
 
 def test_data_that_is_too_large_to_send_and_has_another_length(tmp_path):
-    module = "rows = [0] * 5000\ndef grow(): rows.append(0)\ndef size(): return len(rows)\ndef other(): return 1"
+    module = """
+        rows = [0] * 5000
+        def grow(start="ro"): globals()[start + "ws"].append(0)
+        def size(): return len(rows)
+        def other(): return 1
+    """
     text = f"""{REFUSED}
     from zcluster.shipping.setup import module_values
     if __name__ == "__main__":
