@@ -10,7 +10,7 @@ import pytest
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER
-from zcluster.transport.faults import DELAY_MAX, HELD_MAX, FaultyNetwork, Order, Rule, decode_order
+from zcluster.transport.faults import DELAY_MAX, HELD_MAX, MARKER, FaultyNetwork, Order, Rule, Rules, decode_order
 from zcluster.transport.links import Envelope
 
 SECOND = 1000 * MS
@@ -191,3 +191,10 @@ def test_an_order_survives_its_encoding() -> None:
     order = Order(("cut", "slow"), (Rule("flaky", "out", 3, 99, 0, 0.25, 0.5),))
     assert decode_order(wire.encode(order)) == order
     assert msgspec.msgpack.decode(wire.encode(order))[0] == ["cut", "slow"]
+
+
+def test_a_marker_is_delayed_like_any_message_but_never_lost() -> None:
+    rules = Rules(random.Random(1))
+    rules.apply(Order((), (Rule("slow", "out", delay=7 * MS), Rule("cut", "out"), Rule("flaky", "out", loss=1.0))))
+    assert rules.deliveries("out", 2, "Heartbeat", SECOND) == ()
+    assert rules.deliveries("out", 2, MARKER, SECOND) == (SECOND + 7 * MS,)
