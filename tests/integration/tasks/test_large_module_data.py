@@ -173,11 +173,21 @@ def test_data_that_may_have_changed_and_cannot_be_sent_raises(tmp_path):
         module_values.REACHED_BYTES_MAX, module_values.CHANGED_BYTES_MAX = 30_000, 40_000
         shop.edit("dict", 2)
         try:
-            run(shop.look)
+            run(shop.is_repeated)
         except zcluster.Unpicklable as error:
             print(error)
     """
     assert "shop._data is not available here: it is too large" in check(tmp_path, text, shop=shop(width=2000))
+
+
+def test_very_large_data_that_no_code_changes_is_not_sent(tmp_path):
+    text = f"""{RARE_CHECKS}
+        import shop
+        module_values.REACHED_BYTES_MAX = 30_000
+        assert (run(shop.size, 7), notices()) == (5000, [])
+        assert runner.sent_bytes < 30_000
+    """
+    check(tmp_path, text, shop="rows = [f'{n:5000}' for n in range(60)]\ndef size(n): return len(rows[n])")
 
 
 KINDS = """

@@ -67,7 +67,7 @@ def test_data_that_is_too_large_to_send_and_has_another_length(tmp_path):
     text = f"""{REFUSED}
     from zcluster.shipping.setup import module_values
     if __name__ == "__main__":
-        with mock.patch.multiple(module_values, SLOT_BYTES_MAX=1000, REACHED_BYTES_MAX=1000):
+        with mock.patch.multiple(module_values, SLOT_BYTES_MAX=1000, REACHED_BYTES_MAX=1000, CHANGED_BYTES_MAX=2000):
             shop.grow(); refused(shop.size, "shop.rows", "too large")
             assert run(shop.other) == 1
     """
