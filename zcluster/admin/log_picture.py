@@ -41,7 +41,7 @@ class LogPicture:
     """The logs of some nodes, from `first` on."""
 
     def __init__(self, logs: Sequence[NodeLog], engine: str, first: Index = 1) -> None:
-        self._logs = logs
+        self._nodes = logs
         self._engine = engine
         self._first = first
         terms = sorted({entry.term for log in logs for entry in log.entries})
@@ -52,8 +52,8 @@ class LogPicture:
         self._by_importance = sorted((index for index in indexes if index >= first), key=self._importance)
 
     def _importance(self, index: Index) -> tuple[bool, bool, Index]:
-        is_end = any(index in (log.commit_index, log.entries and log.entries[-1].index) for log in self._logs)
-        rows = [[self._box(log, near) for near in (index - 1, index, index + 1)] for log in self._logs]
+        is_end = any(index in (log.commit_index, log.entries and log.entries[-1].index) for log in self._nodes)
+        rows = [[self._box(log, near) for near in (index - 1, index, index + 1)] for log in self._nodes]
         is_change = any(len({box and (box.term,) for box in row if box is not UNREAD}) > 1 for row in rows)
         return is_end, is_change, index
 
@@ -84,9 +84,9 @@ class LogPicture:
 
     def _notes(self, columns: Sequence[Index | None]) -> list[str]:
         notes = []
-        if any(log.state != "up" for log in self._logs):
+        if any(log.state != "up" for log in self._nodes):
             notes.append("A node that does not run shows only the commits on its disk.")
-        boxes = [self._box(log, index) for log in self._logs for index in columns if index]
+        boxes = [self._box(log, index) for log in self._nodes for index in columns if index]
         if any(box and box.term is None and box.label == REPLACED for box in boxes):
             notes.append(f"A box with {REPLACED} is an entry that a checkpoint has replaced.")
         return notes
@@ -103,16 +103,16 @@ class LogPicture:
         return "\n".join([*lines, "", key, *self._notes(columns)])
 
     def _lines(self, columns: Sequence[Index | None]) -> list[str]:
-        names = ["index", *(f"{log.node} {self._role(log)}" for log in self._logs)]
+        names = ["index", *(f"{log.node} {self._role(log)}" for log in self._nodes)]
         lines = [name.ljust(max(map(len, names)) + 1) for name in names]
         for index in columns:
             if index is None:
                 lines = [f"{lines[0]}{DOTS} ", *(f"{line}  " for line in lines[1:])]
                 continue
-            boxes = [self._box(log, index) for log in self._logs]
+            boxes = [self._box(log, index) for log in self._nodes]
             room = max(len(f"{index:,}"), *(width(self._words(box)) for box in boxes if box))
             lines[0] += f" {index:,}".ljust(room + 3)
-            for row, (log, box) in enumerate(zip(self._logs, boxes, strict=True), 1):
+            for row, (log, box) in enumerate(zip(self._nodes, boxes, strict=True), 1):
                 cell = " " * (room + 2)
                 if box is not None:
                     words = self._words(box)
@@ -139,7 +139,7 @@ class LogPicture:
         picture.text(MARGIN, picture.baseline, "index")
         for index, left, right in places:
             picture.text((left + right - GAP) / 2, picture.baseline, f"{index:,}" if index else DOTS, anchor="middle")
-        for log in self._logs:
+        for log in self._nodes:
             top = picture.baseline + GAP
             picture.baseline = top + BOX_HEIGHT
             picture.text(MARGIN, top + 22, log.node, "name", GREY)
@@ -158,7 +158,7 @@ class LogPicture:
 
     def _box_width(self, index: Index) -> float:
         texts = [f"{index:,}"]
-        for log in self._logs:
+        for log in self._nodes:
             if box := self._box(log, index):
                 texts += [box.label, term_text(self._engine, box.term)]
         return max(BOX_WIDTH_MIN, GAP + max(map(FONTS[""].width, texts)))
