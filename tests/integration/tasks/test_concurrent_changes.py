@@ -69,7 +69,7 @@ def test_data_that_is_resized_during_its_pickle_is_read_again_or_reported(tmp_pa
     write_modules(tmp_path)
     text = """
         sys.path.append("site-packages")
-        import warnings
+        import zcluster
         from shop import in_global
         def main():
             import trap
@@ -80,8 +80,10 @@ def test_data_that_is_resized_during_its_pickle_is_read_again_or_reported(tmp_pa
                 trap.due[:] = [int] * earlier_pickles + [grow]
                 assert run(in_global)["rate"] == in_global()["rate"], earlier_pickles
             trap.due[:] = [grow] * 1000
-            with warnings.catch_warnings(record=True) as caught: run(in_global)
-            assert "shop.table" in str(caught[0].message)
+            try: raise AssertionError(run(in_global)["rate"])
+            except zcluster.Unpicklable as error: assert "keeps changing shop.table" in str(error), error
+            trap.due.clear(); in_global()["rate"] += 1
+            assert run(in_global)["rate"] == in_global()["rate"]
         if __name__ == "__main__": main()
     """
     script(tmp_path, text)

@@ -406,7 +406,7 @@ class ValueReader:
             slot = slot._replace(data=plain_pickle(Unavailable(f"{subject} is not available here: {error}. {REMEDY}")))
             if entry.reached and is_being_changed(error):
                 reason = f"another thread keeps changing {subject}. Pause that thread, or pass the task a copy"
-                slot = slot._replace(data=plain_pickle(Unavailable(reason)), mark=CHANGED)
+                slot = slot._replace(action=Action.REPLACE, data=plain_pickle(Unavailable(reason)), mark=CHANGED)
         is_object = not is_frozen(value) and type(value) not in (*CONTAINERS, Evaluated)
         may_not_load = path == entry.path and is_object and entry.detailed
         if self.own is not None and (not _is_complete(slot) or may_not_load):
