@@ -224,9 +224,7 @@ def _explain_processes(status: Status) -> Findings:
         held = {"reason": "none is elected by itself during the hold"} if status.network.elections_held else {}
         problems.append(Problem("no_leader", facts={"role": words.leader_word(status.engine), **held}))
         if held and status.electable:
-            replies = status.replies
-            best = max(replies, key=lambda name: (replies[name].term, replies[name].last_index))
-            fixes.append(Fix("stage", ("campaign", best)))
+            fixes.append(Fix("stage", ("campaign", "NODE")))  # the logs and the drops decide who can win
         election_problems, election_fixes = _explain_election(status)
         problems += election_problems
         if not any(fix.verb == "recover" for fix in fixes):

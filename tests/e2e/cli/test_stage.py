@@ -49,6 +49,7 @@ def test_the_election_restriction_is_staged_with_commands(tmp_path: Path, monkey
             (2, "campaign all"),
             (2, "entries router"),
             (2, "drop n1 n2 --kinds Nothing"),
+            (2, "drop n2 n3 --kinds AppendRequest --from-index 99"),
             (2, "allow n1 n9"),
         ]:
             assert z("stage", *command.split(), code=code).stderr.startswith("error: ")

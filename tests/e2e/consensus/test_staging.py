@@ -70,7 +70,7 @@ def test_a_held_cluster_without_a_leader_says_why_and_elects_one_after_heal():
         status = cluster.status()
         assert (status["state"], status["leader"]) == ("degraded", None)
         assert "no leader: none is elected by itself during the hold" in status["problems"]
-        assert any("stage campaign n" in fix for fix in status["fix"])
+        assert any("stage campaign NODE" in fix for fix in status["fix"])
         for waits in (
             lambda: cluster.wait("leader", 0.1),
             lambda: cluster.wait("healthy", 0.1),
@@ -174,6 +174,35 @@ def test_steps_of_several_callers_take_turns_beside_a_client_that_keeps_writing(
         keys = {entry["index"]: entry["keys"] for entry in cluster.entries("n3")}
         assert [keys[index] for index in indexes] == [["a"], ["b"], ["c"]]
         assert [client.kv.get(key) for key in "abc"] == [b"a", b"b", b"c"]
+
+
+@pytest.mark.medium
+def test_a_candidate_that_stops_after_winning_is_not_said_to_have_lost(monkeypatch):
+    with held() as cluster:
+        tell = stage.Director._tell
+
+        def tell_then_kill(director, name, cue):
+            answer = tell(director, name, cue)
+            if cue.verb == "campaign":
+                until(lambda: cluster.leader is not None)
+                cluster.kill(name)
+            return answer
+
+        monkeypatch.setattr(stage.Director, "_tell", tell_then_kill)
+        with pytest.raises(Unknown, match="n1 may have won, but has stopped"):
+            cluster.campaign("n1")
+
+
+@pytest.mark.medium
+@ENGINES
+def test_allowing_the_kind_that_carries_entries_ends_their_drop(engine):
+    with held(engine=engine) as cluster:
+        cluster.drop("n1", "n3", from_index=cluster.entries("n1")[-1]["index"] + 1)
+        cluster.propose("n1", "x", b"1")
+        cluster.allow("n1", "n3", kinds="Heartbeat")
+        assert committed_keys(cluster, "n3") == []
+        cluster.allow("n1", "n3", kinds={"raft": "AppendRequest", "paxos": "Accept"}[engine])
+        assert committed_keys(cluster, "n3") == ["x"]
 
 
 @pytest.mark.medium
