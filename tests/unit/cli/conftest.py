@@ -293,7 +293,7 @@ class FakeCluster:
         self._record("down", "all", timeout, purge)
         return True
 
-    def checkpoint(self, timeout: float) -> dict[str, int]:
+    def checkpoint(self, timeout: float, *, trim: bool = False) -> dict[str, int]:
         return {"n1": 7, "n3": 7}
 
     def connect(self) -> FakeClient:

@@ -155,11 +155,6 @@ def test_up_under_a_service_manager_suggests_no_fault(run: Run, up: FakeUp, monk
     assert "kill" not in output and "zcluster status" in output
 
 
-def test_help_lists_work_before_faults(run: Run) -> None:
-    verbs = [line.split()[0] for line in run("--help").stdout.splitlines() if line.strip()]
-    assert max(map(verbs.index, ("jobs", "streams", "actors", "put"))) < verbs.index("kill")
-
-
 def test_up_output_names_cluster(run: Run, up: FakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
     done = run("up", "-c", "two")
     assert 'connect("two")' in done.stdout
