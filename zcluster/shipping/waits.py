@@ -6,9 +6,12 @@ The same limits hold for the time that goes into pickling a global again, if it 
 
 from __future__ import annotations
 
+import gc
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from zcluster.client.shield import SignalArrived, is_asked_to_stop
@@ -52,12 +55,14 @@ class Reading:
 
     def turn_to(self, module: str) -> None:
         """Count the time from here on for this module; for none if the name is empty."""
-        now = time.thread_time()
         package = self._package
+        if self._has_told or (package == module.partition(".")[0] and monotonic() <= self._due):
+            return
+        now = time.thread_time()
         self._spent_s[package] += now - self._since
         self._package = module.partition(".")[0]
         self._since = now
-        if package and not self._has_told and self._spent_s[package] > PACKAGE_S and monotonic() > self._due:
+        if package and self._spent_s[package] > PACKAGE_S and monotonic() > self._due:
             self._has_told = True
             notify(
                 f"this submit is slow because it reads {package} as your own code, so that tasks see your changes to "
@@ -66,6 +71,22 @@ class Reading:
 
 
 reading: Final = Reading()
+
+
+@contextmanager
+def without_full_collections() -> Iterator[None]:
+    """Put off the collections of old garbage while many lasting objects are made. They would take a third of the time.
+
+    The thresholds are a setting that runners get, so hold the lock of `program`, and read no settings meanwhile.
+    """
+    before = gc.get_threshold()
+    gc.set_threshold(*before[:2], 1 << 30)
+    ours = gc.get_threshold()
+    try:
+        yield
+    finally:
+        if gc.get_threshold() == ours:  # otherwise another thread has set them
+            gc.set_threshold(*before)
 
 
 def count_comparison(subject: str, seconds: float) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.tasks.scripts import check
+from zcluster.shipping.globals.changes import EntriesSnapshot
+from zcluster.shipping.setup.ownership import tables
 
 RARE_CHECKS = """
         from zcluster.shipping.setup import module_values
@@ -219,6 +221,54 @@ def test_objects_that_share_a_graph_are_pickled_a_few_times_each(tmp_path):
         assert run(kinds.look) == kinds.look()
     """
     check(tmp_path, text, kinds=KINDS)
+
+
+CLOSURES = """
+import os
+class Tag:
+    def __reduce__(self):
+        os.environ["VISITS"] = str(int(os.environ.get("VISITS", 0)) + 1)
+        return Tag, ()
+class Context:
+    def __init__(self): self.digits, self.tag = 15, Tag()
+def bind(context): return lambda: context.digits
+named = Context()
+tables = {"named": [bind(named) for _ in range(60)], "unnamed": list(map(bind, [Context()] * 60))}
+def look(): return {name: {read() for read in readers} for name, readers in tables.items()}
+def widen(name): tables[name][0].__closure__[0].cell_contents.digits += 1
+"""
+
+
+def test_an_object_that_many_closures_hold_is_compared_a_few_times(tmp_path):
+    text = """
+        import os, numerics
+        for name in ("named", "unnamed"):
+            assert run(numerics.look) == numerics.look()
+            numerics.widen(name)
+        assert run(numerics.look) == {"named": {16}, "unnamed": {16}}
+        os.environ["VISITS"] = "0"
+        runner.submit(numerics.look)
+        assert int(os.environ["VISITS"]) < 30
+    """
+    check(tmp_path, text, numerics=CLOSURES)
+
+
+def test_many_constant_tables_have_one_share_of_the_time(monkeypatch):
+    now = busy = 0.0
+
+    def compare(snapshots):
+        nonlocal now, busy
+        now, busy = now + 1, busy + 1
+        return True
+
+    monkeypatch.setattr(tables, "monotonic", lambda: now)
+    monkeypatch.setattr(tables, "all_unchanged", compare)
+    share = tables.TimeShare()
+    checks = [tables.OccasionalCheck(EntriesSnapshot([]), "rows", "", [], share) for _ in range(40)]
+    while now < 20_000:
+        assert all(one.seems_unchanged() for one in checks)
+        now += 5
+    assert busy / now == pytest.approx(tables.TIME_SHARE_MAX, rel=0.1)
 
 
 def test_ctrl_c_stops_a_reading_and_the_next_submit_is_right(tmp_path):

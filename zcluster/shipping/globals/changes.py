@@ -24,7 +24,7 @@ import pickle
 import sys
 import types
 from collections.abc import Callable, Mapping, Sized
-from itertools import repeat
+from itertools import count, repeat
 from operator import attrgetter, call, is_
 from typing import Any, Final
 
@@ -323,6 +323,17 @@ class ChangeDetector:
         self._getters.append(getter)
         self._holders.append(holder)
         self._values.append(value)
+
+    def drop_repeats(self) -> None:
+        """Compare each part only once, although many of the detectors that were added may track it."""
+        keys = zip(self._getters, map(id, self._holders), map(id, self._values), strict=True)
+        kept = dict(zip(keys, count())).values()
+        self._getters, self._holders, self._values = (
+            list(map(parts.__getitem__, kept)) for parts in (self._getters, self._holders, self._values)
+        )
+        self._without_attributes = list(set(self._without_attributes))
+        self._mappings = list({id(one): one for one in self._mappings}.values())
+        self.small, self.big = list(dict.fromkeys(self.small)), list(dict.fromkeys(self.big))
 
     def has_part_of(self, holder: Any) -> bool:
         return any(one is holder for one in self._holders)

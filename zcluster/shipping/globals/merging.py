@@ -44,16 +44,16 @@ def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) ->
     kind = type(old)
     if old is new:
         return True
-    if is_unavailable(new):
-        return kind not in PLAIN and not is_mock(old) and old is not ABSENT
-    if kind is not type(new) or is_mock(old) or is_mock(new) or old is ABSENT or new is ABSENT:
-        return False
-    if id(old) in adopted or id(new) in adopted:
+    if kind not in PLAIN and is_unavailable(new):
+        return not is_mock(old) and old is not ABSENT
+    if kind is not type(new) or old is ABSENT or new is ABSENT or id(old) in adopted or id(new) in adopted:
         return False
     if kind in (float, complex):
         return bool(old and old == new) or repr(old) == repr(new)  # equality is wrong for -0.0 and NaN
     if kind in PLAIN:
         return bool(old == new)
+    if kind not in (dict, list, tuple) and (is_mock(old) or is_mock(new)):
+        return False
     if kind in _LOCKS or isinstance(old, io.TextIOWrapper):
         return True
     if (
@@ -145,7 +145,7 @@ class _Merge:
             and not is_importable(type(ours))
         ):
             return theirs  # its module was reloaded
-        if alike(base, theirs) or alike(ours, theirs):
+        if alike(base, theirs) or (ours is not base and alike(ours, theirs)):
             return ours
         kind = type(theirs)
         if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs):

@@ -89,6 +89,16 @@ def uses(code: types.CodeType, operation: str) -> bool:
     return any(opcode.opmap[operation] in one.co_code[::2] for one in nested_code(code))
 
 
+def may_store(code: types.CodeType, name: str) -> bool:
+    """Return False if the code assigns no global or attribute of this name. Much faster than `analyze`."""
+    return any(
+        bytes((opcode.opmap[operation], one.co_names.index(name) % 256)) in one.co_code
+        for one in nested_code(code)
+        if name in one.co_names
+        for operation in ("STORE_GLOBAL", "STORE_ATTR")
+    )
+
+
 def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
     """Yield a code object and all code objects inside it."""
     yield code

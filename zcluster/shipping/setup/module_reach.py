@@ -26,6 +26,7 @@ from zcluster.shipping.pickling.modules import goes_by_value, original_name
 from zcluster.shipping.pickling.value_types import CONTAINERS, PLAIN, own_attributes
 from zcluster.shipping.setup.module_reading import ModuleDescription, is_fake
 from zcluster.shipping.setup.module_state import IMPORTED, SlotPath, layers_of
+from zcluster.shipping.setup.module_values import Entry
 from zcluster.shipping.setup.own_modules import is_own_function
 
 EVERY: Final = "<every>"
@@ -67,6 +68,8 @@ class Reached:
         self._names: set[str] = set()
         self._namespaces: list[Any] = []  # the modules, and the classes of libraries
         self._asked: dict[ModuleDescription, set[str]] = {}
+        self._searched: set[ModuleDescription] = set()  # all `_names` count as asked of these
+        self._taken: set[Entry] = set()
         self._asked_of_libraries: dict[int, set[str]] = {}
         while self._todo:
             while self._todo:
@@ -74,9 +77,13 @@ class Reached:
             for namespace in self._namespaces:
                 self._search(namespace)
         for described, names in self._asked.items():
-            self.detector.add_absent(vars(described.module), described.values[()], names)
+            values = described.values[()]
+            if described in self._searched:  # beyond the module's own number of names, any new global is a change
+                names = self._names if len(self._names) > len(values) else names | self._names
+            self.detector.add_absent(vars(described.module), values, names)
         self.modules = list(self._asked)
         self._seen.clear()
+        self._taken.clear()
         self._namespaces.clear()
 
     def _visit(self, value: Any) -> None:
@@ -172,10 +179,13 @@ class Reached:
         is_class = issubclass(type(owner), type)
         namespace: Mapping[str, Any] = vars(owner) if is_class else own_attributes(owner)
         module = str(owner.__module__ if is_class else namespace.get("__name__"))
-        if self._describe(module) is None:
+        described = self._describe(module)
+        if described is None:
             self._search_library(owner, namespace, module, f"{owner.__qualname__}." if is_class else "")
         elif not is_class:
-            self._ask(module, {EVERY} if id(owner) in self._whole else self._names | {"__getattr__"})
+            self._searched.add(described)
+            named = self._names.intersection(described.values[()]) | {"__getattr__"}
+            self._ask(module, {EVERY} if id(owner) in self._whole else named)
         elif "__subclasses__" in self._names:
             self._todo += [cls for cls in type.__subclasses__(owner) if id(cls) not in self._seen]
 
@@ -215,6 +225,9 @@ class Reached:
 
     def _take(self, described: ModuleDescription, path: SlotPath) -> None:
         entry = described.reach(path)
+        if entry in self._taken:
+            return
+        self._taken.add(entry)
         self.detector.add(entry.detector)
         self._todo += entry.code
         is_unread = not entry.code and type(entry.value) not in PLAIN and not str(path[-1]).startswith("__")

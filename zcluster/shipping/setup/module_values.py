@@ -123,6 +123,8 @@ class Entry:
         code: see `Pickler.code`.
         reads: the globals of the script that the slots refer to.
         named: the objects of own modules that the slots refer to. Their own entries compare them.
+        held: the `id` of each object that is compared because a function or class in the slots holds it.
+        overflowed: a pickle has exceeded its limit. Only then is the module's source asked for a higher one.
         proven: the value is known not to come from the import.
         written: the value is too big to send on a mere chance, but code is seen to change it.
         changed: the program has changed the value since zcluster first read it.
@@ -140,6 +142,8 @@ class Entry:
         self.opened: list[Any] = []  # the functions whose parts have slots
         self.reads: list[GlobalName] = []
         self.named: Memo = {}
+        self.held: set[int] = set()
+        self.overflowed = False
         self.assigned = self.reached = self.proven = self.outdated = self.written = self.changed = False
         self.growing: GrowingList | None = None
 
@@ -397,8 +401,11 @@ class ValueReader:
         try:
             slot = _retry_if_changed(entry, lambda: self._dump(entry, path, value, slot, by_value))
         except TooBig:
+            limit, entry.overflowed = self._limit(entry), True
+            if self._limit(entry) > limit:
+                return self._fill(entry, path, value, slot, by_value)
             slot = slot._replace(action=Action.TOO_BIG, data=plain_pickle(length_of(value)))
-            if self.own is not None and self._limit(entry) == CHANGED_BYTES_MAX:
+            if self.own is not None and limit == CHANGED_BYTES_MAX:
                 slot = slot._replace(mark=CHANGED)
         except Exception as error:
             is_written_so = all(isinstance(step, str) and step[:2] != "__" for step in path)
@@ -494,7 +501,7 @@ class ValueReader:
         is_inherited = self._variables.inheritance is not None and not self.own.has_changed(entry.path, entry.value)
         if not self.setup and (is_inherited or not entry.reached):
             return SLOT_BYTES_MAX
-        if entry.proven or self.own.starts_empty(entry.path):
+        if entry.proven or (entry.overflowed and self.own.starts_empty(entry.path)):
             return CHANGED_BYTES_MAX
         return REACHED_BYTES_MAX if entry.reached else SLOT_BYTES_MAX
 
@@ -543,7 +550,8 @@ class ValueReader:
         held, _ = track_code(entry.detector, pickler)
         if slot.action is not Action.KEEP:
             for part in held:
-                if not is_frozen(part) and is_data(part, False):
+                if id(part) not in entry.held and is_data(part, False) and self._needs_comparing(entry, path, part):
+                    entry.held.add(id(part))
                     self._track_content(entry, part, slot, True)
         return slot
 

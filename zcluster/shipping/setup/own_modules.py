@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.guest.unfaked import open, os
 from zcluster.shipping import script, waits
-from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, names_in, nested_code, uses
+from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, may_store, names_in, nested_code, uses
 from zcluster.shipping.pickling.modules import MAIN_MODULES, goes_by_value
 from zcluster.shipping.pickling.value_types import is_frozen, is_module, own_attributes
 from zcluster.shipping.script import is_installed, is_own_file
@@ -82,6 +82,7 @@ class OwnModule:
         self.classes &= self.defined
         assigning = [code for code in self._functions if _STORE_GLOBAL in code.co_code[::2]]
         self.rebound = {name for code in assigning for name in analyze(code).stores}
+        self._assigns: dict[str, bool] = {}
         self._initial: dict[SlotPath, dict[object, list[ast.expr]]] = {}
         self._first_ids: dict[SlotPath, dict[str, int]] = {}
         self._first_objects: dict[tuple[SlotPath, str], weakref.ref[Any] | int] = {}
@@ -112,6 +113,13 @@ class OwnModule:
     def users_of(self, name: object) -> list[CodeInfo]:
         """Return the module's functions that use a name."""
         return [analyze(code) for code in self._users.get(name, ())]
+
+    def assigns(self, name: str) -> bool:
+        """Return whether the module's functions assign a global or an attribute of this name."""
+        if name in self._users and name not in self._assigns:
+            users = (analyze(code) for code in self._users[name] if may_store(code, name))
+            self._assigns[name] = any(name in user.stores or name in user.stored_attributes for user in users)
+        return self._assigns.get(name, False)
 
     @functools.cached_property
     def _users(self) -> dict[object, list[types.CodeType]]:
@@ -275,8 +283,7 @@ def defines_class(cls: type) -> bool:
 def assigns(path: SlotPath) -> bool:
     """Return whether functions of the own modules may assign an attribute or a cell of this name."""
     name = path[-1]
-    users = (user for own in list(_known.values()) if own.is_sent for user in own.users_of(name))
-    return isinstance(name, int) or any(name in user.stores or name in user.stored_attributes for user in users)
+    return isinstance(name, int) or any(own.assigns(name) for own in list(_known.values()) if own.is_sent)
 
 
 class _Reloads:

@@ -241,7 +241,8 @@ class SetupDescriber:
     def _search(self, code: list[Any], with_settings: bool) -> Reached:
         if self._loaded_count != len(sys.modules):
             self._find_modules()
-        reached = Reached(code, self._description_of)
+        with waits.without_full_collections():
+            reached = Reached(code, self._description_of)
         waits.reading.turn_to("")
         has_patches = [self._take_patch(name, value) for name, value in reached.patches.items()]
         if any(has_patches):
@@ -260,6 +261,7 @@ class SetupDescriber:
             detector.add_part(settings.Probe.unchanged, self.probe, True)
         elif with_settings and reached.uses_names:
             detector.add_part(settings.Probe.unchanged, self._interpreter_probe, True)
+        detector.drop_repeats()
         return reached
 
     def _description_of(self, name: str) -> ModuleDescription | None:

@@ -348,7 +348,7 @@ class Holding:
     def _check_occasionally(self, entry: Entry, part: Part, taken: Snapshot) -> None:
         name = ".".join(map(str, (self.own.spec.name, *entry.path)))
         remedy = f"add `{name} = {name}` to your script"
-        check = OccasionalCheck(taken, self._title(entry.path, part), remedy, self._rules.found_late)
+        check = OccasionalCheck(taken, self._title(entry.path, part), remedy, self._rules.found_late, self._rules.share)
         self._checks.setdefault(entry.path, []).append(check)
         if is_collection(taken.value):
             entry.detector.add_length(taken.value)

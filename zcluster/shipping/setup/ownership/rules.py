@@ -46,7 +46,7 @@ from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside
 from zcluster.shipping.setup.ownership.data_flow import ANY_NAME, READS, Budget, Origin, Search, Use, Write
 from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, COUNTERS, Kind, Step, Trail, Value
-from zcluster.shipping.setup.ownership.tables import entries_of, is_collection
+from zcluster.shipping.setup.ownership.tables import TimeShare, entries_of, is_collection
 from zcluster.shipping.setup.ownership.writers import Submitted, writes_of_program
 from zcluster.text.notices import notify
 
@@ -151,6 +151,7 @@ class Rules:
         self._findings: dict[tuple[OwnModule, SlotPath], _Finding] = {}
         self._failed: set[str] = set()
         self.found_late: list[str] = []
+        self.share = TimeShare()
 
     def restart(self) -> None:
         self.submitted = Submitted()

@@ -6,10 +6,10 @@ one. Such data is compared at each submit, whatever its size, if it has changed 
 the code writes into it or one of its rows after the import, the script hands it to a library, or a cell or a test names
 it.
 
-Of other costly data, each submit checks the identity, and the length or the fields. It is compared in full within 5% of
-the time, and at shutdown. If that finds a change late, earlier tasks may have seen the old content, so the submit or
-the shutdown raises `Conflict`. A change goes unreported if the program undoes it before that comparison, or hides it
-behind a change that a submit finds at once.
+Of other costly data, each submit checks the identity, and the length or the fields. All such data together is compared
+in full within 5% of the time, and at shutdown. If that finds a change late, earlier tasks may have seen the old
+content, so the submit or the shutdown raises `Conflict`. A change goes unreported if the program undoes it before that
+comparison, or hides it behind a change that a submit finds at once.
 """
 
 from __future__ import annotations
@@ -60,6 +60,18 @@ def _outline(value: Any) -> list[Any]:
     return [len(value) if is_collection(value) else 0, *map(id, fields.copy().values())]
 
 
+class TimeShare:
+    """The share of the time that all occasional checks of a program have together."""
+
+    def __init__(self) -> None:
+        self._spent_until = 0.0
+
+    def spend(self, began: float) -> float:
+        """Count the time since `began`, and return the moment at which it has been made up for."""
+        self._spent_until = max(self._spent_until, began) + (monotonic() - began) / TIME_SHARE_MAX
+        return self._spent_until
+
+
 class OccasionalCheck:
     """Compares one snapshot within a share of the time.
 
@@ -69,7 +81,8 @@ class OccasionalCheck:
         found_late: receives the message for an error. A detector would swallow an exception.
     """
 
-    def __init__(self, taken: Snapshot, subject: str, remedy: str, found_late: list[str]) -> None:
+    def __init__(self, taken: Snapshot, subject: str, remedy: str, found_late: list[str], share: TimeShare) -> None:
+        self._share = share
         self._found_late = found_late
         self._taken = taken
         self._subject = subject
@@ -80,16 +93,18 @@ class OccasionalCheck:
         self._was_skipped = False
 
     def seems_unchanged(self) -> bool:
-        if self._is_unchanged and monotonic() < self._due:
+        began = monotonic()
+        if self._is_unchanged and began < self._due:
             self._was_skipped = True
-            return True
-        return self.is_unchanged()
+        elif self.is_unchanged():
+            self._due = self._share.spend(began)
+        return self._is_unchanged
 
     def is_unchanged(self) -> bool:
         if self._is_unchanged:
             began = monotonic()
             self._is_unchanged = all_unchanged([self._taken])
-            self._due = began + (monotonic() - began) / TIME_SHARE_MAX
+            self._due = max(self._due, began + (monotonic() - began) / TIME_SHARE_MAX)
             if self._was_skipped and not self._is_unchanged and _outline(self._taken.value) == self._outline:
                 self._found_late.append(
                     f"the program has changed {self._subject} in a way that zcluster found late, so "
