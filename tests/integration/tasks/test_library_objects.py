@@ -24,6 +24,8 @@ class Headers(collections.abc.MutableMapping):
     def __delitem__(self, key): del self._store[key.lower()]
     def __iter__(self): return iter(self._store)
     def __len__(self): return len(self._store)
+class Proxy:
+    def __reduce__(self): return int, ("no number",)
 class Disk:
     def __setitem__(self, key, value): effect(value)
 class Retry:
@@ -231,3 +233,24 @@ def test_a_value_that_cannot_be_sent_raises_when_it_is_used(tmp_path, owner):
             assert run(shop.use) == ["b"]
     """
     check(tmp_path, text, shop=module)
+
+
+def test_an_imported_object_whose_pickle_does_not_load_gets_its_assignments_or_raises(tmp_path):
+    module = """
+        import post
+        client = post.Client()
+        client.extra = post.Proxy()
+    """
+    text = """
+        from shop import client
+        TOP
+        def look(): return client.config["a"]
+        if __name__ == "__main__":
+            for n in range(3):
+                client.config["a"] = n
+                try: print(run(look))
+                except __import__("zcluster").Unpicklable: print("error")
+    """
+    assert check(tmp_path, text.replace("TOP", ""), shop=module).split() == ["0", "1", "2"]
+    top = "client.timeout = 0; warnings.simplefilter('ignore')"  # then its module sends it whole, too
+    assert check(tmp_path, text.replace("TOP", top)).split() == ["error"] * 3

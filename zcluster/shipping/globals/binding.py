@@ -31,6 +31,8 @@ from zcluster.shipping.pickling.modules import current_script, globals_of, is_im
 from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, is_unavailable, unavailable_class
 from zcluster.shipping.pickling.rebuild import cell_content
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
+from zcluster.shipping.setup.applying import received_states
+from zcluster.shipping.setup.module_state import Action
 
 if TYPE_CHECKING:
     from zcluster.shipping.globals.inherited import Inheritance
@@ -318,12 +320,20 @@ class Binder:
         globals_of(definition.name.module)[definition.name.variable] = base = ours
         if previous is None and (self._initialized or imported in refilled):
             return ours  # it may already hold changes of the initializer or of a task
-        if previous is not None and previous.kind == Kind.IMPORTED:
-            previous_name, previous_content = pickle.loads(previous.data)
-            if previous_name == imported and previous_content:
-                base = self._load(previous_content, None)
+        try:
+            if previous is not None and previous.kind == Kind.IMPORTED:
+                previous_name, previous_content = pickle.loads(previous.data)
+                if previous_name == imported and previous_content:
+                    base = self._load(previous_content, None)
+            theirs = self._load(content, None)
+        except Exception:
+            state = received_states.get(imported.module)
+            slot = state.slots.get((imported.variable,)) if state else None
+            if slot is not None and slot.action is Action.KEEP:
+                return ours  # a library's object, which gets the program's assignments with its module
+            raise
         keep_ours = self.has_initializer and base is not ours
-        return merging.refill(ours, merging.merge(ours, base, self._load(content, None), keep_ours))
+        return merging.refill(ours, merging.merge(ours, base, theirs, keep_ours))
 
     def _load(self, data: bytes | memoryview, tokens: dict[int, Any] | None) -> Any:
         """Unpickle a global and collect its shared objects in `tokens`; with None, make a copy that binds no name."""
