@@ -254,3 +254,24 @@ def test_an_imported_object_whose_pickle_does_not_load_gets_its_assignments_or_r
     assert check(tmp_path, text.replace("TOP", ""), shop=module).split() == ["0", "1", "2"]
     top = "client.timeout = 0; warnings.simplefilter('ignore')"  # then its module sends it whole, too
     assert check(tmp_path, text.replace("TOP", top)).split() == ["error"] * 3
+
+
+def test_a_patch_and_its_undo_arrive_in_an_object_that_a_task_reaches_only_through_another(tmp_path):
+    module = """
+        import post
+        inner, outer = post.Client(), post.Client()
+        outer.extra = inner
+        def look(): return outer.extra.timeout
+    """
+    patches = """
+        import shop
+        def change(n): shop.inner.timeout = n
+    """
+    text = """
+        import shop, patches
+        if __name__ == "__main__":
+            for n in (1, 0, 2):
+                patches.change(n)
+                assert run(shop.look) == n
+    """
+    check(tmp_path, text, shop=module, patches=patches)

@@ -71,7 +71,7 @@ def test_too_large_values_are_refused() -> None:
 
 
 def test_noop_is_submitted_as_cheaply_as_an_empty_function() -> None:
-    reached = Reached([placed_noop], lambda module: None)
+    reached = Reached([placed_noop], lambda module: None, {})
     assert not reached.uses_libraries and not reached.uses_names
 
 

@@ -58,3 +58,30 @@ def test_floats_are_alike_if_no_calculation_tells_them_apart() -> None:
         assert alike(float(text), float(text))
     assert not alike(0.0, -0.0)
     assert not alike(1.5, float("nan"))
+
+
+@pytest.mark.parametrize(
+    ("change", "first", "second"),
+    [
+        ("v['rows'].append(v['rows'][0])", "v['rows'][0]", "v['rows'][-1]"),
+        ("v['rows'][1] = v['rows'][0]", "v['rows'][0]", "v['rows'][1]"),
+        ("v['rows'].append({'up': v['rows'][0].cells})", "v['rows'][0].cells", "v['rows'][-1]['up']"),
+        ("v['best'] = v['rows'][1]", "v['rows'][1]", "v['best']"),
+        ("v['rows'].append(Row(cells=v['log']))", "v['log']", "v['rows'][-1].cells"),
+    ],
+)
+def test_a_new_reference_to_an_old_part_shares_it(change: str, first: str, second: str) -> None:
+    def make() -> dict[str, Any]:
+        return {"rows": [SimpleNamespace(cells=[1]), SimpleNamespace(cells=[2])], "log": []}
+
+    theirs, expected = make(), make()
+    for value in theirs, expected:
+        exec(change, {"v": value, "Row": SimpleNamespace})
+    merged = merge(make(), make(), theirs)
+    assert merged == expected
+    assert eval(f"{first} is {second}", {"v": merged})
+
+
+def test_a_new_reference_never_leads_to_another_row() -> None:
+    row = [1]
+    assert merge([[2]], [[1], [2]], [row, [2], row]) == [[2], [1]]

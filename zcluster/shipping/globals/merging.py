@@ -16,6 +16,7 @@ import io
 import itertools
 import operator
 import types
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -126,11 +127,54 @@ def merge(ours: Any, base: Any, theirs: Any, keep_ours: bool = False) -> Any:
     Args:
         keep_ours: where both sides have changed the same part, the runner's change wins instead of the program's.
     """
-    return _Merge(keep_ours).value(ours, base, theirs)
+    merger = _Merge(keep_ours)
+    merged = merger.value(ours, base, theirs)
+    if merged is not ours and merger.kept:
+        _share_again(merged, merger.kept)
+    return merged
+
+
+def _share_again(merged: Any, kept: list[tuple[Any, Any]]) -> None:
+    """Let new references to an old part, as after `rows.append(rows[0])`, lead to the object that the runner has kept.
+
+    Args:
+        kept: each part of the runner's in `merged`, with the program's that it stands for.
+    """
+    seen, holders = {id(merged), *(id(ours) for ours, _ in kept)}, [merged]
+    places: dict[int, list[tuple[Any, Any]]] = {}
+    for holder in holders:
+        for key, part in _members(holder).items():
+            if type(holder) is not tuple:
+                places.setdefault(id(part), []).append((holder, key))
+            if id(part) not in seen:
+                seen.add(id(part))
+                holders.append(part)
+    seen.clear()
+    for ours, theirs in kept if len(holders) > 1 else ():
+        if ours is not theirs and type(ours) is type(theirs) and id(theirs) not in seen:
+            seen.add(id(theirs))
+            if id(theirs) in places and alike(ours, theirs):
+                for holder, key in places[id(theirs)]:
+                    (holder if isinstance(holder, list | dict) else vars(holder))[key] = ours
+            own = _members(ours)
+            kept += [(own[key], part) for key, part in _members(theirs).items() if key in own]
+
+
+def _members(value: Any) -> dict[Any, Any]:
+    """Return the items or attributes of a value that are mutable, by their index, key or name."""
+    items: Iterable[tuple[Any, Any]] = ()
+    if type(value) in (list, tuple):
+        items = enumerate(value)
+    elif type(value) in _DICTIONARIES:
+        items = value.items()
+    elif is_plain_instance(value) and not isinstance(value, list | dict):
+        items = vars(value).items()
+    return {key: part for key, part in items if type(part) not in PLAIN and not is_frozen(part) and is_frozen(key)}
 
 
 class _Merge:
     def __init__(self, keep_ours: bool) -> None:
+        self.kept: list[tuple[Any, Any]] = []  # see `_share_again`
         self._keep_ours = keep_ours
         self._visited: set[int] = set()
 
@@ -146,6 +190,8 @@ class _Merge:
         ):
             return theirs  # its module was reloaded
         if alike(base, theirs) or (ours is not base and alike(ours, theirs)):
+            if type(ours) not in PLAIN:
+                self.kept.append((ours, theirs))
             return ours
         kind = type(theirs)
         if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs):
@@ -182,6 +228,7 @@ class _Merge:
         """Merge two lists if one side has only appended or neither has changed the length; otherwise one wins."""
         known = len(base)
         if alike(base, theirs[:known]):  # the program has appended
+            self.kept += [pair for pair in zip(ours, theirs[:known], strict=False) if type(pair[0]) not in PLAIN]
             theirs[:known] = ours
         elif len(ours) == known == len(theirs):
             theirs[:] = map(self.value, ours, base, theirs)

@@ -28,6 +28,7 @@ from zcluster.shipping.setup.module_reading import ModuleDescription, is_fake
 from zcluster.shipping.setup.module_state import IMPORTED, SlotPath, layers_of
 from zcluster.shipping.setup.module_values import Entry
 from zcluster.shipping.setup.own_modules import is_own_function
+from zcluster.shipping.setup.ownership.library_objects import is_library_object
 
 EVERY: Final = "<every>"
 _COMPUTES_ATTRIBUTES: Final = frozenset(("getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "getmembers"))
@@ -45,6 +46,7 @@ class Reached:
     Args:
         code: see `Pickler.code`. The variable EVERY stands for all attributes of a module.
         describe: returns the description of an own module, or None for any other.
+        exported: the names of the objects that own modules hold, by `id`.
 
     Attributes:
         detector: for a change of any of it.
@@ -55,7 +57,10 @@ class Reached:
         patches: the reached attributes of libraries that hold a mock, a fake or a function of the program.
     """
 
-    def __init__(self, code: Iterable[Any], describe: Callable[[str], ModuleDescription | None]) -> None:
+    def __init__(
+        self, code: Iterable[Any], describe: Callable[[str], ModuleDescription | None], exported: dict[int, GlobalName]
+    ) -> None:
+        self._exported = exported
         self.detector = ChangeDetector()
         self.uses_libraries = False
         self.uses_names = False
@@ -109,7 +114,8 @@ class Reached:
             self.uses_libraries |= value.__module__ != "builtins"
         elif not is_mock(value):
             self.uses_libraries |= kind is not types.FunctionType or bool(value.__code__.co_names or value.__closure__)
-            self._todo += [type(value.__self__) if kind is types.MethodType else kind, *_code_held_by(value)]
+            self._todo += [type(value.__self__) if kind is types.MethodType else kind]
+            self._todo += _code_held_by(value, self._exported)
         if kind is not GlobalName and not is_mock(value):
             self._todo += [layer for _, layer in layers_of(value)]
 
@@ -172,7 +178,7 @@ class Reached:
         self.detector.add_mapping(vars(described.owners[path]), described.values[path])
         for name in described.values[path]:
             self._take(described, (*path, name))
-        self._todo += _code_held_by([described.values[path].get(name) for name in _FIELDS])
+        self._todo += _code_held_by([described.values[path].get(name) for name in _FIELDS], self._exported)
 
     def _search(self, owner: Any) -> None:
         """Reach the attributes of a module or a library's class that any code has named so far."""
@@ -250,11 +256,16 @@ def _namesakes(function: types.FunctionType, names: set[str]) -> set[str]:
     return {name for name in containers if name not in code.reads and name not in text}
 
 
-def _code_held_by(holder: Any) -> list[Any]:
-    """Return the program's functions and classes inside a library's function or object, searching breadth first."""
+def _code_held_by(holder: Any, exported: dict[int, GlobalName]) -> list[Any]:
+    """Return the program's functions and classes inside a library's function or object, searching breadth first.
+
+    Also return the names of the library's objects in it that own modules hold, since code may assign in them by name.
+    """
     found = []
     queue, seen = [holder], {id(holder)}
     for value in queue:
+        if id(value) in exported and value is not holder and is_library_object(value):
+            found.append(exported[id(value)])
         if is_own_function(value) or (issubclass(type(value), type) and is_defined_by_program(value)):
             found.append(value)
         elif len(queue) < HELD_OBJECTS_MAX:

@@ -242,7 +242,7 @@ class SetupDescriber:
         if self._loaded_count != len(sys.modules):
             self._find_modules()
         with waits.without_full_collections():
-            reached = Reached(code, self._description_of)
+            reached = Reached(code, self._description_of, self._variables.exports.own)
         waits.reading.turn_to("")
         has_patches = [self._take_patch(name, value) for name, value in reached.patches.items()]
         if any(has_patches):
