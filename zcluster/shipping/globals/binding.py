@@ -31,8 +31,6 @@ from zcluster.shipping.pickling.modules import current_script, globals_of, is_im
 from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, is_unavailable, unavailable_class
 from zcluster.shipping.pickling.rebuild import cell_content
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
-from zcluster.shipping.setup.applying import received_states
-from zcluster.shipping.setup.module_state import Action
 
 if TYPE_CHECKING:
     from zcluster.shipping.globals.inherited import Inheritance
@@ -55,6 +53,7 @@ class Binder:
         definitions: the runner's definition cache, by key.
         inheritance: set if the runner is a fork of the program.
         on_bound: called after each global has been bound.
+        is_kept: see `applying.is_kept`.
 
     Attributes:
         current: the definition of each global in the current context.
@@ -66,7 +65,9 @@ class Binder:
         definitions: Mapping[bytes, UnpackedDefinition],
         inheritance: Inheritance | None,
         on_bound: Callable[[], None],
+        is_kept: Callable[[GlobalName], bool],
     ) -> None:
+        self._is_kept = is_kept
         self.current: dict[GlobalName, UnpackedDefinition] = {}
         self.has_initializer = False
         self._definitions, self._inheritance, self._on_bound = definitions, inheritance, on_bound
@@ -327,10 +328,8 @@ class Binder:
                     base = self._load(previous_content, None)
             theirs = self._load(content, None)
         except Exception:
-            state = received_states.get(imported.module)
-            slot = state.slots.get((imported.variable,)) if state else None
-            if slot is not None and slot.action is Action.KEEP:
-                return ours  # a library's object, which gets the program's assignments with its module
+            if self._is_kept(imported):
+                return ours
             raise
         keep_ours = self.has_initializer and base is not ours
         return merging.refill(ours, merging.merge(ours, base, theirs, keep_ours))

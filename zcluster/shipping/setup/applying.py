@@ -24,7 +24,7 @@ from zcluster.shipping.definitions import UnpackedDefinition
 from zcluster.shipping.pickling import classes, rebuild
 from zcluster.shipping.pickling.placeholders import FORK, warn
 from zcluster.shipping.setup import own_modules, refusals, replay, settings
-from zcluster.shipping.setup.module_state import ModuleApplier, ModuleState
+from zcluster.shipping.setup.module_state import Action, ModuleApplier, ModuleState
 from zcluster.shipping.setup.replay import Step
 
 if TYPE_CHECKING:
@@ -47,6 +47,12 @@ received_steps: Final[list[Step]] = []
 received_states: Final[dict[str, ModuleState]] = {}
 received_settings: Final[set[str]] = set()
 _SETTING: Final = "the change of the {}"
+
+
+def is_kept(name: tuple[str, str]) -> bool:
+    """Return whether a module's global is this runner's own object, which gets only what the program assigns in it."""
+    slot = received_states[name[0]].slots.get(name[1:]) if name[0] in received_states else None
+    return slot is not None and slot.action is Action.KEEP
 
 
 class SetupApplier:
