@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from zcluster.config import ClusterSpec, command
+from zcluster.errors import Conflict
 from zcluster.guest.unfaked import os, read_bytes
 
 HOLD: Final = "run/fault.{node}.hold"
@@ -16,6 +17,12 @@ TRIMMED: Final = "run/fault.trimmed.{node}"
 
 def is_held(spec: ClusterSpec) -> bool:
     return any(os.path.exists(spec.path / HOLD.format(node=node.name)) for node in spec.nodes)
+
+
+def refuse_held(spec: ClusterSpec, what: str) -> None:
+    """Raise `Conflict` if elections are held. `what` names a change that needs them, or that adds entries."""
+    if is_held(spec):
+        raise Conflict(f"cannot {what} while elections are held; first run: {command(spec.path)} heal")
 
 
 def why_held(spec: ClusterSpec) -> str:

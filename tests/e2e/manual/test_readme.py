@@ -187,7 +187,8 @@ def test_systemd_unit_starts_reloads_and_stops_the_cluster(clone: Path) -> None:
 
 def test_every_example_is_listed() -> None:
     listed = re.findall(r"^\| `(.*?\.py)`", (ROOT / "examples" / "README.md").read_text(), re.MULTILINE)
-    assert sorted(listed) == [example.name for example in EXAMPLES]
+    papers = [f"papers/{test.name}" for test in (ROOT / "examples" / "papers").glob("*.py")]
+    assert sorted(listed) == sorted([*papers, *(example.name for example in EXAMPLES)])
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: str(example.stem))

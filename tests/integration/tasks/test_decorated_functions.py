@@ -143,6 +143,7 @@ def test_tasks_call_the_wrapper_that_the_script_has_put_around_an_own_module_s_f
 
 
 @pytest.mark.parametrize("outer", DECORATORS)
+@pytest.mark.medium(only=["closure"])
 def test_tasks_call_the_wrapper_that_the_script_has_put_around_a_library_s_function(tmp_path: Path, outer: str) -> None:
     library, lines, calls = [WRAPPING, "def same(f): return f"], ["import wrapped"], []
     for inner in ("same", *DECORATORS):

@@ -57,6 +57,7 @@ def check(directory: Path, text: str) -> str:
     return (directory / "errors").read_text()
 
 
+@pytest.mark.medium
 def test_a_failed_call_stops_the_tasks_that_use_its_library_until_the_remedy_is_taken(tmp_path: Path) -> None:
     text = """
         library.configure("mode")
@@ -82,6 +83,7 @@ def test_a_call_that_is_done_or_stopped_or_lacks_an_unrepeated_one_only_warns(tm
     assert "does not reach" in check(tmp_path, f"{call}\nassert run(mode) == 'default'")
 
 
+@pytest.mark.medium
 def test_a_warning_that_is_an_error_stops_every_task(tmp_path: Path) -> None:
     text = """
         library.set_log("log")

@@ -69,6 +69,7 @@ GENERATED = """
 
 
 @pytest.mark.parametrize("first", [0, 10])
+@pytest.mark.medium
 def test_a_task_sees_generated_changes_as_they_were_at_its_submit(tmp_path, first):
     head = f"        import textwrap; SHOP, SEEDS = textwrap.dedent({SHOP!r}), range({first}, {first + 10})"
     check(tmp_path, head + RARE_CHECKS + GENERATED)
@@ -100,6 +101,7 @@ def test_only_the_new_items_of_a_list_are_sent_and_its_tail_stays_short(tmp_path
     check(tmp_path, text, shop=shop(kind, 2000))
 
 
+@pytest.mark.medium
 def test_a_task_s_unseen_change_of_a_growing_list_gives_way_to_the_program_s(tmp_path):
     text = """
         import shop

@@ -59,6 +59,7 @@ def notices(directory: Path, text: str, own_module: str = "") -> list[str]:
 
 
 @pytest.mark.parametrize("base", ["ByMetaclass", "ByHook"])
+@pytest.mark.medium
 def test_the_values_that_a_hook_has_stored_arrive(tmp_path: Path, base: str) -> None:
     text = f"""
         class Order(forms.{base}):

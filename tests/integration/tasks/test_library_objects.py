@@ -134,6 +134,7 @@ def generate(seed):
     return modules, f"def main{seed}():\n" + textwrap.indent("\n".join(lines), "    "), effects
 
 
+@pytest.mark.medium
 def test_generated_programs_see_each_assignment_and_have_each_effect_once(tmp_path):
     seeds = range(SEED * deep(4), (SEED + 1) * deep(4))
     modules, functions, effects = zip(*map(generate, seeds), strict=True)

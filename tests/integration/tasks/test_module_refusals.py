@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import random
 
+import pytest
+
 from tests.depth import SEED, deep
 from tests.integration.tasks.scripts import check
 
@@ -36,6 +38,7 @@ def expected(steps):
             yield runner[kind]
 
 
+@pytest.mark.medium
 def test_generated_programs_get_a_conflict_exactly_where_a_task_s_count_would_be_lost(tmp_path):
     programs = {}
     for seed in range(SEED * deep(6), (SEED + 1) * deep(6)):

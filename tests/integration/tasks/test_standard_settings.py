@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.integration.tasks.scripts import script
 
 PROGRAM = """
@@ -102,6 +104,7 @@ def test_defaults_make_a_runner_import_nothing(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.medium
 def test_a_runner_keeps_its_own_entries_and_an_earlier_task_its_settings(tmp_path: Path) -> None:
     script(
         tmp_path,
