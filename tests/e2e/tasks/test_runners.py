@@ -78,7 +78,7 @@ def test_replacement_of_a_forked_runner_starts_from_the_same_fork(cluster: Local
         print("buffered before the fork")
         with zcluster.Executor(CLUSTER, FORK) as pool:
             print(type(pool.options(timeout=0.1).submit(time.sleep, 600).exception()).__name__)
-            print(str(pool.submit(lambda: os._exit(3)).exception()).rpartition(" died ")[2])
+            print(str(pool.submit(lambda: os._exit(3)).exception()).rpartition(" died ")[2].partition(". ")[0])
             print(pool.submit(os.pread, descriptor, 100, 0).result())
             print(pool.submit(signal.getsignal, signal.SIGCHLD).result() == signal.SIG_IGN)
         print(psutil.Process().children())

@@ -153,7 +153,7 @@ def test_a_setting_of_the_interpreter_that_fails_stops_every_task(tmp_path: Path
 
 
 def test_a_missing_locale_is_an_error_only_if_the_program_has_chosen_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys.modules["__main__"], "__file__", "script.py")
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", "script.py", raising=False)
     with pytest.warns(RuntimeWarning, match="the locale"):
         settings.write("locale", "LC_CTYPE=xx_XX;LC_NUMERIC=C;LC_TIME=C")
     with pytest.raises(locale.Error):
