@@ -195,13 +195,13 @@ def test_a_candidate_that_stops_after_winning_is_not_said_to_have_lost(monkeypat
 
 @pytest.mark.medium
 @ENGINES
-def test_allowing_the_kind_that_carries_entries_ends_their_drop(engine):
+def test_a_drop_of_entries_outlasts_allowing_the_kind_that_carries_them(engine):
     with held(engine=engine) as cluster:
         cluster.drop("n1", "n3", from_index=cluster.entries("n1")[-1]["index"] + 1)
         cluster.propose("n1", "x", b"1")
-        cluster.allow("n1", "n3", kinds="Heartbeat")
-        assert committed_keys(cluster, "n3") == []
         cluster.allow("n1", "n3", kinds={"raft": "AppendRequest", "paxos": "Accept"}[engine])
+        assert committed_keys(cluster, "n3") == []
+        cluster.allow("n1", "n3")
         assert committed_keys(cluster, "n3") == ["x"]
 
 

@@ -131,7 +131,7 @@ def take_step(draw: random.Random, replicas: Replicas, model: list[Loss]) -> lis
     until = replicas.now + (seconds or math.inf) * SECOND
     some, others = draw.sample(NAMES, draw.randint(1, 2)), draw.sample(NAMES, draw.randint(2, 4))
     chosen = [(a, b) for a, b in LINKS if a in some and b in others]
-    kinds = draw.sample([*KINDS[:2], "AppendRequest"], draw.randint(0, 2))
+    kinds = draw.sample(KINDS[:3], draw.randint(0, 2))
     direction: Any = draw.choice(["both", "both", "in", "out"])
     outward = [(a, b) for a, b in LINKS if a in some and (step == "isolate" or b not in some)]
     cut = {"out": outward, "in": [(b, a) for a, b in outward]}
@@ -151,9 +151,8 @@ def take_step(draw: random.Random, replicas: Replicas, model: list[Loss]) -> lis
             return model + [Loss(link, set(lost), False) for link in chosen]
         case "allow":
             replicas.network.allow(links_between(some, others), kinds)
-            allowed = [*kinds, *INDEXES] if "AppendRequest" in kinds else kinds
             for loss in model:
-                loss.lost -= set(allowed or loss.lost) if loss.link in chosen else set()
+                loss.lost -= set(kinds or loss.lost) if loss.link in chosen else set()
         case "time":
             replicas.now += SECOND
             replicas.record("checkpoint")
