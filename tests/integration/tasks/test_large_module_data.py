@@ -113,6 +113,20 @@ def test_a_task_s_unseen_change_of_a_growing_list_gives_way_to_the_program_s(tmp
     check(tmp_path, text, shop=shop())
 
 
+def test_a_new_umask_arrives_with_the_new_items_of_a_list(tmp_path):
+    text = """
+        import os, shop
+        def look(): return len(shop.rows), os.umask(0o027)
+        for n in range(6):
+            shop.rows.append(n)
+            if n >= 4:
+                os.umask(0o022 + n)
+            count, mask = run(look)
+            assert count == n + 1 and (n < 4 or mask == 0o022 + n)
+    """
+    check(tmp_path, text, shop="rows = []")
+
+
 def test_a_new_runner_finds_an_item_that_was_appended_again_to_be_the_same_object(tmp_path):
     text = """
         import shop

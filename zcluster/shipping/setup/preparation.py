@@ -83,6 +83,7 @@ class SetupDescriber:
         self.reflective = False
         self.pools = 0
         self.is_interrupted = False
+        self._slow_settings: list[Any] = []
         self._variables = variables
         self._seeds = seeds
         self._on_change = on_change
@@ -170,6 +171,8 @@ class SetupDescriber:
             self._on_change()  # first, or another thread might find the lists unchanged, and use an old context
             for described in grown:
                 described.take_new_items()
+            if settings.read_slow() != self._slow_settings:
+                self._read_settings(self._plan)
             self._define()
 
     def _find_modules(self) -> None:
@@ -468,6 +471,7 @@ class SetupDescriber:
         self._on_change()  # other threads must not compare an earlier call with the probes from here on
         self.probe.sample(requested)
         self._interpreter_probe.sample(requested)
+        self._slow_settings = settings.read_slow()
         values = settings.read(requested).items()
         chosen = {name: one for name, one in values if name in self._settings or not settings.is_default(name, one)}
         self._read_by_settings = []

@@ -448,6 +448,13 @@ class Probe:
         return list(map(call, self._glances)) == self._seen
 
 
+def read_slow() -> list[Any]:
+    """Return the settings of the process that take longer to read than a whole submit, so that `Probe` omits them."""
+    with suppress(Exception):  # see `read`
+        return [read_one(name) for name in ("umask", "stack size", "ignored signals")]
+    return []
+
+
 def _copy(value: Any) -> Any:
     """Copy nested mappings and lists, but not the objects in them."""
     if isinstance(value, Mapping):
