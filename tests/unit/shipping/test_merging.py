@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from zcluster.shipping.globals import merging
 from zcluster.shipping.globals.merging import alike, merge, refill
 from zcluster.shipping.pickling.placeholders import Unavailable
 
@@ -85,3 +86,44 @@ def test_a_new_reference_to_an_old_part_shares_it(change: str, first: str, secon
 def test_a_new_reference_never_leads_to_another_row() -> None:
     row = [1]
     assert merge([[2]], [[1], [2]], [row, [2], row]) == [[2], [1]]
+
+
+def many_keys_of_one_table(size: int, last: int) -> Any:
+    table = [[number] for number in range(size)]
+    return {**dict.fromkeys(range(size), table), "last": last}
+
+
+def states_of_a_scanner(size: int, last: int) -> Any:
+    states: list[dict[Any, Any]] = [{}, {}, {"last": last}]
+    for state in states:
+        state.update({key: states[key % 3] for key in range(size)})
+    return states
+
+
+def chain_of_tables(size: int, last: int) -> Any:
+    chain: Any = {"last": last}
+    for _ in range(size // 4):
+        chain = {"rows": [[number] for number in range(8)], "next": chain}
+    return chain
+
+
+@pytest.mark.parametrize("make", [many_keys_of_one_table, states_of_a_scanner, chain_of_tables])
+def test_a_merge_takes_steps_in_proportion_to_the_value(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+    monkeypatch.setattr(merging, "alike", lambda *args: calls.append(1) or alike(*args))
+    counts = []
+    for size in 40, 160:
+        calls.clear()
+        merged = merge(make(size, 0), make(size, 0), make(size, 1))
+        counts.append(len(calls))
+        assert alike(merged, make(size, 1))
+    assert counts[1] < 5 * counts[0]
+
+
+def test_a_part_that_leads_back_to_a_change_is_not_taken_for_unchanged() -> None:
+    def make(rate: int) -> dict[str, Any]:
+        inner: dict[str, Any] = {}
+        inner.update(row={"up": inner}, rate=rate)
+        return {"inner": inner, "row": inner["row"]}
+
+    assert merge(make(1), make(1), make(2))["row"]["up"]["rate"] == 2

@@ -38,9 +38,11 @@ from zcluster.shipping.pickling.value_types import (
 _LOCKS: Final = (_thread.LockType, _thread.RLock)
 _RANDOM_MODULES: Final = ("_random", "numpy.random.")
 _DICTIONARIES: Final = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
+_Compared = dict[tuple[int, int], tuple[bool, Any, Any]]
+"""By the ids of two objects: whether they are alike so far, and the objects, which keeps their ids unique."""
 
 
-def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) -> bool:
+def alike(old: Any, new: Any, seen: _Compared | None = None) -> bool:
     """Return whether two values have the same content. A placeholder in `new` matches any real object."""
     kind = type(old)
     if old is new:
@@ -68,16 +70,19 @@ def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) ->
     if kind.__module__ == "sqlalchemy.sql.schema" and kind.__name__ in ("Table", "Column"):
         return str(old) == str(new)  # a copy has other caches, and would be a second table in a query
     seen = {} if seen is None else seen
-    if (id(old), id(new)) in seen:
-        return True
-    seen[id(old), id(new)] = old, new  # keeps temporary parts alive, so that their ids stay unique
+    pair = id(old), id(new)
+    if pair in seen:
+        return seen[pair][0]
+    seen[pair] = True, old, new
     try:
         if kind in (set, frozenset) and old == new:
             return True
         old_parts, new_parts = _parts(old), _parts(new)
     except Exception:
-        return False
-    return len(old_parts) == len(new_parts) and all(map(alike, old_parts, new_parts, itertools.repeat(seen)))
+        old_parts, new_parts = [], [ABSENT]
+    if len(old_parts) != len(new_parts) or not all(map(alike, old_parts, new_parts, itertools.repeat(seen))):
+        seen[pair] = False, old, new
+    return seen[pair][0]
 
 
 def _is_same_definition(old: Any, new: Any) -> bool:
@@ -177,6 +182,16 @@ class _Merge:
         self.kept: list[tuple[Any, Any]] = []  # see `_share_again`
         self._keep_ours = keep_ours
         self._visited: set[int] = set()
+        self._compared: _Compared = {}
+
+    def _alike(self, old: Any, new: Any) -> bool:
+        """Like `alike`, but without comparing again what many parts refer to."""
+        compared, known = self._compared, len(self._compared)
+        if alike(old, new, compared):
+            return True
+        latest = [compared.popitem() for _ in range(len(compared) - known)]
+        compared.update(item for item in latest if not item[1][0])  # the others may lead back to one that differs
+        return False
 
     def value(self, ours: Any, base: Any, theirs: Any, is_deep: bool = True) -> Any:
         """Return the merged version of one value. ABSENT stands for an entry that a side does not have."""
@@ -189,7 +204,7 @@ class _Merge:
             and not is_importable(type(ours))
         ):
             return theirs  # its module was reloaded
-        if alike(base, theirs) or (ours is not base and alike(ours, theirs)):
+        if self._alike(base, theirs) or (ours is not base and self._alike(ours, theirs)):
             if type(ours) not in PLAIN:
                 self.kept.append((ours, theirs))
             return ours
@@ -213,7 +228,7 @@ class _Merge:
                 self._mapping(vars(ours), vars(base), vars(theirs), is_deep=not has_borrowed_name(theirs))
                 return theirs
             self._visited.discard(id(theirs))
-        return ours if self._keep_ours and not alike(base, ours) else theirs
+        return ours if self._keep_ours and not self._alike(base, ours) else theirs
 
     def _mapping(self, ours: dict[Any, Any], base: dict[Any, Any], theirs: dict[Any, Any], is_deep: bool = True) -> Any:
         for key in [*theirs, *(key for key in ours if key not in theirs)]:
@@ -227,12 +242,12 @@ class _Merge:
     def _list(self, ours: list[Any], base: list[Any], theirs: list[Any]) -> list[Any]:
         """Merge two lists if one side has only appended or neither has changed the length; otherwise one wins."""
         known = len(base)
-        if alike(base, theirs[:known]):  # the program has appended
+        if self._alike(base, theirs[:known]):  # the program has appended
             self.kept += [pair for pair in zip(ours, theirs[:known], strict=False) if type(pair[0]) not in PLAIN]
             theirs[:known] = ours
         elif len(ours) == known == len(theirs):
             theirs[:] = map(self.value, ours, base, theirs)
-        elif alike(base, ours[:known]):
+        elif self._alike(base, ours[:known]):
             theirs += ours[known:]
         elif self._keep_ours:
             return ours
