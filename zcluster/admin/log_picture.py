@@ -83,7 +83,7 @@ class LogPicture:
         return "" if log.state == "up" else log.state
 
     def _notes(self, columns: Sequence[Index | None]) -> list[str]:
-        notes = []
+        notes = [] if columns else [f"No log has an entry from index {self._first:,} on."]
         if any(log.state != "up" for log in self._nodes):
             notes.append("A node that does not run shows only the commits on its disk.")
         boxes = [self._box(log, index) for log in self._nodes for index in columns if index]

@@ -39,6 +39,7 @@ def test_a_row_for_each_node_and_a_box_for_each_entry() -> None:
         "n4",
     ]
     assert rows(logs, first=4)[:3] == ["index      4", "n1 leader", "n2 down   [2]"]
+    assert "No log has an entry from index 5 on." in LogPicture(logs, "raft", 5).text(100)
 
 
 def test_paxos_has_ballots_and_holes() -> None:
