@@ -155,6 +155,7 @@ LINTER = """
 checks, level = [], 1
 def register_check(name): checks.append(name)
 def start(): pass
+def use(main): main()
 def add_run(): open("runs", "a").close()
 """
 INSTALLED = """
@@ -194,6 +195,12 @@ def test_any_other_installed_module_gets_a_notice_for_its_set_up(tmp_path: Path,
     assert done.stdout == "([], 1)\n", done.stderr
     assignment, call = done.stderr.splitlines()
     assert "linter.level" in assignment and "`linter.register_check('spaces')`" in call
+
+
+def test_the_call_that_runs_an_installed_program_is_no_lost_set_up(tmp_path: Path) -> None:
+    text = "\nimport linter\nlinter.use(lambda: print(run(abs, -1)))\nrunner.close()"
+    done = run_installed(tmp_path, "tools/__main__.py", "", text=text)
+    assert (done.stdout, done.stderr) == ("1\n", "")
 
 
 POOLED = """

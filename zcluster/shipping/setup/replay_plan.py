@@ -175,7 +175,7 @@ class Plan:
 
     def add_others(self, is_inherited: bool) -> None:
         """Send what the `script.others` of the program's own assign. Report the rest, unless forks inherit it."""
-        for source, namespace, remedy in script.others(is_inherited):
+        for source, namespace, remedy, line in script.others(is_inherited):
             scope = Scope(namespace, source.imports, Writes([], []))
             assigned = [target for target in map(scope.resolve, sorted(source.assigned)) if target]
             lost = []
@@ -187,7 +187,8 @@ class Plan:
             for node in script.unguarded(source.body):
                 if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
                     called = scope.resolve(script.path_of(node.value.func))
-                    if called and called.path and called.module not in self._own and _needs_repeating(called):
+                    is_setup = called and called.path and called.module not in self._own and _needs_repeating(called)
+                    if is_setup and not node.lineno <= line <= (node.end_lineno or 0):  # that call runs the program
                         lost.append(f"`{ast.unparse(node)}`")
             for subject in () if is_inherited else lost:
                 script.report_lost_setup(subject, f"{source.file} does not count as the script", remedy)
