@@ -276,12 +276,12 @@ class ModuleDescription:
         self.owners[owner_path] = owner
         values = self.values[owner_path] = vars(owner).copy()
         self.detector.add_mapping(vars(owner), values)
-        detailed = {path[-1] for path in self._reached.union(self._assigned or ()) if path[:-1] == owner_path}
-        detailed |= self.own.changed_names(owner_path, values)
+        changed, assigned = self.own.changed_names(owner_path, values), self._assigned or ()
         for name, value in values.items():
             if name not in _OF_INTERPRETER:
                 path = (*owner_path, name)
-                if name in detailed or not self._read_simple(path, value):
+                is_detailed = name in changed or path in self._reached or path in assigned
+                if is_detailed or not self._read_simple(path, value):
                     self._read_entry(path, value)
                 if issubclass(type(value), type) and self._owns_class(path, value):
                     self._read_owner(path, value)
