@@ -114,3 +114,18 @@ context.digits = 6
 assert run(look) == (6, 3, 6)
 """
     check(tmp_path, "own", module, text)
+
+
+def test_an_attribute_that_the_program_has_moved_from_a_module_s_class_into_the_module(tmp_path: Path) -> None:
+    module = """
+class Lazy:
+    def __get__(self, module, cls):
+        module.rate = rate
+        del cls.rate
+        return rate
+class Moves(types.ModuleType):
+    rate = Lazy()
+moves = sys.modules["shop.moves"] = Moves("shop.moves")
+def cost(n): return n * moves.rate
+"""
+    check(tmp_path, "own", module, "import shop\nassert shop.cost(3) == 6\nassert run(shop.cost, 3) == 6")

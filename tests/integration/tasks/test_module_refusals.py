@@ -105,3 +105,73 @@ def test_a_library_s_object_that_only_the_program_s_import_has_made(tmp_path):
 def test_the_version_of_python_in_a_module_that_the_script_sets_up(tmp_path):
     module = "from sys import version_info\nrate = 1\ndef major(): return version_info.major"
     check(tmp_path, "import shop\nshop.rate = 2\nassert run(shop.major) == 3", shop=module)
+
+
+def test_a_task_has_its_globals_after_a_module_s_class_has_failed_to_load(tmp_path):
+    module = """
+        class Broken:
+            def __reduce__(self): return int, ("no number",)
+        def make(): return type("Local", (), {"__qualname__": "make.<locals>.Local", "part": Broken()})
+        kinds = [make()]
+        def count(): return len(kinds)
+    """
+    text = """
+    import shop
+    rate = 2
+    def price(): return shop.count() * rate
+    if __name__ == "__main__":
+        assert run(price) == 2
+    """
+    check(tmp_path, text, shop=module)
+
+
+def test_no_notice_suspects_assignments_in_what_takes_none(tmp_path):
+    module = """
+        from sys import version_info
+        Pair = tuple[int, int]
+        def describe(): return version_info.major, Pair.__name__
+    """
+    text = """
+    import shop
+    from zcluster.shipping.setup.ownership import library_objects
+    if __name__ == "__main__":
+        library_objects.EXPRESSIONS_MAX = 0
+        assert run(shop.describe) == (3, "tuple") and not notices()
+    """
+    check(tmp_path, text, shop=module)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "refused"),
+    [
+        ("", "", ""),
+        ("shop.put('b')", "", "rules"),
+        ("", "shop.put('b')", "rules"),
+        ("", "shop.put('a')", "rules"),
+        ("", "shop.raise_fee()", "till"),
+    ],
+)
+def test_changed_data_whose_pickle_does_not_load(tmp_path, before, after, refused):
+    module = """
+        class Rule:
+            def __init__(self, rate): self.rate = rate
+            def __reduce__(self): return Rule, (), vars(self)
+        class Till:
+            def __init__(self): self.rule, self.fee = Rule(1), 1
+        rules, till = {"a": Rule(1)}, Till()
+        def put(name): rules[name] = Rule(2)
+        def raise_fee(): till.fee = 2
+        def of_rules(): return sum(rule.rate for rule in rules.values())
+        def of_till(): return till.fee
+    """
+    text = f"""{REFUSED}
+    if __name__ == "__main__":
+        {before}
+        assert run(lambda: bool(shop.of_rules and shop.of_till))
+        {after}
+        for name in "rules", "till":
+            function = getattr(shop, "of_" + name)
+            if name == {refused!r}: refused(function, "shop." + name, "missing 1 required")
+            else: assert run(function) == 1
+    """
+    check(tmp_path, text, shop=module)

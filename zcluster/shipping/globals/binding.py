@@ -103,10 +103,6 @@ class Binder:
     def is_binding(self) -> bool:
         return bool(self._binding)
 
-    def drop_unfinished_classes(self) -> None:
-        """Recover from a class among the last call's arguments that could not be built."""
-        self._deferred.clear()
-
     @contextmanager
     def initializing(self) -> Iterator[None]:
         """Make the globals that the block assigns the runner's own: the program's values never replace them."""
@@ -207,6 +203,12 @@ class Binder:
         finally:
             self._deferred = outer
 
+    def count_unfinished_classes(self) -> int:
+        return len(self._deferred)
+
+    def drop_unfinished_classes(self, count: int = 0) -> None:
+        del self._deferred[count:]
+
     def made(self, name: GlobalName, serial: int, value: Any) -> Any:
         """Assign an object that is still being unpickled to its global, and return the object to use.
 
@@ -272,11 +274,9 @@ class Binder:
             if name in self._bound or (inheritance is not None and name in inheritance.values):
                 namespace.pop(variable, None)
         else:
-            open_classes = len(self._deferred)
             try:
                 namespace[variable] = self._load_global(definition, namespace.get(variable, ABSENT))
             except Exception as error:
-                del self._deferred[open_classes:]
                 reason = f"{variable} is not available here: {type(error).__name__}: {error}"
                 reason += "" if REMEDY in reason else f". {REMEDY}"
                 is_class = b"make_class" in _head(definition)

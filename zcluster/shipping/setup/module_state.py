@@ -94,6 +94,7 @@ class Slot(NamedTuple):
         doubt: why a copy may not work. A runner warns with this, unless its own value is the same.
         unwritten: a plain global that no task is seen to write. See `ModuleApplier.check`.
         tail: the pickles of the items that a list has gained since `data`. See `module_lists`.
+        changed, length: of data. If its pickle does not load, they tell whether the imported value is another.
     """
 
     action: Action
@@ -109,6 +110,8 @@ class Slot(NamedTuple):
     doubt: str = ""
     unwritten: bool = False
     tail: tuple[bytes, ...] = ()
+    changed: bool = False
+    length: int | None = None
 
     def load(self) -> Any:
         value = rebuild.load(self.data)
@@ -307,13 +310,18 @@ class ModuleApplier:
                 yield path, slot
 
     def _deleted(self) -> Iterator[SlotPath]:
-        """Yield the attributes that the import has made here, and that the program lacks."""
+        """Yield the attributes that the import has made here, and that the program lacks.
+
+        A descriptor in a module's class stays. A lazy one moves its value into the module, which may have no slots.
+        """
         for path, names in (self.state.names or {}).items():
             if path not in self._imported:
                 self._imported[path] = dict(getattr(self._original(path), "__dict__", {}))
             for name in self._imported[path].keys() - names:
+                kind, owner = type(self._imported[path][name]), self._original(path)
                 is_submodule = not path and f"{self._name}.{name}" in sys.modules
-                if type(self._imported[path][name]) is types.FunctionType or not (name[:2] == "__" or is_submodule):
+                is_lazy = hasattr(kind, "__get__") and isinstance(owner, type) and issubclass(owner, types.ModuleType)
+                if kind is types.FunctionType or not (name[:2] == "__" or is_submodule or is_lazy):
                     yield *path, name
 
     def finish(self) -> None:
@@ -345,7 +353,9 @@ class ModuleApplier:
         try:
             self._apply(path, slot, previous)
         except Exception as error:
-            self._fail(path, slot, str(error))
+            differs = slot.changed or slot.length not in (None, length_of(self._current(path)))
+            is_missed = differs and slot.reached and not slot.lazy
+            self._fail(path, slot._replace(mark=CHANGED) if is_missed else slot, str(error))
         if slot.doubt and path not in self._warned and (path in self._taken or path in self._held_back):
             self._warned.add(path)
             warn(f"the work behind {title_of(self._name, path)}", slot.doubt, is_certain=False)

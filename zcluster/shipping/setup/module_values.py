@@ -328,6 +328,7 @@ class ValueReader:
         assert self.own is not None
         is_exported = self._variables.exports.name_of(value) == (self.name, *path)
         kind = type(value)
+        slot = slot._replace(changed=entry.changed, length=len(value) if kind in CONTAINERS else None)
         has_class = is_importable(kind) or (kind.__module__ == self.name and not own_modules.defines_class(kind))
         if (
             is_exported
