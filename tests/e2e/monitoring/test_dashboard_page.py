@@ -138,7 +138,9 @@ def test_isolations_add_up_and_the_replay_shows_drops_and_the_hold(page: Page, c
     page.click("Heal the network")
     page.wait(lambda: page.text("#state") == "Healthy", "a whole network")
     page.click("Replay recent events")
-    page.wait(lambda: shows(2) or page.press("\ue012"), "the faults in the past")  # the left arrow
+    page.wait(lambda: page.ask("document.activeElement.id") == "replay-slider", "the replay")
+    page.wait(lambda: "elections are held" in page.text("#ring") or page.press("\ue012"), "the step before the heal")
+    page.wait(partial(shows, 2), "both cuts, once the nodes have moved apart")
 
 
 @pytest.mark.parametrize("cluster", [(5, 0)], indirect=True)
