@@ -463,8 +463,8 @@ def test_a_job_waits_for_its_call_on_a_shared_thread_if_a_saga_has_retired_that_
         )
     )
     Path("bystander").touch()
-    Path("intruder").touch()
     assert job.result(WAIT_S) is True
+    Path("intruder").touch()  # only now, since the retired process ends with the saga's step
     assert (len(notes("bystander.runs")), notes("bystander.effects")) == (1, ["paid"])
 
 
