@@ -194,6 +194,21 @@ def test_a_test_s_patches_arrive_and_are_undone(tmp_path):
     check(tmp_path, "", "-m", "pytest", "-p", "no:cacheprovider", shop=MODULE, test_shop=tests)
 
 
+def test_only_the_tests_that_may_get_at_an_object_are_searched(tmp_path):
+    tests = f"""
+        import shop
+        from tests.integration.tasks.runners import Runner
+        from zcluster.shipping.setup.ownership import library_objects
+        library_objects.EXPRESSIONS_MAX = 1000
+        def test_unrelated(clients=0): assert [{"clients, " * 1000}]
+        settings = shop.client.config
+        def test_alias(): settings["a"] = 5
+        def test_task():
+            with Runner() as runner: assert runner.run(shop.look)[5] == {{"a": 5}}
+    """
+    check(tmp_path, "", "-m", "pytest", "-p", "no:cacheprovider", "-W", "error", shop=MODULE, test_shop=tests)
+
+
 def test_the_top_of_a_module_that_is_imported_later_and_only_by_the_program(tmp_path):
     text = """
         import shop

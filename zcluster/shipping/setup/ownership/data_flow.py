@@ -25,8 +25,10 @@ import functools
 import importlib.util
 import linecache
 import os
+import re
 import sys
 import types
+import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
@@ -48,6 +50,7 @@ ANY_NAME: Final = "<any name>"
 """In a trail: an attribute with a computed name."""
 Values = list[Value]
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+_words: Final[weakref.WeakKeyDictionary[ast.stmt, set[str]]] = weakref.WeakKeyDictionary()
 
 
 class Use(enum.Enum):
@@ -1050,6 +1053,25 @@ def _is_source_of(node: _Function, code: types.CodeType) -> bool:
 
 def without_definitions(body: list[ast.stmt]) -> list[ast.stmt]:
     return [statement for statement in body if not isinstance(statement, _Function | ast.ClassDef)]
+
+
+def statements_naming(body: list[ast.stmt], names: set[str]) -> list[ast.stmt]:
+    """Return the statements that have one of the names, or a global that such a statement binds."""
+    names, found = set(names), []
+    for statement in body:
+        if not names.isdisjoint(_words_in(statement)):
+            found.append(statement)
+            nodes = [node for one in without_definitions([statement]) for node in ast.walk(one)]
+            names.update(node.id for node in nodes if isinstance(node, ast.Name) and type(node.ctx) is ast.Store)
+    return found
+
+
+def _words_in(statement: ast.stmt) -> set[str]:
+    """Return the identifiers, and the words in strings such as that of `patch("shop.client.timeout")`."""
+    if statement not in _words:
+        texts = [field for node in ast.walk(statement) for field in vars(node).values() if type(field) is str]
+        _words[statement] = set(re.findall(r"\w+", " ".join(texts)))
+    return _words[statement]
 
 
 @functools.lru_cache(maxsize=256)

@@ -27,6 +27,7 @@ from zcluster.shipping.setup.ownership.data_flow import (
     Search,
     Write,
     parse_cell,
+    statements_naming,
     without_definitions,
 )
 from zcluster.shipping.setup.ownership.places import Kind, Value, attribute, class_of
@@ -207,7 +208,7 @@ def writes_of_program(
     for own in modules:
         if opens and any(name.encode() in own.source.code for name in names) and outside.is_test(own):
             search.fixtures = fixtures
-            writes += search.run_top_level(own.tree.body, vars(own.module)).writes
+            writes += search.run_top_level(statements_naming(own.tree.body, names), vars(own.module)).writes
             search.fixtures = {}
         elif own is home or (names if opens else data_names).isdisjoint(own.defined):
             continue
