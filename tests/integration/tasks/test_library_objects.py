@@ -194,19 +194,53 @@ def test_a_test_s_patches_arrive_and_are_undone(tmp_path):
     check(tmp_path, "", "-m", "pytest", "-p", "no:cacheprovider", shop=MODULE, test_shop=tests)
 
 
-def test_only_the_tests_that_may_get_at_an_object_are_searched(tmp_path):
-    tests = f"""
-        import shop
+WAYS_OF_TESTS = """
+    import post, pytest, shop
+    from shop import get as current
+    from helpers import OUTER, TABLE
+    from tests.integration.tasks.runners import Runner
+    from zcluster.shipping.setup.ownership import library_objects
+    library_objects.EXPRESSIONS_MAX = 2000
+    def test_unrelated(clients=0): assert [LONG]
+
+    def test_renamed_getter(): current().config["getter"] = 1
+    def test_other_object(): OUTER.inner.config["outer"] = 1
+    def test_imported_table(): TABLE["table"] = 1
+    first = shop.client.hooks["a"]
+    def test_global(): first[0] = 1
+    @pytest.fixture(name="service")
+    def make_service(): yield shop.client
+    @pytest.fixture
+    def limits(service): return service.retry
+    def test_chain_of_fixtures(limits): limits.total = 1
+    class Base:
+        def setup_method(self): self.api = shop.client
+    class TestSelf(Base):
+        def test_it(self): self.api.timeout = 1
+    def test_all_have_arrived():
+        with Runner() as runner: seen = runner.run(shop.look)
+        assert seen == (1, 0, 1, {"a": [1]}, 0, {"a": 0, "getter": 1, "outer": 1, "table": 1}, {})
+"""
+
+
+def test_each_way_of_a_test_to_an_object_is_followed_and_other_tests_cost_nothing(tmp_path):
+    helpers = "import post, shop\nOUTER, TABLE = post.Client(), shop.client.config\nOUTER.inner = shop.client"
+    tests = WAYS_OF_TESTS.replace("LONG", "clients, " * 2000)
+    check(tmp_path, "", "-m", "pytest", "-p", "no:cacheprovider", shop=MODULE, helpers=helpers, test_shop=tests)
+
+
+def test_the_first_submit_finds_an_object_of_a_test_inside_another(tmp_path):
+    tests = """
+        import post
         from tests.integration.tasks.runners import Runner
-        from zcluster.shipping.setup.ownership import library_objects
-        library_objects.EXPRESSIONS_MAX = 1000
-        def test_unrelated(clients=0): assert [{"clients, " * 1000}]
-        settings = shop.client.config
-        def test_alias(): settings["a"] = 5
-        def test_task():
-            with Runner() as runner: assert runner.run(shop.look)[5] == {{"a": 5}}
+        app = post.Client()
+        outer = post.Retry(app)
+        def look(): return outer.total.timeout
+        def test_it():
+            app.timeout = 5
+            with Runner() as runner: assert runner.run(look) == 5
     """
-    check(tmp_path, "", "-m", "pytest", "-p", "no:cacheprovider", "-W", "error", shop=MODULE, test_shop=tests)
+    check(tmp_path, "", "-m", "pytest", "-p", "no:cacheprovider", test_app=tests)
 
 
 def test_the_top_of_a_module_that_is_imported_later_and_only_by_the_program(tmp_path):

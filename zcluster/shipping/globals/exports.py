@@ -74,7 +74,9 @@ class Exports:
             del self.own[id(value)]
 
     def keep_only(self, modules: Container[str]) -> None:
-        self.own = {key: name for key, name in self.own.items() if name.module in modules}
+        """Change `own` in place, since a search that holds it may describe a further module."""
+        for key in [key for key, name in self.own.items() if name.module not in modules]:
+            del self.own[key]
 
     def fix_own(self, is_wanted: Callable[[Any], bool]) -> None:
         """Reduce `own` to the wanted objects that the modules have now. No later object passes for one by its `id`."""

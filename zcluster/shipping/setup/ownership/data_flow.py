@@ -50,7 +50,8 @@ ANY_NAME: Final = "<any name>"
 """In a trail: an attribute with a computed name."""
 Values = list[Value]
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
-_words: Final[weakref.WeakKeyDictionary[ast.stmt, set[str]]] = weakref.WeakKeyDictionary()
+_words: Final[weakref.WeakKeyDictionary[ast.stmt, tuple[set[str], set[str]]]] = weakref.WeakKeyDictionary()
+"""All words of a statement, and those in its writes."""
 
 
 class Use(enum.Enum):
@@ -185,7 +186,7 @@ class Search:
         opens: also follow the properties and the like of libraries' objects, and calls such as `mock.patch`.
 
     Attributes:
-        fixtures: the values of parameters, by their names.
+        fixtures: the values of parameters, by their names; None outside tests.
         library_depth: how many functions of libraries are being followed.
         classes: the classes of the arguments, and those that the code instantiates.
         methods: the names of the methods that are called on unknown receivers.
@@ -196,7 +197,7 @@ class Search:
     def __init__(self, budget: Budget, only: set[str] | None = None, opens: bool = False) -> None:
         self.budget = budget
         self.opens = opens
-        self.fixtures: dict[str, Values] = {}
+        self.fixtures: dict[str, Values] | None = None
         self.library_depth = 0
         self.classes: dict[int, type] = {}
         self.methods: set[str] = set()
@@ -356,7 +357,7 @@ class _Scope:
         for name in (*names, *(one.arg for one in node.args.kwonlyargs)):
             default = [self._routine.defaults[name]] if name in self._routine.defaults else []
             self._parameters[name] = {name} - {"self", "cls"}
-            fixture = [inner for one in self._search.fixtures.get(name, ()) for inner in one.inner or [one]]
+            fixture = [inner for one in (self._search.fixtures or {}).get(name, ()) for inner in one.inner or [one]]
             self._locals[name] = given.get(name, default) or fixture or [Value(Kind.ARGUMENT)]
         if node.args.vararg:
             self._locals[node.args.vararg.arg] = _group(
@@ -559,9 +560,19 @@ class _Scope:
         self._results, self._locals, self._globals = [], dict(variables), set()
         if isinstance(node, ast.ClassDef):
             self.block(node.body)
-        else:
+        elif self._search.fixtures is None:
             self._function_body(node, NO_ARGUMENTS)
+        else:
+            self._test_function(node, self._routine.namespace.get(outer.name), self._search.fixtures)
         self._origin, self._results, self._locals, self._globals = outer, results, variables, declared
+
+    def _test_function(self, node: _Function, cls: Any, fixtures: dict[str, Values]) -> None:
+        """Follow a function of a test, which may hand objects on as a fixture, or as attributes of `self`."""
+        has_self = issubclass(type(cls), type) and [one.arg for one in node.args.args[:1]] in (["self"], ["cls"])
+        self._function_body(node, NO_ARGUMENTS.after([Value(Kind.INSTANCE, cls)] if has_self else []))
+        results = [one for one in self._results if one.is_data()]
+        for name in _fixture_names(node) if results else ():
+            fixtures[name] = distinct([*results, *fixtures.get(name, ())])
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def _assign_all(self, targets: list[ast.expr], value: ast.expr) -> None:
@@ -773,7 +784,8 @@ class _Scope:
             elif owner.kind in (Kind.OBJECT, Kind.INSTANCE):
                 values += self._read_attribute(places.attribute(owner, name, after))
             if owner.kind is Kind.INSTANCE:
-                values += self._search.fields.get((id(owner.thing), name), ())
+                classes = [owner.thing] if self._search.fixtures is None else owner.thing.__mro__
+                values += [one for cls in classes for one in self._search.fields.get((id(cls), name), ())]
         return distinct(values)
 
     def _library_attribute(self, owner: Value, name: str) -> Values:
@@ -1055,23 +1067,49 @@ def without_definitions(body: list[ast.stmt]) -> list[ast.stmt]:
     return [statement for statement in body if not isinstance(statement, _Function | ast.ClassDef)]
 
 
-def statements_naming(body: list[ast.stmt], names: set[str]) -> list[ast.stmt]:
-    """Return the statements that have one of the names, or a global that such a statement binds."""
+def statements_naming(body: list[ast.stmt], names: set[str], attributes: set[str]) -> list[ast.stmt]:
+    """Return the statements that have one of the names or what such a statement binds, or write into an attribute."""
     names, found = set(names), []
     for statement in body:
-        if not names.isdisjoint(_words_in(statement)):
+        if statement not in _words:
+            nodes = list(ast.walk(statement))
+            _words[statement] = _words_in(nodes), _words_in(step for node in nodes for step in _steps_written(node))
+        words, written = _words[statement]
+        if not (names.isdisjoint(words) and attributes.isdisjoint(written)):
             found.append(statement)
             nodes = [node for one in without_definitions([statement]) for node in ast.walk(one)]
             names.update(node.id for node in nodes if isinstance(node, ast.Name) and type(node.ctx) is ast.Store)
+            names.update(node.asname for node in nodes if isinstance(node, ast.alias) and node.asname)
+            names.update(_fixture_names(statement))
     return found
 
 
-def _words_in(statement: ast.stmt) -> set[str]:
+def _steps_written(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the attributes on the way to what a node assigns or changes, and the strings that a patch names."""
+    targets = [node] if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del) else []
+    if isinstance(node, ast.Call) and not _PATCHERS.isdisjoint(script.path_of(node.func)[-1:]):
+        targets += node.args[:2]
+    elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in _USE_OF_METHOD:
+        targets.append(node.func.value)
+    for target in targets:
+        while isinstance(target, ast.Attribute | ast.Subscript):
+            yield target
+            target = target.value
+        if isinstance(target, ast.Constant):
+            yield target
+
+
+def _words_in(nodes: Iterable[ast.AST]) -> set[str]:
     """Return the identifiers, and the words in strings such as that of `patch("shop.client.timeout")`."""
-    if statement not in _words:
-        texts = [field for node in ast.walk(statement) for field in vars(node).values() if type(field) is str]
-        _words[statement] = set(re.findall(r"\w+", " ".join(texts)))
-    return _words[statement]
+    texts = [field for node in nodes for field in vars(node).values() if type(field) is str]
+    return set(re.findall(r"\w+", " ".join(texts)))
+
+
+def _fixture_names(node: ast.AST) -> list[str]:
+    """Return the names of the parameters that may get the result of a function; none unless it is decorated."""
+    decorators = getattr(node, "decorator_list", ())
+    given = [one.value for call in decorators for one in getattr(call, "keywords", ()) if one.arg == "name"]
+    return [*filter(None, map(_text_of, given)), getattr(node, "name", "")] if decorators else []
 
 
 @functools.lru_cache(maxsize=256)

@@ -72,7 +72,7 @@ def is_library_object(value: Any) -> bool:
     kind = type(value)
     is_left_alone = str(kind.__module__).partition(".")[0] in _LEFT_ALONE or is_query_class(kind) or is_mock(value)
     # Nothing is assigned in these. Many modules name one, so its search would be long.
-    is_left_alone |= kind.__module__ in ("__future__", "sys") or kind is types.GenericAlias
+    is_left_alone |= kind.__module__ in ("__future__", "sys") or issubclass(kind, types.GenericAlias)
     return not is_left_alone and not is_data(value, True) and places.class_member(kind, "__get__")[1] is ABSENT
 
 

@@ -17,6 +17,7 @@ from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.pickling.bytecode import analyze, names_in, uses
 from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.modules import globals_of, module_name
+from zcluster.shipping.pickling.value_types import own_attributes
 from zcluster.shipping.setup.module_state import layers_of
 from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
 from zcluster.shipping.setup.ownership import outside
@@ -30,7 +31,7 @@ from zcluster.shipping.setup.ownership.data_flow import (
     statements_naming,
     without_definitions,
 )
-from zcluster.shipping.setup.ownership.places import Kind, Value, attribute, class_of
+from zcluster.shipping.setup.ownership.places import Kind, Step, Value, attribute, class_of
 
 GETTERS_DEPTH_MAX: Final = 4
 EXPRESSIONS_MAX: Final = 100_000
@@ -165,6 +166,31 @@ def _without_namesakes(modules: list[OwnModule], data: Any, names: set[str]) -> 
     ]
 
 
+def _writes_of_test(
+    test: OwnModule, thing: Any, names: set[str], search: Search, fixtures: dict[str, list[Value]]
+) -> list[Write]:
+    """Return the writes of a test that may get at a library's object, or at one of its dictionaries by any way."""
+    fields, namespace = dict(own_attributes(thing)), vars(test.module)
+    tables = {id(value): Step(id(thing), name) for name, value in fields.items() if issubclass(type(value), dict)}
+    names = {*names, *fixtures, *(name for name, value in namespace.copy().items() if id(value) in tables)}
+    members = [name for cls in type(thing).__mro__ for name in vars(cls).copy()]
+    attributes = {name for name in (*fields, *members) if type(name) is str and name[:2] != "__"}
+    if not any(name.encode() in test.source.code for name in names | attributes):
+        return []
+    search.fixtures = fixtures
+    writes = search.run_top_level(statements_naming(test.tree.body, names, attributes), namespace).writes
+    search.fixtures = None
+    return [_by_way_of(tables, write) for write in writes]
+
+
+def _by_way_of(tables: dict[int, Step], write: Write) -> Write:
+    """Let the trail of a write into one of these dictionaries begin with the step that leads to it."""
+    for position, address in enumerate([*(step.holder for step in write.trail), write.target]):
+        if address in tables:
+            return write._replace(trail=(tables[address], *write.trail[position:]))
+    return write
+
+
 def writes_of_program(
     home: OwnModule,
     data: Any,
@@ -206,10 +232,8 @@ def writes_of_program(
             break
         names |= getters
     for own in modules:
-        if opens and any(name.encode() in own.source.code for name in names) and outside.is_test(own):
-            search.fixtures = fixtures
-            writes += search.run_top_level(statements_naming(own.tree.body, names), vars(own.module)).writes
-            search.fixtures = {}
+        if opens and outside.is_test(own):
+            writes += _writes_of_test(own, data, names, search, fixtures)
         elif own is home or (names if opens else data_names).isdisjoint(own.defined):
             continue
         elif opens or uses(own.code, "STORE_ATTR"):
