@@ -12,6 +12,7 @@ from tests.unit.tasks.dispatcher_bench import A, B
 from tests.unit.tasks.router_bench import open_bench
 from zcluster.base.types import SECOND
 from zcluster.tasks import protocol as p
+from zcluster.tasks.failures import Failure, failed_run
 from zcluster.tasks.router import backlog
 from zcluster.tasks.router.recovery import ORPHAN_NS
 
@@ -53,6 +54,19 @@ def files(bench):
 
 def unread(worker):
     return worker.read(p.WORK)[-1].unread
+
+
+def test_output_comes_before_the_results_of_its_turn(bench):
+    client, worker = bench.client(), bench.worker()
+    client.submit(1)
+    client.inbox.clear()
+    x, nobody, y = p.Output("w1", 1, b"x\n", 1), p.Output("w1", 1, b"nobody\n", 2), p.Output("w1", 2, b"y\n", 3)
+    worker.post(p.pack(p.DONE, p.Done(1, output=[p.ClientOutput(A, x), p.ClientOutput(B, nobody)])))
+    worker.sequence = 1
+    worker.done(1, payload=b"r1", output=[p.ClientOutput(A, y)])
+    *sent, update = (p.unpack(message[0])[1] for message in client.inbox)
+    assert [output for printed in sent for output in printed.output] == [x, y]
+    assert (update.results, update.after) == ([p.Result(1, p.RETURNED, b"r1")], sent[-1].end)
 
 
 def test_only_the_first_segments_are_sent_and_a_result_waits_for_the_last(bench):
@@ -160,6 +174,44 @@ def test_half_a_record_of_a_killed_router_costs_no_other_line(bench):
     client.inbox.clear()
     client.connect()
     assert read_all(client.join()) == lines_of([1, 2, 3])
+
+
+class Killed(BaseException):
+    """The router's process has ended."""
+
+
+@pytest.mark.parametrize("occasion", ["size", "failure", "next task", "tick", "leave", "full backlog"])
+def test_a_router_that_dies_right_after_an_acknowledgement_loses_no_line(bench, monkeypatch, occasion):
+    def send_and_die(identity, message):
+        really_send(identity, message)
+        if any(work.acknowledged for work in worker.read(p.WORK)):
+            raise Killed
+        return True
+
+    client = bench.client()
+    if occasion == "full backlog":  # it fills up in the middle of the message, before the client has returned
+        bench.restart()
+    worker, really_send = bench.worker(), bench.backend.send
+    monkeypatch.setattr(bench.backend, "send", send_and_die)
+    numbers = range(1, 200 if occasion == "full backlog" else 3)
+    output = [p.ClientOutput(A, p.Output("w1", 1, b"%d\n" % number, number)) for number in numbers]
+    failures = [Failure("f", failed_run(A, 1, "it raised"))] if occasion == "failure" else []
+    worker.post(p.pack(p.DONE, p.Done(1, output=output, failures=failures)))
+    if occasion == "size":
+        monkeypatch.setattr(bench.backend, "UNACKNOWLEDGED_BYTES_MAX", 1)
+    elif occasion == "leave":
+        worker.post(p.pack(p.LEAVE, p.Leave(None)))
+    with pytest.raises(Killed):
+        if occasion == "next task":
+            client.submit(1)
+        elif occasion == "tick":
+            bench.now += SECOND
+        bench.turn()
+        bench.wait(SECOND)  # at the latest, a tick acknowledges the message
+    bench.restart()
+    client.inbox.clear()
+    client.connect()
+    assert read_all(client.join()) == lines_of(numbers)
 
 
 def test_a_deleted_file_is_named_in_place_of_its_lines(bench):

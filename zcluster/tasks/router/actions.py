@@ -34,7 +34,7 @@ class ToClient(msgspec.Struct):
     buffers: list[bytes] = []
     cancelled: list[CancelReply] = []
     started: list[int] = []
-    output: list[Output] = []
+    output: list[Output] = []  # the router's own notices
     cuts: list[Cut] = []
     paused: p.Paused | None = None
     held: list[int] | None = None

@@ -6,6 +6,7 @@ import time
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import groupby
 from typing import Any, Final
 
 from zcluster.base import wire
@@ -68,7 +69,7 @@ class Frontend(PeerSocket):
         self._left: set[int] = set()  # the clients that have gone before `_expects_until`
         self._has_left = False
         self._farewells: set[int] = set()  # the clients that have yet to confirm theirs
-        backend.on_stray_output = self._keep_stray
+        backend.on_output = self._keep_output
 
     # -- receiving ----------------------------------------------------------------------------------------------------
     def handle(self, identity: bytes, message: Message) -> None:
@@ -167,7 +168,7 @@ class Frontend(PeerSocket):
 
     # -- sending ------------------------------------------------------------------------------------------------------
     def deliver(self, share: ToClient) -> None:
-        """Send a client its output and its update of this loop iteration, after anything that is still buffered."""
+        """Send a client its notices and its update of this loop iteration, after anything that is still buffered."""
         peer = self._peers[share.client]
         if share.output:
             self._backlogs[peer.id].add(share.output, time.monotonic_ns())
@@ -214,11 +215,16 @@ class Frontend(PeerSocket):
     def _backlog(self, client: int) -> OutputBacklog:
         return self._backlogs.setdefault(client, OutputBacklog(self.spec.path / "run", client))
 
-    def _keep_stray(self, client: int, output: p.Output, now: Nanoseconds) -> None:
-        """Keep the output for a client that is not connected, if it may be an earlier router's."""
-        if now < self._expects_until and client not in self._left:
-            self._backlog(client).add([output], now)
-            self._report_level(client)
+    def _keep_output(self, output: list[p.ClientOutput], now: Nanoseconds) -> None:
+        """Add a worker's output to the backlogs of the clients that are connected, or may be an earlier router's."""
+        for client, pieces in groupby(output, lambda piece: piece.client):
+            peer = self._peers.get(client)
+            if peer is not None or (now < self._expects_until and client not in self._left):
+                self._backlog(client).add([piece.output for piece in pieces], now)
+                if peer is None:
+                    self._report_level(client)
+                else:
+                    self._send_waiting(peer)
 
     def _drop_backlog(self, client: int) -> None:
         backlog = self._backlogs[client]
