@@ -243,6 +243,21 @@ def test_the_first_submit_finds_an_object_of_a_test_inside_another(tmp_path):
     check(tmp_path, "", "-m", "pytest", "-p", "no:cacheprovider", test_app=tests)
 
 
+def test_a_captured_stream_stands_for_the_runner_s_and_a_submit_repeats_no_warning_of_the_compiler(tmp_path):
+    tests = """
+        import shop, sys, warnings
+        from tests.integration.tasks.runners import Runner
+        def streams(): return shop.client.extra is sys.stdout, shop.client.timeout is sys.stderr
+        def unreached(): return shop.client is 1
+        def test_it(capsys):
+            shop.client.extra, shop.client.timeout = sys.stdout, sys.stderr
+            with warnings.catch_warnings(record=True, action="always") as seen, Runner() as runner:
+                assert runner.run(streams) == (True, True)
+            assert [one for one in seen if one.category is SyntaxWarning] == []
+    """
+    check(tmp_path, "", "-m", "pytest", "-p", "no:cacheprovider", shop=MODULE, test_shop=tests)
+
+
 def test_the_top_of_a_module_that_is_imported_later_and_only_by_the_program(tmp_path):
     text = """
         import shop

@@ -197,6 +197,9 @@ class ValueReader:
         """Describe a value inside a library's object. Another such object is pickled, but not compared."""
         if in_place or is_mock(value) or is_data(value, True):
             self._add_pickle(entry, path, value, slot._replace(mark=MOCK) if is_mock(value) else slot)
+        elif value is sys.stdout or value is sys.stderr:  # which have other classes in a notebook or a test
+            stream = Evaluated(getattr, sys, "stdout" if value is sys.stdout else "stderr")
+            entry.slots[path] = self._fill(entry, path, stream, slot._replace(mark=""), False)
         else:
             entry.slots[path] = self._fill(entry, path, value, slot, False)
         entry.slots[path] = entry.slots[path]._replace(lazy=slot.lazy, peers=())

@@ -16,6 +16,7 @@ import marshal
 import opcode
 import sys
 import types
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -200,7 +201,7 @@ class OwnModule:
         If the file may have been edited, the source and then the cached bytecode are compared with the live functions.
         """
         loader: Any = self.spec.loader if self.is_sent else SourceFileLoader(self.spec.name, self.file)
-        with suppress(OSError, SyntaxError, ValueError):
+        with suppress(OSError, SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):  # the import warned
             if not self.is_sent or type(loader) is _Loader or not script.may_be_edited(self.file):
                 return loader.get_code(self.spec.name), False
         candidates = []
