@@ -1,6 +1,6 @@
 """A pytest plugin: with ZCLUSTER_TEST_SKIPS=fail, as in CI, a skipped test fails.
 
-CI installs everything that the tests need except Ray and a second Python, so any other skip means that a promise
+CI installs everything that the tests need except Ray, so any other skip means that a promise
 went unchecked.
 """
 
@@ -13,9 +13,8 @@ import pytest
 
 from zcluster import platform
 
-NO_DJANGO = "the Django backend is not tested: Django 6 needs Python 3.12 or newer, and neither PATH nor pyenv has one"
 LINUX_ONLY = "portable mode has no"
-ALLOWED_REASONS = ("ray is not installed", NO_DJANGO, LINUX_ONLY)
+ALLOWED_REASONS = ("ray is not installed", LINUX_ONLY)
 
 
 needs_proc = pytest.mark.skipif(sys.platform != "linux", reason=f"{LINUX_ONLY} /proc on this system")

@@ -723,7 +723,7 @@ class AsyncClient(metaclass=HidesInternals):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int | None = None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Like `Client.map`, for `async for`.
 
         Inputs may be endless, and `Client.map` says how far each kind is read ahead. A slow consumer can delay
@@ -833,7 +833,7 @@ class AsyncClient(metaclass=HidesInternals):
 
     def as_completed(
         self, awaitables: Iterable[Awaitable[T] | Future[T]], timeout: float | None = None
-    ) -> AsyncGenerator[asyncio.Future[T], None]:
+    ) -> AsyncGenerator[asyncio.Future[T]]:
         """Yield a finished future for each awaitable as soon as it is done.
 
         Raises:

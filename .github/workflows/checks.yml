@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: bin/zcluster demo
       - run: bin/test
 
@@ -40,6 +40,12 @@ jobs:
         with:
           fetch-depth: 0  # tests take earlier releases from the history
       - run: git config --system --add safe.directory '*'  # the checkout belongs to the runner's user
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -1,4 +1,4 @@
-// The store, a stream, a job and a service from Node.js 18 or newer, with nothing but fetch. In this directory:
+// The store, a stream, a job and a service from Node.js 26 or newer, with nothing but fetch. In this directory:
 //
 //   zcluster up --gateway 8750 && zcluster deploy shop
 //   export TOKEN=$(zcluster tokens add orders --write kv/stock/ --write streams/sales \

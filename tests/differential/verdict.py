@@ -44,7 +44,7 @@ class Program:
             raise ValueError(f"{path.name}: modes needs one of {REFERENCES} and one of default, forked, joblib")
         return cls(
             path,
-            tuple(map(int, directives.get("python", "3.11").split("."))),
+            tuple(map(int, directives.get("python", "3.14").split("."))),
             modes,
             directives.get("cluster") == "private",
             {mode: text for mode in ours if (text := directives.get(f"refused in {mode}", directives.get("refused")))},

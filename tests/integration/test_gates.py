@@ -223,17 +223,17 @@ def test_ci_hides_every_optional_program_from_the_newcomers_tests(tmp_path: Path
 def test_each_given_python_is_tried_and_a_missing_micromamba_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    versions = {"new": "3.15.1", "one": "3.12.3", "other": "3.12.3", "free": "3.14.0t", "old": "3.9.18"}
+    versions = {"new": "3.15.1", "one": "3.14.3", "other": "3.14.3", "free": "3.14.4t", "old": "3.13.9"}
     for name, version in versions.items():
         (tmp_path / name).write_text(f"#!/bin/sh\necho {version}\n")
         (tmp_path / name).chmod(0o755)
     choose = load_script("differential").choose_pythons
     monkeypatch.setenv("PATH", str(tmp_path))
     chosen = choose(["new", "one", "other", "free"], True)
-    assert [python.name for python in chosen] == ["3.12.3", "3.12.3+", "3.14.0t", "3.15.1"]
+    assert [python.name for python in chosen] == ["3.14.3", "3.14.3+", "3.14.4t", "3.15.1"]
     assert "micromamba is not installed" in capsys.readouterr().out
     shutil.copy(tmp_path / "new", tmp_path / "micromamba")
-    assert [python.name for python in choose(["free"], True)] == ["conda-3.12.3", "3.14.0t", "conda-3.15"]
+    assert [python.name for python in choose(["free"], True)] == ["3.14.4t", "conda-3.15"]
     with pytest.raises(SystemExit, match="old is not a Python"):
         choose(["old"], False)
 
@@ -397,8 +397,6 @@ def test_examples_in_docstrings_are_true() -> None:
     failed = []
     for found in pkgutil.walk_packages(zcluster.__path__, "zcluster."):
         if found.name.endswith("__main__") or (found.name == "zcluster.platform.linux" and sys.platform != "linux"):
-            continue
-        if found.name == "zcluster.futures.interpreter" and sys.version_info < (3, 14):
             continue
         try:
             module = importlib.import_module(found.name)

@@ -1,4 +1,4 @@
-"""An annotation may name a type that only type checkers import. From Python 3.14 on, it needs no quotes."""
+"""An annotation may name a type that only type checkers import. It needs no quotes."""
 
 from __future__ import annotations
 
@@ -28,6 +28,6 @@ class Model:
 
 @pytest.mark.small(guide="actors-and-services.md")
 def test_decorators_accept_undefined_names(tmp_path: Path) -> None:
-    script = SCRIPT.replace('"Missing"', "Missing") if sys.version_info >= (3, 14) else SCRIPT
+    script = SCRIPT.replace('"Missing"', "Missing")
     (tmp_path / "main.py").write_text(script)
     subprocess.run([sys.executable, tmp_path / "main.py"], check=True, timeout=120)

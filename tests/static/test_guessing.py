@@ -23,7 +23,6 @@ MAY_GUESS = {
     "adapters/calls.py": "bytecode",
     "admin/deploying/job_program.py": "private",
     "admin/deploying/job_runner.py": "private",
-    "base/awaiting.py": "private",
     "base/pickles.py": "private",
     "client/channel.py": "private",
     "client/kv/cluster_aio.py": "private",

@@ -42,7 +42,7 @@ class ActorFuture(TaskFuture[T]):
     _is_closed = False
 
     def __await__(self) -> Generator[Any, None, T]:
-        from zcluster.base.awaiting import wrap_future  # blocking programs never load asyncio
+        from asyncio import wrap_future  # blocking programs never load asyncio
 
         return wrap_future(self).__await__()
 

@@ -113,7 +113,7 @@ class AsyncActors:
 
 
 async def _in_thread(function: Callable[[], T]) -> T:
-    from zcluster.base.awaiting import to_thread  # blocking programs never load asyncio
+    from asyncio import to_thread  # blocking programs never load asyncio
 
     return await to_thread(function)
 

@@ -94,7 +94,7 @@ class Sender:
                 del item  # it may be large
                 yield
 
-    async def run(self, generator: Generator[Any, None, Any] | AsyncGenerator[Any, None]) -> Any:
+    async def run(self, generator: Generator[Any, None, Any] | AsyncGenerator[Any]) -> Any:
         """Send all items from the current asyncio task, so that the generator keeps its context and its scopes."""
         if isinstance(generator, Generator):
             with closing(self.steps(generator)) as steps:
@@ -113,7 +113,7 @@ class Sender:
                 await self._pause()
         return None
 
-    async def _next(self, generator: AsyncGenerator[Any, None]) -> Any:
+    async def _next(self, generator: AsyncGenerator[Any]) -> Any:
         """Return the next item. `close` cancels the wait for it.
 
         Raises:

@@ -345,7 +345,7 @@ class AdapterBackend:
     ) -> T:
         return await _wait_for(self._submit(function, args, kwargs, options, flags, keep_large=False))
 
-    async def map_async(self, request: MapRequest) -> AsyncGenerator[Any, None]:
+    async def map_async(self, request: MapRequest) -> AsyncGenerator[Any]:
         results = self.map(request).results()
         end = object()
         while (result := await asyncio.to_thread(next, results, end)) is not end:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import inspect
 import logging
@@ -171,7 +170,6 @@ class MemberLoop:
             with self._calling(batch, attempt), connection_care(is_async=True):
                 async with hooks.within_async(self._hooks, batch):
                     await self._function(batch)
-            _drop_cancellations()
             while not interrupt.requested:
                 with _ignoring_outage():
                     await settle_attempt(batch)
@@ -231,13 +229,6 @@ class MemberLoop:
     def _log(self, outcome: str, error: BaseException) -> None:
         trace = stacks.without_own_frames("".join(traceback.format_exception(error)))
         LOGGER.warning("consumer %s %s\n%s", escape(self._consumer.name), outcome, escape_lines(trace.rstrip()))
-
-
-def _drop_cancellations() -> None:
-    """Reset the count that a failed `TaskGroup` leaves. Python 3.11.2 would turn each later timeout into a cancel."""
-    task = asyncio.current_task()
-    while task is not None and task.cancelling() and not interrupt.requested:
-        task.uncancel()
 
 
 def _place(batch: BaseBatch[Any]) -> str:

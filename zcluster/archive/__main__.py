@@ -41,7 +41,6 @@ from zcluster.errors import Error
 from zcluster.node.log_export import FREE_BYTES_MIN
 from zcluster.node.observe import log
 from zcluster.platform.clock import monotonic_ns
-from zcluster.platform.queues import timed_queue
 from zcluster.system import archive_progress, log_streams
 from zcluster.system.archive_progress import ArchiveProgress, BaseRequest
 from zcluster.system.deployments import ARCHIVER
@@ -197,7 +196,7 @@ def run(archiver: Archiver, finish_requests: SimpleQueue[None]) -> int:
 
 
 def main(arguments: list[str]) -> int:
-    finish_requests: SimpleQueue[None] = timed_queue()  # unlike an Event, it is safe in a signal's handler
+    finish_requests: SimpleQueue[None] = SimpleQueue()  # unlike an Event, it is safe in a signal's handler
     if "--finish" in arguments:
         finish_requests.put(None)
     signal.signal(signal.SIGTERM, lambda number, frame: finish_requests.put(None))

@@ -168,7 +168,7 @@ def _read_manifest(target: Target, name: str) -> Manifest:
 
 
 # -- logs -------------------------------------------------------------------------------------------------------------
-def read_entries(target: Target, history: History, chain: Chain, after: Index) -> Generator[list[Entry], None, None]:
+def read_entries(target: Target, history: History, chain: Chain, after: Index) -> Generator[list[Entry]]:
     """Yield the entries of a chain after the index `after`, log by log, up to its end or to the first damage.
 
     A log is held back until the next one, or the head, has confirmed its digest, or has turned out to be lost.
@@ -212,7 +212,7 @@ def _consecutive_logs(target: Target, history: History, chain: Chain, after: Ind
 
 def _prefetched(
     target: Target, history: str, indices: Sequence[Index]
-) -> Generator[tuple[Index, Future[_Fetched]], None, None]:
+) -> Generator[tuple[Index, Future[_Fetched]]]:
     """Yield the first index and the pending content of each log, while threads fetch the following ones."""
     recent_sizes: deque[int] = deque(maxlen=AHEAD_MAX)
     pending: deque[Future[_Fetched]] = deque()

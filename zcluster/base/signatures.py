@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
@@ -11,11 +11,6 @@ from typing import Any
 def read_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return what `inspect.signature` does, even if an annotation names something that is not defined.
 
-    Python 3.14 allows such names without quotes: a class further down, or an import for type checkers only.
+    Python allows such names without quotes: a class further down, or an import for type checkers only.
     """
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        options["annotation_format"] = Format.FORWARDREF
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)

@@ -257,7 +257,7 @@ class LoopConnection(Connection):
             self.close()
 
 
-async def _close_with_loop(connection: weakref.ref[LoopConnection]) -> AsyncGenerator[None, None]:
+async def _close_with_loop(connection: weakref.ref[LoopConnection]) -> AsyncGenerator[None]:
     """Close a connection when its loop shuts down its async generators, as it does at the end of `asyncio.run`."""
     try:
         yield
@@ -267,7 +267,7 @@ async def _close_with_loop(connection: weakref.ref[LoopConnection]) -> AsyncGene
             alive.close()
 
 
-def _start(generator: AsyncGenerator[None, None]) -> None:
+def _start(generator: AsyncGenerator[None]) -> None:
     """Advance a generator to its `yield`. This needs no await, and registers the generator with the running loop."""
     try:
         generator.__anext__().send(None)
@@ -275,7 +275,7 @@ def _start(generator: AsyncGenerator[None, None]) -> None:
         pass
 
 
-def _finish(generator: AsyncGenerator[None, None]) -> None:
+def _finish(generator: AsyncGenerator[None]) -> None:
     """Close a generator, unless it is running at this moment."""
     try:
         generator.aclose().send(None)

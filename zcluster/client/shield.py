@@ -80,7 +80,6 @@ from zcluster.errors import Conflict
 from zcluster.guest import modules
 from zcluster.guest.leaving import after_last_client
 from zcluster.platform.clock import monotonic
-from zcluster.platform.queues import timed_queue
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -349,7 +348,7 @@ class ThreadWakeup:
     __slots__ = ("_tokens",)
 
     def __init__(self) -> None:
-        self._tokens: queue.SimpleQueue[None] = timed_queue()
+        self._tokens: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def is_set(self) -> bool:
         return not self._tokens.empty()

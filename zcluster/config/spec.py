@@ -75,7 +75,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
         """The settings for a state machine that is to apply the cluster's log; see `REPLAYED_LIMITS`."""
         return msgspec.structs.replace(self.settings, **self.initial_limits)
 
-    def with_settings(self, settings: Settings) -> "ClusterSpec":
+    def with_settings(self, settings: Settings) -> ClusterSpec:
         """Return the description with other settings, and with the same `initial_settings` for the log."""
         initial = {name: getattr(self.initial_settings, name) for name in REPLAYED_LIMITS}
         changed = {name: value for name, value in initial.items() if value != getattr(settings, name)}

@@ -28,7 +28,7 @@ def _require_django() -> None:
         import_module("django.tasks")
     except ModuleNotFoundError as error:
         raise ImportError(
-            f"zcluster.django needs Django 6 or newer, and so Python 3.12 or newer ({error}): pip install django"
+            f"zcluster.django needs Django 6 or newer ({error}): pip install django"
         ) from None
 
 

@@ -36,7 +36,7 @@ Processes:
 * More than 64 workers are divided among at most nine nodes of equal size, so the pool may have fewer workers than
   requested, and then prints a notice.
 * The private cluster and two threads stay for three seconds after the shutdown, so that the next pool can reuse them.
-  From Python 3.12 on, a fork in that time gives the DeprecationWarning about threads.
+  A fork in that time gives the DeprecationWarning about threads.
 * Of the standard pool's private attributes, `_processes`, `_broken`, `_shutdown_thread` and those that hold its
   arguments work.
 
@@ -66,6 +66,7 @@ if TYPE_CHECKING:
     from concurrent.futures import CancelledError as CancelledError
     from concurrent.futures import Executor as Executor
     from concurrent.futures import Future as Future
+    from concurrent.futures import InterpreterPoolExecutor as InterpreterPoolExecutor
     from concurrent.futures import InvalidStateError as InvalidStateError
     from concurrent.futures import ThreadPoolExecutor as ThreadPoolExecutor
     from concurrent.futures import TimeoutError as TimeoutError
@@ -75,9 +76,6 @@ if TYPE_CHECKING:
     from zcluster.futures import process as process
     from zcluster.futures import thread as thread
     from zcluster.futures.process import ProcessPoolExecutor as ProcessPoolExecutor
-
-    if sys.version_info >= (3, 14):
-        from concurrent.futures import InterpreterPoolExecutor as InterpreterPoolExecutor
 else:  # a type checker that saw `__getattr__` would accept any name
     __all__ = list(_standard.__all__)
 

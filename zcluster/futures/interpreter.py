@@ -1,10 +1,8 @@
-"""The standard `concurrent.futures.interpreter` itself, from Python 3.14 on."""
+"""The standard `concurrent.futures.interpreter` itself."""
 
 import sys
+from concurrent.futures.interpreter import BrokenInterpreterPool as BrokenInterpreterPool
+from concurrent.futures.interpreter import InterpreterPoolExecutor as InterpreterPoolExecutor
 from importlib import import_module
-
-if sys.version_info >= (3, 14):  # for type checkers
-    from concurrent.futures.interpreter import BrokenInterpreterPool as BrokenInterpreterPool
-    from concurrent.futures.interpreter import InterpreterPoolExecutor as InterpreterPoolExecutor
 
 sys.modules[__name__] = import_module("concurrent.futures.interpreter")

@@ -116,13 +116,13 @@ class ProcessPoolExecutor(_standard.ProcessPoolExecutor):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int = 1,
-        **buffersize: Any,
+        buffersize: int | None = None,
     ) -> Iterator[T]:
         """Like the built-in `map`. Each chunk of `chunksize` calls goes through `submit`, and ends at its first error.
 
         Args:
             timeout: seconds for the whole map, after which TimeoutError is raised.
-            buffersize: from Python 3.14 on, the number of chunks that are submitted ahead of the consumed results.
+            buffersize: the number of chunks that are submitted ahead of the consumed results.
         """
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
@@ -131,7 +131,7 @@ class ProcessPoolExecutor(_standard.ProcessPoolExecutor):
         items = iter(iterables[0]) if is_single else zip(*iterables, strict=False)
         chunks = iter(lambda: list(islice(items, chunksize)), [])
         call_chunk = partial(_call_with_each if is_single else _call_with_each_tuple, fn)
-        return _flatten(Executor.map(self, call_chunk, chunks, timeout=timeout, **buffersize))
+        return _flatten(Executor.map(self, call_chunk, chunks, timeout=timeout, buffersize=buffersize))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more calls, and end the workers once all pending calls are done.

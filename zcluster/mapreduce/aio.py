@@ -9,7 +9,6 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from zcluster.base.awaiting import to_thread
 from zcluster.errors import Error
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.backend import TaskFuture
@@ -52,7 +51,7 @@ async def drive_in_thread(tasks: AsyncTasks, drive: Callable[[TaskPool], T]) -> 
     Cancelling the coroutine cancels the pool's tasks, and waits until `drive` has cleaned up.
     """
     pool = _StoppablePool(tasks)
-    driving = asyncio.ensure_future(to_thread(lambda: drive(pool)))
+    driving = asyncio.ensure_future(asyncio.to_thread(drive, pool))
     try:
         return await asyncio.shield(driving)
     except asyncio.CancelledError:

@@ -202,7 +202,7 @@ class BatchedMethod:
                 raise
             return Result(error=error)
 
-    def _attempts(self, batch: Batch) -> Generator[Sequence[Item], Result, None]:
+    def _attempts(self, batch: Batch) -> Generator[Sequence[Item], Result]:
         """Yield the items of each call of the method, and receive its outcome. At the end, yield no items."""
         count = len(batch.items)
         outcome = yield batch.items

@@ -10,6 +10,5 @@ from zcluster.platform.cgroups import SELF, cgroup_quotas
 
 def usable_processors() -> int:
     """The processors of the affinity mask, or fewer if a cgroup has a lower quota. At least 1."""
-    count = getattr(os, "process_cpu_count", None)  # from Python 3.13 on; honours PYTHON_CPU_COUNT
-    allowed: int = (count and count()) or platform.allowed_processors()
+    allowed = os.process_cpu_count() or platform.allowed_processors()  # the first honours PYTHON_CPU_COUNT
     return max(1, min([allowed, *cgroup_quotas(SELF)]))

@@ -81,7 +81,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any]:
     """Isolate the set-up and teardown of the test's other fixtures, too."""
     with _isolation(item):
         yield
@@ -129,7 +129,7 @@ def zcluster_jobs(request: pytest.FixtureRequest) -> Iterator[JobsUnderTest]:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
     """Add the events and logs of its clusters, and its unfinished jobs, to a failed test's report."""
     outcome = yield
     if NOTICES:  # xdist passes the attributes of a report on

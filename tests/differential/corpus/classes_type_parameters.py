@@ -1,7 +1,5 @@
 """`type` aliases, type parameters, and annotations that are evaluated late."""
-# python: 3.12
 
-import sys
 
 from pools import Pool
 
@@ -17,19 +15,9 @@ class Box[T, *Rest, **P]:
 def look():
     aliases = str(Json.__value__), str(Pairs.__value__), str(Tree[int]), Later.__name__
     return str(aliases).replace("__mp_main__", "__main__"), Box().first([1]), len(Box.__type_params__)
-"""
-)
-if sys.version_info >= (3, 13):
-    exec(
-        """
 class Table[Bound: Missing, Choice: (Missing, int), Cell = int, **Arguments = [bytes]]: ...
 def defaults():
     return [parameter.__default__ for parameter in Table.__type_params__]
-"""
-    )
-if sys.version_info >= (3, 14):
-    exec(
-        """
 @dataclasses.dataclass
 class Node:
     children: list[Node]
@@ -48,7 +36,5 @@ def lazy(value: Missing) -> int:
 if __name__ == "__main__":
     with Pool(1) as pool:
         print(pool.submit(globals()["look"]).result())
-        if sys.version_info >= (3, 13):
-            print(pool.submit(globals()["defaults"]).result())
-        if sys.version_info >= (3, 14):
-            print(pool.submit(globals()["lazy"], 1).result())
+        print(pool.submit(globals()["defaults"]).result())
+        print(pool.submit(globals()["lazy"], 1).result())

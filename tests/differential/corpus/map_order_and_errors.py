@@ -1,6 +1,6 @@
 """`map` yields in order, stops at the shortest input, and raises a call's exception at that call's place."""
 
-from pools import MODE, Pool
+from pools import Pool
 
 
 def divide(top, bottom):
@@ -15,5 +15,3 @@ if __name__ == "__main__":
                 print(quotient)
         except ZeroDivisionError as error:
             print(type(error).__name__)
-        if MODE in ("fork", "spawn"):
-            pool.submit(int).result()  # on Python 3.11.2, shutdown hangs if only cancelled calls remain (gh-94440)

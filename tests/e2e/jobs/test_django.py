@@ -1,4 +1,4 @@
-"""`zcluster.django` in the real project `tests/django_project`, on a Python that Django 6 supports."""
+"""`zcluster.django` in the real project `tests/django_project`, in an environment of its own."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+import sysconfig
 from contextlib import closing
 from pathlib import Path
 
@@ -17,7 +18,6 @@ import pytest
 from tests.adapters.conftest import require
 from tests.adapters.postgres_server import DATABASE, USER, PostgreSQL, run_statement
 from tests.bin_scripts import load_script
-from tests.skips import NO_DJANGO
 
 ROOT = Path(__file__).parents[3]
 PROJECT = ROOT / "tests" / "django_project"
@@ -65,11 +65,8 @@ with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as 
 
 
 def python_with_django() -> Path:
-    environments = load_script("differential")
-    for version in environments.VERSIONS:
-        if version != "3.11" and (python := environments.find_python(version)):
-            return environments.prepare_environment(version, python, LIBRARIES, "django")
-    pytest.skip(NO_DJANGO)
+    version, python = sysconfig.get_python_version(), os.path.realpath(sys.executable)
+    return load_script("differential").prepare_environment(version, python, LIBRARIES, "django")
 
 
 def test_scenarios_of_the_project(tmp_path: Path) -> None:

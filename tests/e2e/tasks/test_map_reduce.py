@@ -413,7 +413,7 @@ def test_cancelling_the_coroutine_stops_the_tasks_and_leaves_no_file(client, pla
 
 
 class Exhausted(StopIteration):
-    """In Python 3.11, an asyncio future takes a subclass for its result."""
+    """A subclass must not pass for the result either."""
 
 
 @pytest.mark.medium

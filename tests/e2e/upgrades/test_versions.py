@@ -48,7 +48,7 @@ CLAIMS = "zcluster/service-claim/"
 
 def unpack(name: str, home: Path) -> None:
     with tarfile.open(DATA / f"{name}.tar.gz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added the filters
+        archive.extraction_filter = tarfile.data_filter
         archive.extractall(home)
 
 

@@ -114,7 +114,7 @@ def test_the_distribution_of_the_old_name_goes_before_the_new_one_comes(setup: S
     setup("--dev")
     setup.pyproject.write_text("two")
     (setup.root / "zcluster.egg-info").mkdir()
-    packages = setup.root / ".venv" / "lib" / "python3.11" / "site-packages"
+    packages = setup.root / ".venv" / "lib" / "python3.14" / "site-packages"
     (packages / "zcluster_local-0.1.0.dist-info").mkdir(parents=True)
     assert setup() == (0, ["uv [dev]"])
     assert not (setup.root / "zcluster.egg-info").exists()
@@ -222,9 +222,9 @@ def test_a_python_that_is_too_old_is_one_line_or_gives_way_to_a_newer_one(
     def execv(path: str, arguments: list[str]) -> None:
         raise Replaced(path)
 
-    (tmp_path / "python3.12").symlink_to(sys.executable)
+    (tmp_path / "python3.14").symlink_to(sys.executable)
     monkeypatch.setattr(os, "execv", execv)
-    with pytest.raises(Replaced, match=r"python3\.12"):
+    with pytest.raises(Replaced, match=r"python3\.14"):
         setup()
 
 
@@ -250,7 +250,7 @@ def test_two_at_once_take_turns(setup: Setup) -> None:
 
 def test_zcluster_stays_importable_while_a_second_caller_reinstalls_it(setup: Setup) -> None:
     setup()
-    packages = setup.root / ".venv" / "lib" / "python3.11" / "site-packages"
+    packages = setup.root / ".venv" / "lib" / "python3.14" / "site-packages"
     packages.mkdir(parents=True)
     setup.fails = KeyboardInterrupt()  # in the middle, when the installer's own path file is gone
     setup("--dev")

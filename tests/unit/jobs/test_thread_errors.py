@@ -11,7 +11,7 @@ pytestmark = pytest.mark.medium
 
 
 class Exhausted(StopIteration):
-    """In Python 3.11, an asyncio future takes a subclass for its result. StopIteration itself would hang the test."""
+    """A subclass must not pass for the result either."""
 
 
 def find():

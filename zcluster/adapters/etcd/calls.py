@@ -570,7 +570,7 @@ def pipeline(ops: Ops) -> Calls[list[Any]]:
     return results
 
 
-def _runs(ops: Iterable[Op]) -> Generator[Ops, None, None]:
+def _runs(ops: Iterable[Op]) -> Generator[Ops]:
     """Split operations into runs that each fit into one etcd transaction."""
     run: Ops = []
     written: set[str] = set()

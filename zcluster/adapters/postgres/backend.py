@@ -29,7 +29,6 @@ from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistenc
 from zcluster.client.session import CLOSED, LARGE_ANSWER, is_error, make_error
 from zcluster.client.standing import Receiver
 from zcluster.errors import Closed, Error, NoQuorum, NotRunning, NotSupported, Timeout, TooLarge, Unknown
-from zcluster.platform.queues import timed_queue
 from zcluster.streams.tails import Tail
 from zcluster.transport import liveness
 
@@ -189,7 +188,7 @@ class PostgresBackend(BasePostgresBackend, Backend):
 
     def wait(self, thread: ConnectionThread, request: Request, timeout: float, finish: Finish = _result) -> Any:
         seconds = timeout_ns(timeout) / SECOND
-        answers: queue.SimpleQueue[Any] = timed_queue()
+        answers: queue.SimpleQueue[Any] = queue.SimpleQueue()
         request.deliver = answers.put
         try:
             self._submit(thread, request)

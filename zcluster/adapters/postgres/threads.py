@@ -35,7 +35,6 @@ from zcluster.client.requests import Ops
 from zcluster.client.shield import ThreadWakeup
 from zcluster.errors import Error, LimitReached
 from zcluster.platform.clock import monotonic
-from zcluster.platform.queues import timed_queue
 
 BATCH_OPS: Final = 2_000
 BATCH_BYTES: Final = 4 << 20
@@ -62,7 +61,7 @@ class ConnectionThread:
         self.session = session
         self._writes = writes or self
         self._writer = Writer(session, self._recover, on_write)
-        self._arrivals: queue.SimpleQueue[Request | None] = timed_queue()
+        self._arrivals: queue.SimpleQueue[Request | None] = queue.SimpleQueue()
         self._waiting: deque[Request] = deque()
         self._is_stopped = False
         self._stopping = ThreadWakeup()

@@ -29,7 +29,6 @@ from typing import Final, NoReturn
 import psutil
 
 from zcluster import platform
-from zcluster.platform.queues import timed_queue
 from zcluster.system.process import inheritable_descriptors
 
 END_S: Final = 5.0
@@ -167,7 +166,7 @@ class Keeper:
         self.lost = False
         self._answers = answers
         self._descriptors = inheritable_descriptors()
-        self._events: SimpleQueue[int] = timed_queue()
+        self._events: SimpleQueue[int] = SimpleQueue()
         self._link, self._command_link = socket.socketpair()
         self._command = 0
         self._status: int | None = None

@@ -47,7 +47,7 @@ class Outbox(Protocol):
     def is_used(self) -> bool:
         """Return whether this client has enqueued a job over an application's connection."""
 
-    def add(self, connection: object, execute: Callable[..., Any], values: list[bytes]) -> Generator[Any, Any, None]:
+    def add(self, connection: object, execute: Callable[..., Any], values: list[bytes]) -> Generator[Any, Any]:
         """Insert a row for each value."""
 
     def read(

@@ -17,7 +17,6 @@ from zcluster.jobs.runner.adoption import SEARCH_S, Search
 from zcluster.jobs.runner.board import Board
 from zcluster.jobs.runner.loop import OUTAGES, RETRY_S, QueueLoop
 from zcluster.platform.clock import monotonic
-from zcluster.platform.queues import timed_queue
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
@@ -61,7 +60,7 @@ class Discovery:
         self._search = Search(specs, modules, served, directory)
         self._board = board
         self._start_adopter = start_adopter
-        self._requests: queue.SimpleQueue[threading.Event | None] = timed_queue()
+        self._requests: queue.SimpleQueue[threading.Event | None] = queue.SimpleQueue()
 
     def search_now(self) -> threading.Event:
         """Ask for a search, and return an event that is set after it."""

@@ -38,7 +38,6 @@ from zcluster.jobs.values import parameter_names
 from zcluster.jobs.workflow import failure_hooks
 from zcluster.jobs.workflow.journal import LOGGER
 from zcluster.platform.clock import monotonic
-from zcluster.platform.queues import timed_queue
 from zcluster.shipping.setup import own_modules
 from zcluster.transport import liveness
 
@@ -165,7 +164,7 @@ class JobRunner:
         self._workers = 1
         if self._spec is not None:
             require_workers(self._spec)
-        self._requests: queue.SimpleQueue[Literal["stop", "loop began", "loop ended"]] = timed_queue()
+        self._requests: queue.SimpleQueue[Literal["stop", "loop began", "loop ended"]] = queue.SimpleQueue()
         self._ended = threading.Event()
         self._error: BaseException | None = None
         self._presence: Presence | None = None

@@ -57,7 +57,6 @@ from zcluster.jobs.runner.scheduler import Batch, Scheduler
 from zcluster.jobs.workflow import logs, stacks
 from zcluster.jobs.workflow.journal import LOGGER
 from zcluster.platform.clock import monotonic
-from zcluster.platform.queues import timed_queue
 from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.protocol import AFTER_EARLIER_TASKS, NO_PROCESS, STOPPED_ON_PURPOSE
 
@@ -144,7 +143,7 @@ class QueueLoop:
         self._board = board
         self._lease_s = lease_s
         self._gather_until = 0.0
-        self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = timed_queue()
+        self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = queue.SimpleQueue()
         self._futures: dict[str, TaskFuture[bytes]] = {}
         self._polled: list[Entry] = []  # the jobs among those whose futures have no callback
         self._alone: set[str] = set()  # jobs whose next run gets a new process, to find out whether they are to blame

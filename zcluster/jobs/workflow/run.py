@@ -79,7 +79,7 @@ current: Final[ContextVar[Run]] = ContextVar("zcluster.jobs.current")
 class EndedSleep(Coroutine[Any, Any, None]):
     """The result of a sleep that has ended, which an `async def` may await or make a task of."""
 
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield from ()
 
     def send(self, value: Any) -> NoReturn:

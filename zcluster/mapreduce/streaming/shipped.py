@@ -88,8 +88,7 @@ def _unpack(archive: Path, directory: Path) -> None:
                     pass
         if tarfile.is_tarfile(archive):
             with tarfile.open(archive) as tar:
-                tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
-                tar.extractall(directory)
+                tar.extractall(directory, filter="tar")
         else:
             with zipfile.ZipFile(archive) as zip_file:
                 for member in zip_file.infolist():

@@ -114,7 +114,7 @@ def checked_target(target: SeekTarget) -> SeekTarget:
 class _Loop:
     """One iteration over a batch. The iterator is held weakly, so a loop that was left by `break` has ended."""
 
-    def __init__(self, iterator: Generator[Record, None, None], records: Iterator[Record]) -> None:
+    def __init__(self, iterator: Generator[Record], records: Iterator[Record]) -> None:
         self._iterator = weakref.ref(iterator)
         self._records = records
 
@@ -132,7 +132,7 @@ class _Loop:
         return self.is_running and self.left > 0
 
 
-def _iterate(records: Iterator[Record]) -> Generator[Record, None, None]:
+def _iterate(records: Iterator[Record]) -> Generator[Record]:
     """Wrap an iterator in a generator, which `_Loop` can refer to weakly and ask whether it is suspended."""
     yield from records
 

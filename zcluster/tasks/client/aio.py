@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from typing import Any, ParamSpec, TypeVar
 
-from zcluster.base.awaiting import wrap_future
 from zcluster.config import ClusterSpec
 from zcluster.platform.clock import monotonic
 from zcluster.shipping.program import Program
@@ -40,7 +39,7 @@ class AsyncTasks(TaskFacade[AsyncTaskBackend]):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int | None = None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Like `TaskPool.map`, for `async for`. The map and its `timeout` start with the first step of the iteration.
 
         Inputs are read only slightly ahead of the consumer, so they may be endless.
@@ -50,7 +49,7 @@ class AsyncTasks(TaskFacade[AsyncTaskBackend]):
 
 
 def _as_future(awaitable: Awaitable[T] | Future[T]) -> asyncio.Future[T]:
-    return wrap_future(awaitable) if isinstance(awaitable, Future) else asyncio.ensure_future(awaitable)
+    return asyncio.wrap_future(awaitable) if isinstance(awaitable, Future) else asyncio.ensure_future(awaitable)
 
 
 async def gather(awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
@@ -65,7 +64,7 @@ async def gather(awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
 
 async def as_completed(
     awaitables: Iterable[Awaitable[T] | Future[T]], timeout: float | None
-) -> AsyncGenerator[asyncio.Future[T], None]:
+) -> AsyncGenerator[asyncio.Future[T]]:
     """Yield each future as soon as it is done.
 
     Raises:

@@ -12,7 +12,6 @@ from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.client.channel import Channel
 from zcluster.client.shield import start_thread
 from zcluster.platform.clock import monotonic_ns
-from zcluster.platform.queues import timed_queue
 
 IDLE_S: Final = 10.0
 """The thread exits after this time without a callback."""
@@ -38,7 +37,7 @@ class Callbacks:
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._queue: queue.SimpleQueue[Callable[[], object] | None] = timed_queue()
+        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._unfinished = 0
         self._began_at: Nanoseconds = NEVER  # when the running callback began
         self._slow_until: Nanoseconds = 0

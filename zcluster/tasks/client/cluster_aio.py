@@ -12,7 +12,6 @@ from concurrent.futures import CancelledError
 from typing import Any, Final, Protocol, TypeVar
 
 from zcluster import tracing
-from zcluster.base.awaiting import for_future
 from zcluster.shipping import payload
 from zcluster.shipping.definitions import PreparedCall
 from zcluster.shipping.pickling.futures import Futures
@@ -81,7 +80,7 @@ class AsyncCall:
         elif isinstance(error, CancelledError):
             self.future.cancel(str(error))
         else:
-            self.future.set_exception(for_future(error, "task"))
+            self.future.set_exception(error)
 
 
 class Deliverable(Protocol):
@@ -194,7 +193,7 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
             del call  # breaks a cycle with the traceback of the task's exception
         return result
 
-    async def map_async(self, request: MapRequest) -> AsyncGenerator[Any, None]:
+    async def map_async(self, request: MapRequest) -> AsyncGenerator[Any]:
         link, signal = self.open(), ChunkSignal(self._current_inbox())
         running = Map(link, self._program, request, on_chunk_done=signal.notify)
         try:

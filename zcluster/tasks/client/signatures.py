@@ -82,7 +82,7 @@ class AsyncMapMethod(Protocol):
     @overload
     def __call__(
         self, function: Callable[[A], T], first: Iterable[A], /, **options: Unpack[AsyncMapOptions]
-    ) -> AsyncGenerator[T, None]: ...
+    ) -> AsyncGenerator[T]: ...
     @overload
     def __call__(
         self,
@@ -91,7 +91,7 @@ class AsyncMapMethod(Protocol):
         second: Iterable[B],
         /,
         **options: Unpack[AsyncMapOptions],
-    ) -> AsyncGenerator[T, None]: ...
+    ) -> AsyncGenerator[T]: ...
     @overload
     def __call__(
         self,
@@ -101,7 +101,7 @@ class AsyncMapMethod(Protocol):
         third: Iterable[C],
         /,
         **options: Unpack[AsyncMapOptions],
-    ) -> AsyncGenerator[T, None]: ...
+    ) -> AsyncGenerator[T]: ...
     @overload
     def __call__(
         self,
@@ -112,7 +112,7 @@ class AsyncMapMethod(Protocol):
         fourth: Iterable[D],
         /,
         **options: Unpack[AsyncMapOptions],
-    ) -> AsyncGenerator[T, None]: ...
+    ) -> AsyncGenerator[T]: ...
     @overload
     def __call__(
         self,
@@ -125,7 +125,7 @@ class AsyncMapMethod(Protocol):
         /,
         *more: Iterable[Any],
         **options: Unpack[AsyncMapOptions],
-    ) -> AsyncGenerator[T, None]: ...
+    ) -> AsyncGenerator[T]: ...
 
 
 def typed_map(method: Callable[..., Iterator[Any]]) -> MapMethod:
@@ -133,6 +133,6 @@ def typed_map(method: Callable[..., Iterator[Any]]) -> MapMethod:
     return cast(MapMethod, method)
 
 
-def typed_async_map(method: Callable[..., AsyncGenerator[Any, None]]) -> AsyncMapMethod:
+def typed_async_map(method: Callable[..., AsyncGenerator[Any]]) -> AsyncMapMethod:
     """Give an async `map` method its overloads for type checkers. The method itself is returned unchanged."""
     return cast(AsyncMapMethod, method)

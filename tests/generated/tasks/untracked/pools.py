@@ -37,9 +37,6 @@ class Pool:
             print(step, error)
 
     def close(self):
-        if isinstance(self.executor, ProcessPoolExecutor):
-            # A failed map cancels its other calls. On Python 3.11.2, shutdown hangs if only those remain (gh-94440).
-            self.executor.submit(int).result()
         self.executor.shutdown()
 
 

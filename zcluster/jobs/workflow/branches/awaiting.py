@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from zcluster.base.awaiting import ThreadFuture
 from zcluster.base.types import SECOND
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import Wait
@@ -459,7 +458,7 @@ class ThreadCall:
 
     def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
-        self._outer: asyncio.Future[Any] = ThreadFuture(loop=timeline.loop)
+        self._outer: asyncio.Future[Any] = asyncio.Future(loop=timeline.loop)
         self._event_name = ""
 
     def run(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:

@@ -9,7 +9,6 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
-from zcluster.base.awaiting import ThreadFuture, wrap_future
 from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.branches import awaiting
 from zcluster.jobs.workflow.branches.timeline import Timeline
@@ -87,14 +86,14 @@ class JobLoop(_Loop):
             submitted = chosen.submit(func, *args)
             threads.follow(owner.journal, submitted)
             threads.note_executor(owner.journal, submitted, chosen)
-            return wrap_future(submitted, ThreadFuture(loop=self))
+            return asyncio.wrap_future(submitted, loop=self)
         timeline = _observer(None)
         if timeline is None or chosen is None or (executor is not None and type(executor) is not ThreadPoolExecutor):
             return super().run_in_executor(executor, func, *args)
         call = awaiting.ThreadCall(timeline)
         submitted, calls = chosen.submit(call.run, func, args), timeline.journal.body_calls
         threads.note_executor(timeline.journal, submitted, chosen)
-        awaited = calls[submitted] = call.follow(wrap_future(submitted, ThreadFuture(loop=self)))
+        awaited = calls[submitted] = call.follow(asyncio.wrap_future(submitted, loop=self))
         submitted.add_done_callback(calls.pop)
         return awaited
 
