@@ -95,7 +95,7 @@ def git(*arguments: str) -> str:
     """Return the output of a git command, or nothing if it fails."""
     try:
         return subprocess.check_output(["git", "-C", ROOT, *arguments], text=True, stderr=subprocess.DEVNULL).strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

@@ -11,7 +11,7 @@ from zcluster.errors import Error
 
 try:  # code written for a process pool may expect its error
     from concurrent.futures.process import BrokenProcessPool
-except (ImportError, RuntimeError):  # the import fails during interpreter shutdown
+except ImportError, RuntimeError:  # the import fails during interpreter shutdown
     BrokenProcessPool = BrokenExecutor  # type: ignore[misc,assignment]
 
 

@@ -52,6 +52,6 @@ async def sign_up(user: User, request: Request) -> dict[str, str]:
 async def job_status(job_id: str, request: Request) -> dict[str, object]:
     try:
         info = await (await request.state.zcluster.jobs.get(job_id)).info()
-    except (zcluster.UnknownJob, zcluster.InvalidInput):
+    except zcluster.UnknownJob, zcluster.InvalidInput:
         raise HTTPException(404, "there is no such job") from None
     return {"state": info.state, "steps": info.steps}

@@ -147,7 +147,7 @@ def write_at_random(client, name):
             told[key] = put.result()
         except zcluster.Unknown:
             told[key] = "unknown"
-        except (zcluster.NoQuorum, zcluster.LimitReached):
+        except zcluster.NoQuorum, zcluster.LimitReached:
             told[key] = None
     return told
 

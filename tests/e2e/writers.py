@@ -35,7 +35,7 @@ class Writer(threading.Thread):
                 self.acknowledged.append(number)
             except zcluster.Unknown:
                 self.unknown.append(number)
-            except (zcluster.NoQuorum, zcluster.Busy):
+            except zcluster.NoQuorum, zcluster.Busy:
                 self.refused.append(number)
             except BaseException as failure:
                 self.failure = failure

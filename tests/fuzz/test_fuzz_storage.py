@@ -218,7 +218,7 @@ def test_a_well_signed_state_of_nonsense_is_restored_and_works_or_is_refused(
     before = machine.state_hash()
     try:
         machine.restore(chunks_of(*(contents if whole else contents[: at + 1])))
-    except (ValueError, StorageError):
+    except ValueError, StorageError:
         assert machine.state_hash() == before
         return
     session = next((number for number, _ in machine.sessions.items()), 1)

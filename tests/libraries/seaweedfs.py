@@ -82,7 +82,7 @@ class SeaweedFS:
         )
         try:
             store.put("probe", bytes(4096))
-        except (BaseError, OSError):
+        except BaseError, OSError:
             return False
         return True
 

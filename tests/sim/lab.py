@@ -104,7 +104,7 @@ class Lab(Network):
             leader = self.reachable_leader()
             try:
                 index = self.propose(data, leader) if leader else 0
-            except (NotLeader, Busy):
+            except NotLeader, Busy:
                 index = 0
             if not index:
                 self.run(10 * MS)
@@ -133,5 +133,5 @@ def with_leader(lab: Lab, server: int, data: bytes) -> int:
     """Propose at this server. Returns the index; 0: it refuses."""
     try:
         return lab.propose(data, server) if lab.nodes[server].core is not None else 0
-    except (NotLeader, Busy):
+    except NotLeader, Busy:
         return 0

@@ -110,7 +110,9 @@ class ActorFuture(TaskFuture[T]):
             ]
 
 
-def _call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[Future[T]], object], future: Future[T]) -> None:
+def _call_in_loop[T](
+    loop: asyncio.AbstractEventLoop, callback: Callable[[Future[T]], object], future: Future[T]
+) -> None:
     with suppress(RuntimeError):  # the loop is closed
         loop.call_soon_threadsafe(callback, future)
 

@@ -112,7 +112,7 @@ class AsyncActors:
         return await _in_thread(lambda: self._actors.end(actor))
 
 
-async def _in_thread(function: Callable[[], T]) -> T:
+async def _in_thread[T](function: Callable[[], T]) -> T:
     from asyncio import to_thread  # blocking programs never load asyncio
 
     return await to_thread(function)

@@ -223,7 +223,7 @@ class Addresses(NamedTuple):
         """
         try:
             return peers.connect(self.own, stream=True)
-        except (ConnectionError, PermissionError):
+        except ConnectionError, PermissionError:
             if not os.path.exists(self.file):
                 raise
             return peers.connect_file(self.file)

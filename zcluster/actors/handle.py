@@ -5,12 +5,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import partialmethod, singledispatchmethod
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from zcluster.actors.backend import ActorFuture, ActorRef
 from zcluster.errors import WrongType
-
-T_co = TypeVar("T_co", covariant=True)
 
 BATCHED: Final = "__zcluster_batched__"
 """The attribute that `zcluster.batched` gives a method."""
@@ -56,7 +54,7 @@ class ActorMethod:
         return f"<method {self._name} of the actor {_describe(self._actor)}>"
 
 
-class ActorHandle(Generic[T_co]):
+class ActorHandle[T_co]:
     """Stands for an actor: `handle.method(...)` calls the method in the actor's process, and returns a future.
 
     A handle has no attributes of its own, so it hides no method. It is safe for many threads, works in a forked child,

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 
 from zcluster.actors import waits
 from zcluster.actors.connection import (
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
 
     from zcluster.tasks.client.task_future import TaskFuture
 
-T = TypeVar("T")
 Received = tuple[Item | Reply, list[bytearray] | None]
 
 
@@ -143,7 +142,7 @@ def _call_once(callbacks: list[Callable[[], object]]) -> None:
         callbacks.pop(0)()
 
 
-class Items(Generic[T], metaclass=HidesInternals):
+class Items[T](metaclass=HidesInternals):
     """The items of a generator that runs in another process, for `for` and `async for`.
 
     The generator's exception is raised after the items that came before it. Closing or dropping the iterator closes the
@@ -297,7 +296,7 @@ class Items(Generic[T], metaclass=HidesInternals):
         return f"<zcluster.Items of {self._inbox.name}()>"
 
 
-class AsyncFor(Generic[T]):
+class AsyncFor[T]:
     """The iterator of one `async for`. As with a local generator, cancelling its wait closes the generator.
 
     A web server relies on that when a client has gone. A bare `anext` can be cancelled without harm.

@@ -240,7 +240,7 @@ class Link:
         """
         try:
             peer = Addresses(record.address, self._socket_file(record)).connect()
-        except (ConnectionError, PermissionError, FileNotFoundError):
+        except ConnectionError, PermissionError, FileNotFoundError:
             self._incarnation = record.incarnation
             return
         except OSError as error:

@@ -52,7 +52,7 @@ def warn_if_changed(files: ActorFiles, record: ActorRecord) -> None:
     """Warn if the actor's class differs from this program's module, or else from the file that it was loaded from."""
     try:
         sources = _decode(read_bytes(files.sources_path(record.id))) if record.state == RUNNING else []
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return
     for source in sources:
         path = _path_of(source.module) or source.path

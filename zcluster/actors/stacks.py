@@ -149,7 +149,7 @@ class Survey:
                 code = frame.f_code
                 if error.args[0] not in (*code.co_varnames, *code.co_cellvars):
                     _report_unreadable(name, f"it has no variable {error}")
-            except (AttributeError, RuntimeError, TypeError):
+            except AttributeError, RuntimeError, TypeError:
                 continue  # the function is not waiting at the moment, so its variables are changing
         return waiter
 

@@ -184,7 +184,7 @@ def produce(addresses: Addresses, name: str, function: Callable[..., Any], /, *a
     """Send the items of `function(*args, **kwargs)`, if the consumer wants them. Return whether it was reached."""
     try:
         peer = addresses.connect()
-    except (ConnectionError, PermissionError, FileNotFoundError):
+    except ConnectionError, PermissionError, FileNotFoundError:
         addresses.remove_file()
         return False
     with closing(Consumer(name, peer)) as consumer:

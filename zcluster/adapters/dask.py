@@ -46,7 +46,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, nullcontext, suppress
 from itertools import compress, count, groupby
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn
 
 import dask
 from distributed import Client, KilledWorker, LocalCluster, get_worker
@@ -81,8 +81,6 @@ GUARD_REMEDY: Final = (
 
 ONE_THREAD_EXECUTOR: Final = "actor"
 LOGGER: Final = logging.getLogger("zcluster.jobs")
-
-T = TypeVar("T")
 
 
 class SchedulerAbsent(Closed, NotRunning):
@@ -132,7 +130,7 @@ def join_pieces(*pieces: bytes) -> bytes:
     return b"".join(pieces)
 
 
-def _take_all(waiting: deque[T]) -> list[T]:
+def _take_all[T](waiting: deque[T]) -> list[T]:
     """Remove and return the current items. Other threads may append more meanwhile."""
     return [waiting.popleft() for _ in range(len(waiting))]
 

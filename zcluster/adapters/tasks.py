@@ -463,7 +463,7 @@ class AdapterMap:
             yield result, payload.load_exception(failures[index]) if index in failures else None
 
 
-async def _wait_for(future: Future[T]) -> T:
+async def _wait_for[T](future: Future[T]) -> T:
     """Await a future. Unlike `asyncio.wrap_future`, never cancel the call, which the adapter may not support."""
     loop = asyncio.get_running_loop()
     waiter: asyncio.Future[None] = loop.create_future()

@@ -72,7 +72,7 @@ def create(name: str, settings: Settings, *, directory: Path | None = None, ephe
     existed = path.exists()
     try:
         held = _lock_creation(path)
-    except (FileExistsError, NotADirectoryError):
+    except FileExistsError, NotADirectoryError:
         raise InvalidInput(f"{path} is not a directory") from None
     except OSError as error:
         raise run_files.unwritable(path, error) from None
@@ -418,7 +418,7 @@ def _is_abandoned(staging: Path) -> bool:
             return False
         if (staging / _IN_USE).exists():
             run_files.unlock(run_files.lock(staging / _IN_USE))
-    except (OSError, Conflict):
+    except OSError, Conflict:
         return False
     return True
 
@@ -433,9 +433,9 @@ def _bring_out(staging: Path) -> bool:
         note = msgspec.json.decode((staging / ASIDE).read_bytes(), type=Aside)
         if load_spec(staging / MADE).cluster_id == note.cluster_id:
             os.rename(staging / MADE, staging.with_name(note.name))
-    except (FileNotFoundError, NotRunning):
+    except FileNotFoundError, NotRunning:
         return True
-    except (OSError, Error, msgspec.MsgspecError):
+    except OSError, Error, msgspec.MsgspecError:
         return False  # keep the directory rather than risk its data
     return True
 
@@ -489,7 +489,7 @@ def _remove_leftover(path: Path) -> None:
             ephemeral, sockets = spec.ephemeral, Path(spec.socket_directory)
         except NotRunning:
             ephemeral, sockets = True, config.socket_directory(path)
-    except (OSError, Error, ValueError):
+    except OSError, Error, ValueError:
         return
     if ephemeral and not any(system.living(i) for i in run_files.read_run_files(path).values()):
         with suppress(StorageError):  # a leftover must not keep a new cluster from starting
@@ -499,7 +499,7 @@ def _remove_leftover(path: Path) -> None:
 def _names_living_process(owner_file: Path) -> bool:
     try:
         return _lives(owner_file.read_text())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return False
 
 
@@ -519,7 +519,7 @@ def find() -> list[tuple[str, ClusterSpec | Error]]:
     found: list[tuple[str, ClusterSpec | Error]] = []
     try:
         names = sorted(run_files.contents(config.home()))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except PermissionError:
         raise NoPermission(f"no permission to list {config.home()}; set ZCLUSTER_HOME to another directory") from None

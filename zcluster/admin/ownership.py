@@ -116,7 +116,7 @@ class _Guardian:
                     if poller.poll(RETRY_MS):
                         return
                     continue
-                except (Error, OSError):  # this process or a command has stopped the cluster
+                except Error, OSError:  # this process or a command has stopped the cluster
                     return
             poller.register(supervisor.pidfd, select.POLLIN)
             ready = [descriptor for descriptor, _ in poller.poll()]

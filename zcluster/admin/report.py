@@ -352,7 +352,7 @@ def _update_positions(spec: ClusterSpec, replies: Mapping[str, NodeReply]) -> di
     ids = {node.name: str(node.replica_id) for node in spec.nodes}
     try:
         saved = msgspec.json.decode(path.read_bytes(), type=dict[str, Position])
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         saved = {}
     positions = {name: saved[replica] for name, replica in ids.items() if replica in saved}
     for name in ids.keys() & replies.keys():

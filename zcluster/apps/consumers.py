@@ -106,7 +106,7 @@ def consumer(
     return partial(_decorate, declaration)
 
 
-def _decorate(declaration: Consumer, function: F) -> F:
+def _decorate[F: Callable[[Any], object]](declaration: Consumer, function: F) -> F:
     if not inspect.isfunction(function):
         raise WrongType(f"zcluster.consumer decorates a function, not {function!r}")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):

@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from types import FunctionType
-from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple
 
 from zcluster.errors import InvalidInput
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.shipping.program import Program
 
-T = TypeVar("T", bound=Callable[..., object])
 Kind = Literal["service", "consumer"]
 
 _ATTRIBUTE: Final = "__zcluster_declaration__"
@@ -118,7 +117,7 @@ class Declaration(ABC):
         return ()
 
 
-def declare(target: T, declaration: Declaration) -> T:
+def declare[T: Callable[..., object]](target: T, declaration: Declaration) -> T:
     """Attach a declaration to a class or function, and return that.
 
     Raises:

@@ -98,7 +98,7 @@ class LocalHost:
     def load_ledger(self) -> Ledger | None:
         try:
             return msgspec.json.decode(self._ledger_path.read_bytes(), type=Ledger)
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
 
     def save_ledger(self, ledger: Ledger) -> None:
@@ -143,7 +143,7 @@ class LocalHost:
         built = self._take_unsent(purpose) or self._build_base(purpose)
         try:
             target.create(base_name(history, built.base), built.path)
-        except (Error, OSError):
+        except Error, OSError:
             if shutil.disk_usage(self._scratch).free >= 2 * FREE_BYTES_MIN:  # the replicas need room for their logs
                 self._unsent.append(built)
             raise

@@ -269,7 +269,7 @@ class Audit:
                 self._damaged[name] = str(failure)
             self._note_check(name, is_damaged=True)
             return False
-        except (Error, OSError):
+        except Error, OSError:
             return False
         self._note_check(name, is_damaged=False)
         return True
@@ -290,7 +290,7 @@ class Audit:
                 fits = fits and self._may_precede(after, log.entries[-1].index, digest)
             except DamagedBackup:
                 fits = False
-            except (Error, OSError):  # the next audit goes on from here
+            except Error, OSError:  # the next audit goes on from here
                 break
             self._note_check(name, is_damaged=not fits)
             if fits:

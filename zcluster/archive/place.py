@@ -55,7 +55,7 @@ def remembered_servers(directory: Path | None) -> dict[str, Server]:
     path = directory / SERVERS_FILE
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, Server])
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except (OSError, ValueError) as error:
         raise InvalidInput(

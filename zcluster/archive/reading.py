@@ -210,9 +210,7 @@ def _consecutive_logs(target: Target, history: History, chain: Chain, after: Ind
         raise missing(target, log_name(history.name, expected))
 
 
-def _prefetched(
-    target: Target, history: str, indices: Sequence[Index]
-) -> Generator[tuple[Index, Future[_Fetched]]]:
+def _prefetched(target: Target, history: str, indices: Sequence[Index]) -> Generator[tuple[Index, Future[_Fetched]]]:
     """Yield the first index and the pending content of each log, while threads fetch the following ones."""
     recent_sizes: deque[int] = deque(maxlen=AHEAD_MAX)
     pending: deque[Future[_Fetched]] = deque()

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
-Duration = TypeVar("Duration", int, float)
 _DOUBLINGS_MAX: Final = 64
 """More than any limit needs. It keeps the arithmetic small after very many failures."""
 
 
-def backoff(first: Duration, doublings: int, limit: Duration) -> Duration:
+def backoff[Duration: (int, float)](first: Duration, doublings: int, limit: Duration) -> Duration:
     """Return `first`, doubled so many times, but at most `limit`.
 
     >>> [backoff(50, failures, 300) for failures in range(5)]

@@ -70,7 +70,7 @@ def group_id(group: str) -> int:
 
     try:
         number = int(group) if group.isascii() and group.isdigit() else grp.getgrnam(group).gr_gid
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         number = -1
     if not 0 <= number <= _ID_MAX:
         raise InvalidInput(f"there is no Unix group {group!r}; give a name or a number that `id` shows")

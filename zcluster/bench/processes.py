@@ -230,7 +230,7 @@ def _receive(pipe: Connection, timeout_s: float | None = None) -> Any:
     timeout_s = timeout_s or ANSWER_S
     try:
         message = pipe.recv() if pipe.poll(timeout_s) else _Failure(f"did not answer for {timeout_s:g} s")
-    except (EOFError, OSError):
+    except EOFError, OSError:
         message = _Failure("died")
     if isinstance(message, _Failure):
         raise Error(

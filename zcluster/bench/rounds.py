@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -35,7 +35,6 @@ from zcluster.bench.variants import Variant, Work
 from zcluster.bench.workload import KvWork, run_kv_under
 from zcluster.errors import InvalidInput
 
-K = TypeVar("K")
 Average = Callable[[Sequence[float]], float]
 ROUNDS_TO_DECIDE: Final = 8
 ROUNDS_MAX: Final = 1000
@@ -192,7 +191,7 @@ def _merged_summary(summaries: Sequence[Summary], average: Average) -> Summary:
     return Summary(count=count, max=longest, others=others, **values)
 
 
-def _added(counts: Sequence[Mapping[K, int]]) -> dict[K, int]:
+def _added[K](counts: Sequence[Mapping[K, int]]) -> dict[K, int]:
     total: Counter[K] = Counter()
     for each in counts:
         total.update(each)

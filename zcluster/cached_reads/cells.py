@@ -57,5 +57,5 @@ def decode_cell(cell: bytes) -> Change | None:
         return None
     try:
         return _decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None

@@ -113,7 +113,7 @@ class TableReader:
             if copy is None and not table.confirm():  # retired, and a new file may have the name already
                 table = self._open(cluster_id)
                 copy = table.copies.prepare(op)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         if copy is None:
             return None

@@ -84,7 +84,7 @@ class TableWriter:
         """Return the status of the file that has the table's name, or None if there is none."""
         try:
             return os.stat(self._path, dir_fd=self._directory, follow_symlinks=False)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except OSError as error:
             raise self._unusable(error) from None
@@ -115,7 +115,7 @@ class TableWriter:
         """Map the file that has the table's name. Remove one that cannot be mapped, so that no client relies on it."""
         try:
             return self._map()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError) as error:
             if self._stat() is not None:

@@ -9,7 +9,7 @@ import errno
 import os
 import threading
 import weakref
-from typing import Final, TypeVar
+from typing import Final
 
 import zmq
 
@@ -21,7 +21,6 @@ from zcluster.transport.sockets import MESSAGE_BYTES_MAX, Security, made_sockets
 SOCKETS_MAX: Final = 16_384
 """The size of ZeroMQ's socket table. A client needs one socket for each node, and one for tasks."""
 
-T = TypeVar("T")
 
 _contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
 """One context for each process id. A forked child keeps its parent's context but never uses it."""
@@ -88,6 +87,6 @@ def end_context() -> None:
         context.term()
 
 
-def living(objects: weakref.WeakValueDictionary[int, T]) -> list[T]:
+def living[T](objects: weakref.WeakValueDictionary[int, T]) -> list[T]:
     """Return the values that are still alive. This is safe even while another thread adds entries."""
     return [value for reference in objects.valuerefs() if (value := reference()) is not None]

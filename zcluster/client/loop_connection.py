@@ -279,7 +279,7 @@ def _finish(generator: AsyncGenerator[None]) -> None:
     """Close a generator, unless it is running at this moment."""
     try:
         generator.aclose().send(None)
-    except (StopIteration, RuntimeError):
+    except StopIteration, RuntimeError:
         pass
 
 

@@ -74,15 +74,13 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from zcluster.errors import Conflict
 from zcluster.guest import modules
 from zcluster.guest.leaving import after_last_client
 from zcluster.platform.clock import monotonic
 
-P = ParamSpec("P")
-T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 SignalHandler = Callable[[int, FrameType | None], Any]
 
@@ -157,7 +155,7 @@ os.register_at_fork(after_in_child=_deferred.clear)
 
 
 # -- marking code -----------------------------------------------------------------------------------------------------
-def shielded(function: F) -> F:
+def shielded[F: Callable[..., Any]](function: F) -> F:
     """Defer signal handlers while `function` runs.
 
     The function may block for long only in `interruptible`, `sleep_until_signal` or `Channel.wait`.
@@ -210,14 +208,14 @@ def shielded_with_undo(undo: Callable[[Any, Any], object]) -> Callable[[F], F]:
     return decorate
 
 
-def interruptible(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def interruptible[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call `function` with signal handlers running at once, beginning with those that have been deferred."""
     if _deferred:
         run_deferred()
     return function(*args, **kwargs)
 
 
-def run_users_code(function: Callable[..., T], *args: Any) -> T:
+def run_users_code[T](function: Callable[..., T], *args: Any) -> T:
     """Call `function`, which runs code such as a `__reduce__` or a callback, with signal handlers running at once.
 
     This call raises a handler's exception, even if `function` has an `except Exception`. The caller must not lose any
@@ -233,7 +231,7 @@ def run_users_code(function: Callable[..., T], *args: Any) -> T:
         del error  # breaks a cycle with the traceback
 
 
-def _call_users_code(function: Callable[..., T], args: tuple[Any, ...]) -> T:
+def _call_users_code[T](function: Callable[..., T], args: tuple[Any, ...]) -> T:
     if _deferred:
         _run_deferred_if_allowed()
     return function(*args)
@@ -254,7 +252,7 @@ def _carry_exception(run: Callable[..., None], *args: Any) -> None:
         raise _HandlerRaised(error) from None
 
 
-def sleep_until_signal(sleep: Callable[..., T], *args: Any) -> T:
+def sleep_until_signal[T](sleep: Callable[..., T], *args: Any) -> T:
     """Call `sleep`, whose result must be harmless to lose.
 
     Raises:

@@ -133,7 +133,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
     path = PosixPath(directory) / "cluster.json"
     try:
         raw = read_bytes(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         place = Path(directory).absolute()
         if os.path.exists(f"{place}/run/supervisor.json"):
             remedy = f"if its supervisor still runs, `{command(place)} down` writes the file again; else restore a copy"

@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.kv.operations import checked_revision
@@ -28,7 +28,6 @@ from zcluster.transport import liveness
 if TYPE_CHECKING:
     from zcluster.client.kv.transaction import AsyncTransaction, Transaction
 
-Guarded = TypeVar("Guarded")
 MERGED_VALUE_MAX: Final = 1_000
 """A longer value travels in a pipeline of its own, since a pipeline's size is limited."""
 
@@ -45,7 +44,7 @@ def holder_name(who: str | None) -> str:
     return f"{program.encode(errors='replace').decode() or 'python'} (pid {os.getpid()})"
 
 
-class _Claims(Generic[Guarded]):
+class _Claims[Guarded]:
     """The turns that were acquired through one object. Each thread or task has its own; objects may be shared."""
 
     _in_loop: ClassVar[bool] = False

@@ -281,7 +281,7 @@ class Holdings:
             return
         try:
             threading.Thread(target=holding.report_loss, name="zcluster-lock-lost", daemon=True).start()
-        except (RuntimeError, MemoryError):  # no more threads
+        except RuntimeError, MemoryError:  # no more threads
             holding.report_loss()
 
 

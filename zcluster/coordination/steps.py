@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from zcluster.client.shield import ThreadWakeup, interruptible, shielded
 from zcluster.errors import Busy, Compacted, LimitReached, NoQuorum, Timeout
@@ -70,7 +70,7 @@ class Sleep(NamedTuple):
     wakeup: Any = None
 
 
-EitherKV: TypeAlias = "KV | AsyncKV"
+type EitherKV = KV | AsyncKV
 """The store that a driver gives to a step. The step returns a result untouched, since it may be an awaitable."""
 Step = Callable[[EitherKV, float], Any] | Change | Sleep
 Steps = Generator[Step, Any, T]
@@ -81,7 +81,7 @@ def is_outage(error: BaseException) -> bool:
     return isinstance(error, Timeout | NoQuorum | Busy) and not isinstance(error, LimitReached)
 
 
-def retrying(
+def retrying[T](
     steps: Steps[T], stop: Callable[[], bool] = never, wait: Callable[[Change], Steps[None]] | None = None
 ) -> Steps[T]:
     """Run `steps`, repeating each call that fails in an outage until `stop()`. `wait` replaces each Change."""
@@ -113,7 +113,7 @@ def current_revision() -> Steps[int]:
     return int((yield lambda kv, seconds: kv.revision(timeout=seconds)))
 
 
-def next_state(prefix: str, read: Callable[[], Steps[T]], last: object) -> Steps[T]:
+def next_state[T](prefix: str, read: Callable[[], Steps[T]], last: object) -> Steps[T]:
     """Return the result of `read` as soon as it differs from `last`. Waits through outages."""
     while True:
         revision = yield from retrying(current_revision())
@@ -129,7 +129,7 @@ def call_seconds(deadline: float) -> float:
 
 
 @shielded
-def run(kv: KV | None, steps: Steps[T], deadline: float = math.inf) -> T:
+def run[T](kv: KV | None, steps: Steps[T], deadline: float = math.inf) -> T:
     """Carry out steps in this thread. `deadline`, in monotonic seconds, shortens the timeouts of the calls.
 
     `kv` is None for a recipe that never uses it, such as a call of a stream.
@@ -176,7 +176,7 @@ def _watch(kv: KV, awaited: Change) -> None:
                     return
 
 
-async def run_async(kv: AsyncKV | None, steps: Steps[T], deadline: float = math.inf) -> T:
+async def run_async[T](kv: AsyncKV | None, steps: Steps[T], deadline: float = math.inf) -> T:
     """`run` in an event loop; `kv` is that of `client.aio`."""
     store: Any = kv
     try:

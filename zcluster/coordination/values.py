@@ -70,7 +70,7 @@ def load(data: bytes, given: type | None = None) -> Any:
         return _OtherPythonUnpickler(data, given).load()
     try:
         return _Unpickler(data, given).load()
-    except (AttributeError, ImportError):
+    except AttributeError, ImportError:
         if data.endswith(pickle.STOP):  # it has no stamp, so it may come from any version
             with suppress(pickle.UnpicklingError):
                 return _OtherPythonUnpickler(data, given).load()
@@ -124,7 +124,7 @@ class _OtherPythonUnpickler(_Unpickler):
             return _Unused
         try:
             target = super().find_class(module, name)
-        except (AttributeError, ImportError):
+        except AttributeError, ImportError:
             if is_in_own_class and module.partition(".")[0] in sys.stdlib_module_names:
                 return _Unused
             raise

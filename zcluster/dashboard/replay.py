@@ -191,7 +191,7 @@ def replay(events: Sequence[Event], now: Json, engine: str, language: Language) 
     for event, told in zip(events, tell(events, engine, language), strict=True):
         try:
             past.apply(event)
-        except (TypeError, ValueError, KeyError, AttributeError):  # a foreign line: any program may write to the file
+        except TypeError, ValueError, KeyError, AttributeError:  # a foreign line: any program may write to the file
             pass
         steps.append(told | {"then": past.describe()})
     return steps

@@ -355,7 +355,7 @@ class Handler(BaseHTTPRequestHandler):
             return None
         try:
             body = json.loads(self.rfile.read(int(length)))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         if not isinstance(body, dict):
             return None

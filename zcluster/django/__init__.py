@@ -27,9 +27,7 @@ def _require_django() -> None:
     try:
         import_module("django.tasks")
     except ModuleNotFoundError as error:
-        raise ImportError(
-            f"zcluster.django needs Django 6 or newer ({error}): pip install django"
-        ) from None
+        raise ImportError(f"zcluster.django needs Django 6 or newer ({error}): pip install django") from None
 
 
 if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name

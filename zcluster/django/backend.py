@@ -122,7 +122,7 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
         with self._jobs() as jobs:
             try:
                 info = jobs.get(result_id).info(reveal=True)
-            except (UnknownJob, InvalidInput, WrongType):  # an id often comes from a URL
+            except UnknownJob, InvalidInput, WrongType:  # an id often comes from a URL
                 raise TaskResultDoesNotExist(result_id) from None
         return result_of(self._task_of(info), info)
 
@@ -161,7 +161,7 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
         client = _clients.get(cluster) or _clients.setdefault(cluster, LazyClient(cluster))
         try:
             yield client.jobs
-        except (NotRunning, WrongCluster):  # the next call may find a new cluster of that name
+        except NotRunning, WrongCluster:  # the next call may find a new cluster of that name
             if _clients.pop(cluster, None) is client:
                 client.close()
             raise

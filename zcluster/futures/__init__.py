@@ -58,7 +58,6 @@ import concurrent.futures as _standard
 
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` takes longer than this module
 if TYPE_CHECKING:
-    import sys
     from concurrent.futures import ALL_COMPLETED as ALL_COMPLETED
     from concurrent.futures import FIRST_COMPLETED as FIRST_COMPLETED
     from concurrent.futures import FIRST_EXCEPTION as FIRST_EXCEPTION

@@ -185,15 +185,15 @@ def _check_arguments(context: BaseContext, initializer: object, tasks_max: objec
         )
 
 
-def _call_with_each(function: Callable[[Any], T], items: list[Any]) -> list[T]:
+def _call_with_each[T](function: Callable[[Any], T], items: list[Any]) -> list[T]:
     return [function(item) for item in items]  # `map` would take a call's StopIteration for the end of the items
 
 
-def _call_with_each_tuple(function: Callable[..., T], items: list[tuple[Any, ...]]) -> list[T]:
+def _call_with_each_tuple[T](function: Callable[..., T], items: list[tuple[Any, ...]]) -> list[T]:
     return [function(*arguments) for arguments in items]
 
 
-def _flatten(chunks: Iterable[list[T]]) -> Iterator[T]:
+def _flatten[T](chunks: Iterable[list[T]]) -> Iterator[T]:
     """Yield the results of each chunk, and keep no reference to those that were yielded."""
     for results in chunks:
         results.reverse()

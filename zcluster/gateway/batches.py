@@ -10,7 +10,7 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from zcluster.api import AsyncClient
 from zcluster.client.kv.transaction import AsyncTransaction
@@ -20,7 +20,6 @@ from zcluster.gateway.problems import Problem
 from zcluster.gateway.receipts import ReceiptSlot
 from zcluster.gateway.transactions import PREDICTIONS_MAX, Applied, stored_form, turns_at
 
-Request = TypeVar("Request")
 PARTS_PER_REQUEST: Final = 4
 """The most that a request adds to a transaction: two comparisons, its receipt, and its write."""
 BYTES_MAX: Final = 1 << 20
@@ -28,14 +27,14 @@ _REFUSALS: Final = (Conflict, InvalidInput, LimitReached, NotSupported, Problem)
 
 
 @dataclass
-class _Batch(Generic[Request]):
+class _Batch[Request]:
     requests_max: int
     requests: list[Request] = field(default_factory=list)
     answers: list[asyncio.Future[Any]] = field(default_factory=list)
     size_bytes: int = 0
 
 
-class _Batches(Generic[Request]):
+class _Batches[Request]:
     """Collects requests, and passes them to `commit`, which returns a result for each, or None for "go on alone"."""
 
     def __init__(self, commit: Callable[[AsyncClient, list[Request]], Awaitable[Sequence[Any]]]) -> None:

@@ -125,7 +125,7 @@ class Budget:
                 async with asyncio.timeout(CALL_S), self._reserving:
                     while allowance.available_bytes < size_bytes:
                         await self._reserve(allowance, token_name, size_bytes, share, terms)
-            except (TimeoutError, Unknown):  # only the ledger may have changed
+            except TimeoutError, Unknown:  # only the ledger may have changed
                 raise Timeout("no room for a receipt could be reserved in time") from None
         allowance.available_bytes -= size_bytes
         return allowance

@@ -387,7 +387,7 @@ def decode_name(text: str) -> str:
         raise invalid("the path is not UTF-8 once its percent escapes are decoded") from None
 
 
-def read_query(query_string: bytes, kind: type[T]) -> T:
+def read_query[T](query_string: bytes, kind: type[T]) -> T:
     """Return a request's query as an instance of `kind`.
 
     Raises:

@@ -36,7 +36,6 @@ from typing import Final, NamedTuple, TypeVar
 from zcluster.platform.clock import monotonic
 
 T = TypeVar("T")
-K = TypeVar("K")
 LOGGER: Final = logging.getLogger("zcluster.gateway")
 BODIES_MAX: Final = 8
 """The budget of memory holds this many bodies of the largest size."""
@@ -86,7 +85,7 @@ class _Waiter(NamedTuple):
     granted: asyncio.Future[None]
 
 
-def _remove(queues: dict[K, list[T]], name: K, waiter: T) -> None:
+def _remove[K, T](queues: dict[K, list[T]], name: K, waiter: T) -> None:
     queues[name].remove(waiter)
     if not queues[name]:
         del queues[name]

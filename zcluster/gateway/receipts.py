@@ -29,7 +29,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -43,7 +43,6 @@ from zcluster.gateway.problems import Problem, invalid
 from zcluster.gateway.receipt_format import PREFIX, REQUEST_HASH_BYTES, Receipt, Refusal, decode
 from zcluster.machines.kv.quota import KEY_BYTES
 
-T = TypeVar("T")
 KEY_LENGTH_MAX: Final = 255
 HEADER: Final = "Idempotency-Key"
 NOT_STORED: Final = (b"idempotency-receipt", b"not-stored")
@@ -160,7 +159,7 @@ async def commit(
     return outcome
 
 
-async def once(
+async def once[T](
     exchange: Exchange, attempt: Callable[[ReceiptSlot | None], Awaitable[T]], *, is_delete: bool = False
 ) -> T:
     """Call `attempt` with the slot of a request whose body has been read, or None if it has no Idempotency-Key.

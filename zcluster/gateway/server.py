@@ -142,7 +142,7 @@ class _Connection(HttpToolsProtocol):
                 head = self._head_without_upgrade()
                 self.parser = httptools.HttpRequestParser(self)
                 self.parser.feed_data(head + data[upgrade.args[0] :])
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             if not self._is_head_too_large():
                 self._refuse(Problem(400, "InvalidInput", "this is not a valid request of HTTP/1.1"))
                 return

@@ -101,7 +101,7 @@ def decode(value: bytes | None) -> Token | None:
     """Return a stored token. A missing or damaged one is None, and admits no request."""
     try:
         return msgspec.json.decode(value or b"", type=Token)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
 
 

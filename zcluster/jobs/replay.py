@@ -62,7 +62,7 @@ def restore(value: Any, attributes: dict[str, Any]) -> Any:
         if name.startswith("__") or name == "args" or name in _slots(type(value)):
             try:
                 object.__setattr__(value, name, attribute)
-            except (AttributeError, TypeError):
+            except AttributeError, TypeError:
                 read_only[name] = attribute
         else:
             vars(value)[name] = attribute

@@ -135,7 +135,7 @@ def _check_shape(data: bytes) -> None:
     """Raise WrongType for a value that a program without its annotation could not decode and display."""
     try:
         plain = decode_plain(data)
-    except (msgspec.DecodeError, TypeError):
+    except msgspec.DecodeError, TypeError:
         raise WrongType("the keys of a dict must not be dataclasses or models; use a list of pairs") from None
     if len(data) > DEPTH_MAX and _is_deeper(plain, DEPTH_MAX):
         raise WrongType(f"{_TOO_DEEP}; pass it as a string, such as JSON")
@@ -392,7 +392,7 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
     """Return a callable's signature, or None if it has none. A class counts as returning its own instances."""
     try:
         signature = read_signature(function)
-    except (TypeError, ValueError):  # some built-in functions have none
+    except TypeError, ValueError:  # some built-in functions have none
         return None
     return signature.replace(return_annotation=function) if isinstance(function, type) else signature
 

@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
-from typing import Annotated, Any, ClassVar, Final, Generic, NamedTuple, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Final, NamedTuple, Self
 
 import msgspec
 
@@ -35,7 +35,6 @@ Handler = Callable[[list[Any]], Any]
 """Takes `[code, *arguments]` and returns the result, or `[error code, text]`. It must not raise for bad input."""
 Handlers = dict[int, Handler]
 Natural = Annotated[int, msgspec.Meta(ge=0)]
-_Op = TypeVar("_Op")
 
 
 class Unfinished(Exception):
@@ -49,13 +48,13 @@ class NotNow(Exception):
     """A query would take too long until `maintain` has done more work."""
 
 
-class CheckedFrame(msgspec.Struct, Generic[_Op], frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class CheckedFrame[Op](msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A `wire.Frame` whose bounds the decoder checks."""
 
     session: Annotated[int, msgspec.Meta(ge=1)]
     id: Natural
     floor: Natural
-    ops: Annotated[list[_Op], msgspec.Meta(max_length=OPS_MAX)]
+    ops: Annotated[list[Op], msgspec.Meta(max_length=OPS_MAX)]
 
 
 class Section(NamedTuple):

@@ -45,7 +45,7 @@ class _StoppablePool(TaskPool):
                 future.cancel(running=True)
 
 
-async def drive_in_thread(tasks: AsyncTasks, drive: Callable[[TaskPool], T]) -> T:
+async def drive_in_thread[T](tasks: AsyncTasks, drive: Callable[[TaskPool], T]) -> T:
     """Return the result of `drive(pool)`, which runs in a thread.
 
     Cancelling the coroutine cancels the pool's tasks, and waits until `drive` has cleaned up.

@@ -48,7 +48,7 @@ class Codec:
             pass
         try:
             return dump_by_name(value, self._reduce)
-        except (MemoryError, RecursionError):
+        except MemoryError, RecursionError:
             raise
         except Exception as error:
             raise Unpicklable(f"a {type(value).__name__} cannot be pickled for the shuffle: {error}") from error

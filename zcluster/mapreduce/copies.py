@@ -70,7 +70,7 @@ class Watch:
         return Observed(value, ended.elapsed - began.elapsed, drawn, lost_change)
 
 
-def _seed(states: dict[int, bytes], position: int, method: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def _seed[T](states: dict[int, bytes], position: int, method: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Seed a generator, and stop watching it. A method of `Watch` would tie the functions' data to a cycle."""
     states.pop(position, None)
     return method(*args, **kwargs)

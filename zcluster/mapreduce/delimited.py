@@ -520,7 +520,7 @@ def rows_after(source: FileRange, table: Table, limit: int) -> list[list[str]] |
     reader = _Reader(table.dialect, rest, 0).rows(rest.blocks())
     try:
         rows = list(islice(filterfalse(_is_blank, reader), limit + 1))
-    except (_csv.Error, InvalidInput):  # the task of that row reports it
+    except _csv.Error, InvalidInput:  # the task of that row reports it
         return None
     if len(rows) > limit:
         return None

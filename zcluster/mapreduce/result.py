@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Iterator
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from zcluster.errors import Closed
 from zcluster.mapreduce.codec import Classes, Codec
@@ -13,14 +13,11 @@ from zcluster.mapreduce.groups import unpack
 from zcluster.mapreduce.scratch import Scratch
 from zcluster.text.formatting import plural
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 IN_MEMORY_BYTES_MAX: Final = 1 << 20
 """A result of this size is read at once, so that it holds no files and no guard process."""
 
 
-class MapReduceResult(Generic[K, V]):
+class MapReduceResult[K, V]:
     """The (key, value) pairs of a finished `map_reduce`, in no particular order.
 
     Iterate over it as often as you like, also after the client is closed; `len` counts the keys. A large result is read

@@ -309,7 +309,7 @@ def _json_blocks(source: FileRange, skip: int, comments: tuple[str, ...]) -> Ite
                 continue
             try:
                 row = decode(line)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 if not line.strip(BLANK + "\ufeff"):
                     continue
                 row = _parse_leniently(line.removeprefix("\ufeff"), source, index)

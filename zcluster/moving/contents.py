@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby, starmap
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 import msgspec
@@ -38,7 +38,6 @@ from zcluster.streams.groups import letters
 
 PAGE_BYTES: Final = 256 << 10
 
-T = TypeVar("T")
 Progress = Callable[[str, int, int], None]
 """Called with the name of the present work, such as "copying keys", the amount done and the amount in all."""
 
@@ -159,7 +158,7 @@ def _deliver(parked: dict[str, bytes], streams: dict[str, StreamState], unused_i
         stream.head.end += 1
 
 
-def batches(items: Iterable[T], size_of: Callable[[T], int], count_max: int, bytes_max: int) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], size_of: Callable[[T], int], count_max: int, bytes_max: int) -> Iterator[list[T]]:
     """Cut items into lists within both bounds. A larger item gets a list of its own."""
     batch: list[T] = []
     batch_bytes = 0

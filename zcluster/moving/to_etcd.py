@@ -133,7 +133,7 @@ def _begin(mark: Mark, keys: KeyCopy, streams: StreamCopy | None) -> None:
     if streams is not None:
         try:
             streams.create()
-        except (LimitReached, InvalidInput):
+        except LimitReached, InvalidInput:
             streams.undo_create()
             keys.advance(mark, None)
             raise

@@ -58,7 +58,7 @@ class DiskThread:
             self._notify()
 
 
-def _attempt(job: Callable[[], T], done: Callable[[T | StorageError], None]) -> Callback:
+def _attempt[T](job: Callable[[], T], done: Callable[[T | StorageError], None]) -> Callback:
     """Run `job` in the disk thread, and return the call that passes its outcome on in the event loop."""
     try:
         return partial(done, job())

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import Any, Final, Generic, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zcluster.config import Settings
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import limits_of
 from zcluster.machines.kv.store import KvStore
-from zcluster.node.duty import LeaderDuty, S
+from zcluster.machines.service import Service
+from zcluster.node.duty import LeaderDuty
 from zcluster.node.kv.duties import store_duties
 from zcluster.node.kv.quota import QuotaOf
 
@@ -24,7 +25,7 @@ MODULES: Final[list[str]] = ["zcluster.node.streams.feature"]
 """The modules that define a `FEATURE`, one line each. Append only: the order is part of the state hash."""
 
 
-class Feature(NamedTuple, Generic[S]):
+class Feature[S: Service](NamedTuple):
     """The factories of a service and of its `LeaderDuty` objects. Both factories get the cluster's settings."""
 
     new_service: Callable[[Settings], S]

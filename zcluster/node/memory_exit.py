@@ -36,7 +36,7 @@ def lacks_memory(error: BaseException | None) -> bool:
 def _has_headroom() -> bool:
     try:
         mmap.mmap(-1, PROBE_BYTES, mmap.MAP_PRIVATE).close()
-    except (OSError, MemoryError):
+    except OSError, MemoryError:
         return False
     return True
 

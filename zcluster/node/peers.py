@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, Index, Nanoseconds, ReplicaId
@@ -21,8 +21,6 @@ from zcluster.platform.clock_identity import clock_id
 from zcluster.transport.faults import STORED_ORDER, FaultyNetwork, decode_order, describe_faults
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import ProcessWatch
-
-MessageT = TypeVar("MessageT")
 
 REFRESH_EVERY: Final[Nanoseconds] = 500 * MS
 
@@ -128,7 +126,7 @@ class DeathWatch:
         self._watched.clear()
 
 
-class InjectedFaults(Generic[MessageT]):
+class InjectedFaults[MessageT]:
     """The faults injected into this replica's network. `faults` filters the messages on the replica's links.
 
     A fault rule that names a peer's process ends when that process exits. This class watches such processes itself,

@@ -5,13 +5,12 @@ from __future__ import annotations
 import inspect
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from zcluster.base.signatures import read_signature
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.objects.digest import ATOMS
 
-F = TypeVar("F", bound=Callable[..., Any])
 _READS_MARK: Final = "_zcluster_reads"
 READING_OPERATORS: Final = (
     *("__len__", "__bool__", "__contains__", "__iter__", "__reversed__", "__getitem__"),
@@ -20,7 +19,7 @@ READING_OPERATORS: Final = (
 WRITING_OPERATORS: Final = ("__setitem__", "__delitem__", "__call__")
 
 
-def reads(method: F) -> F:
+def reads[F: Callable[..., Any]](method: F) -> F:
     """Mark a method of a replicated class as one that changes nothing. Its calls are not written to the stream."""
     if not inspect.isfunction(method):
         raise WrongType(

@@ -162,7 +162,7 @@ def _cannot_be_pickled(value: object) -> bool:
     """Try `_reduce` a second time, to tell a value that cannot be pickled from an interruption of the first try."""
     try:
         _reduce(value)
-    except (MemoryError, RecursionError):
+    except MemoryError, RecursionError:
         raise
     except Exception:
         return True

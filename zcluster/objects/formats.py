@@ -104,7 +104,7 @@ def decode_record(record: bytes) -> Call | Upgrade | Repair | None:
     """Return None for a record that was not written by a handle."""
     try:
         entry: Call | Upgrade | Repair = _decode(record)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     return entry
 

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from operator import methodcaller
 from types import ModuleType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from zcluster.client.lookup import random_number
 from zcluster.client.requests import timeout_ns
@@ -23,13 +23,12 @@ from zcluster.objects.fold import ITSELF
 from zcluster.objects.storage import Storage
 from zcluster.streams.handle import StreamClient
 
-T = TypeVar("T")
 UNPICKLED_MAX: Final = 16
 _unpickled: dict[tuple[int, type], _Handle] = {}
 """The latest handles that this process has unpickled, so that tasks share a copy rather than each loading one."""
 
 
-def Replicated(client: StreamClient, name: str, cls: type[T], *, timeout: float = 10) -> T:  # noqa: N802
+def Replicated[T](client: StreamClient, name: str, cls: type[T], *, timeout: float = 10) -> T:  # noqa: N802
     """Return a handle of the object `name`, an instance of `cls` that all programs share. The first use creates it.
 
     >>> tickets = Replicated(client, "tickets", Tickets)       # doctest: +SKIP

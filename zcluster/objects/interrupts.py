@@ -18,11 +18,10 @@ from contextlib import contextmanager, suppress
 from itertools import pairwise
 from traceback import walk_stack
 from types import FrameType, TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from zcluster.client.shield import noting_handlers, shielded, witness
 
-T = TypeVar("T")
 SHALLOW_FRAMES: Final = 100
 """An ordinary program uses no more of the stack than this when it calls a method."""
 _RAISE: Final = dis.opmap["RAISE_VARARGS"]
@@ -48,7 +47,7 @@ thread: Final = _Thread()
 
 # -- signal handlers --------------------------------------------------------------------------------------------------
 @shielded
-def watched(work: Callable[..., T], *arguments: Any) -> T:
+def watched[T](work: Callable[..., T], *arguments: Any) -> T:
     """Return `work(*arguments)`. If a signal handler raises meanwhile, raise that, even if `work` has caught it."""
     outer = thread.method, thread.handlers_running, thread.around  # set if a signal handler makes this call
     try:

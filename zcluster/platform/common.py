@@ -197,7 +197,7 @@ def judge_life(read_stat: Callable[[int], Stat | None], pid: int, ticks: int | N
         os.kill(pid, 0)
     except PermissionError:  # /proc is mounted with hidepid
         return Life.UNKNOWN
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         pass
     return Life.DEAD
 
@@ -245,7 +245,7 @@ def outgoing_ports() -> tuple[int, int]:
     try:
         with open("/proc/sys/net/ipv4/ip_local_port_range") as file:
             first, last = map(int, file.read().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 32_768, 60_999 if sys.platform == "linux" else 65_535
     return first, last
 

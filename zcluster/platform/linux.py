@@ -68,7 +68,7 @@ def missing_facility() -> str:
         socket(AF_UNIX, common.SOCK_SEQPACKET).close()
         facility = "/proc"
         os.stat("/proc/sys/kernel/random/boot_id")
-    except (AttributeError, ImportError):
+    except AttributeError, ImportError:
         return f"this Python lacks {facility}"
     except OSError as error:
         return "" if error.errno in _SHORTAGES else f"the system refuses {facility} ({error.strerror})"
@@ -141,7 +141,7 @@ class StopProbe:
     def is_stopped(self) -> bool:
         try:
             return os.pread(self._stat, 512, 0).rsplit(b")", 1)[1].split()[0] in (b"T", b"t")
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return False
 
     def close(self) -> None:
@@ -218,7 +218,7 @@ def list_threads() -> list[Thread]:
         try:
             with open(f"/proc/self/task/{entry}/stat", "rb") as file:
                 before, _, after = file.read().rpartition(b")")
-        except (FileNotFoundError, ProcessLookupError):  # the thread has ended
+        except FileNotFoundError, ProcessLookupError:  # the thread has ended
             continue
         name = before.partition(b"(")[2].decode(errors="replace")
         threads.append(Thread(int(entry), name, is_sleeping=after.startswith(b" S")))
@@ -279,7 +279,7 @@ class Wakeup:
     def set(self) -> None:
         try:
             os.eventfd_write(self.fd, 1)
-        except (OSError, ValueError):  # the counter is full, or the loop has closed the descriptor
+        except OSError, ValueError:  # the counter is full, or the loop has closed the descriptor
             pass
 
     def clear(self) -> None:

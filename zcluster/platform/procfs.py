@@ -13,7 +13,7 @@ def read_stat(pid: int) -> Stat | None:
                 return None  # a thread's id has an entry too
         with open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rsplit(b")", 1)[1].split()
-    except (FileNotFoundError, ProcessLookupError, IndexError):
+    except FileNotFoundError, ProcessLookupError, IndexError:
         return None
     return Stat(fields[0] in (b"Z", b"X", b"x"), fields[0] == b"T", int(fields[3]), int(fields[19]), int(fields[1]))
 

@@ -104,7 +104,7 @@ class _Loader(SourceFileLoader):
             code = super().get_code(fullname)
             if self.get_data(self.path) == source:  # compared afterwards, because an installer may be at work
                 return code
-        except (OSError, EOFError, SyntaxError, ValueError):
+        except OSError, EOFError, SyntaxError, ValueError:
             pass  # the file has been removed, or is being written
         return compile(source, self.path, "exec", dont_inherit=True)
 

@@ -27,7 +27,7 @@ def resolved_signature(method: Callable[..., Any]) -> inspect.Signature:
     """Return a signature in which each parameter's annotation is evaluated or `Unresolved`. A missing one is Any."""
     try:
         signature = read_signature(method)
-    except (TypeError, ValueError):  # some built-in functions have none
+    except TypeError, ValueError:  # some built-in functions have none
         signature = read_signature(lambda *args, **kwargs: None)
     parameters = [one.replace(annotation=_resolve(method, one.annotation)) for one in signature.parameters.values()]
     return signature.replace(parameters=parameters)

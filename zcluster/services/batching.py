@@ -55,10 +55,12 @@ class Batch(NamedTuple):
 
 
 @overload
-def batched(method: F, /) -> F: ...
+def batched[F: Callable[..., Any]](method: F, /) -> F: ...
 @overload
 def batched(*, size: int = 32, wait: Duration = 0.005) -> Callable[[F], F]: ...
-def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.005) -> F | Callable[[F], F]:
+def batched[F: Callable[..., Any]](
+    method: F | None = None, /, *, size: int = 32, wait: Duration = 0.005
+) -> F | Callable[[F], F]:
     """Let a method of a service answer several calls at once. Called directly, the method takes lists.
 
     A caller passes one item and gets one result. The method gets a list for each of its parameters, and returns a
@@ -195,7 +197,7 @@ class BatchedMethod:
             if inspect.isawaitable(value):
                 value = await value
             return Result(value)
-        except (Interrupted, GeneratorExit):
+        except Interrupted, GeneratorExit:
             raise
         except BaseException as error:
             if _is_cancelling():

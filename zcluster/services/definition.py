@@ -54,7 +54,7 @@ class Service(Declaration):
 
 
 @overload
-def service(cls: C, /) -> C: ...
+def service[C: type](cls: C, /) -> C: ...
 @overload
 def service(
     *,
@@ -71,7 +71,7 @@ def service(
     timeout: Duration | None = None,
     start_timeout: Duration = 600,
 ) -> Callable[[C], C]: ...
-def service(
+def service[C: type](
     cls: C | None = None,
     /,
     *,

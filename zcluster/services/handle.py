@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from zcluster import tracing
 from zcluster.actors.backend import ActorFuture
@@ -16,8 +16,6 @@ from zcluster.services.definition import service_of
 from zcluster.services.routing import Route, process_routes
 from zcluster.tasks.protocol import Options
 from zcluster.transport import liveness
-
-T_co = TypeVar("T_co", covariant=True)
 
 TIMEOUT_S: Final = 60.0
 
@@ -79,7 +77,7 @@ class ServiceMethod:
         return f"<method {self._name} of the service {self._service.name}>"
 
 
-class ServiceHandle(Generic[T_co]):
+class ServiceHandle[T_co]:
     """Stands for the name of a service: `handle.method(...)` calls the method in a replica, and returns a future.
 
     A handle has no attributes of its own, so it hides no method. It needs no open client, is safe for many threads,

@@ -16,12 +16,10 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 from urllib.parse import quote
 
 import msgspec
-
-T = TypeVar("T")
 
 ROOT: Final = "zcluster/services/"
 REPLICAS: Final = f"{ROOT}replicas/"
@@ -171,7 +169,7 @@ class ServiceFigures(msgspec.Struct, frozen=True, kw_only=True):
     methods: dict[str, MethodFigures] = {}
 
 
-def decode_all(values: Iterable[bytes], kind: type[T]) -> Iterator[T]:
+def decode_all[T](values: Iterable[bytes], kind: type[T]) -> Iterator[T]:
     """Yield the records among some values. Any other value under these keys is not zcluster's, and is skipped."""
     for value in values:
         with suppress(msgspec.DecodeError, UnicodeDecodeError):

@@ -68,7 +68,7 @@ def _unwrap(value: Any) -> Any:
             return jsonable(value.model_dump(), _unwrap)
         try:
             return value.model_dump(mode="json")  # only pydantic knows the form of some fields, such as a URL
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             with suppress(TypeError):
                 return jsonable(value.model_dump())
             raise

@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from itertools import accumulate
 from pathlib import Path
 from struct import Struct
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 
 import msgspec
 
@@ -51,7 +51,6 @@ SYNC_EVERY_BYTES: Final = 256 << 10
 REST: Final = 2
 """Each pause lasts this many times as long as the work before it, which leaves CPU and disk to the cluster."""
 
-T = TypeVar("T")
 Progress = Callable[[int, int], None]
 """Called with (bytes done, total bytes)."""
 
@@ -348,7 +347,7 @@ def _pieces(reader: CheckpointReader) -> Iterator[tuple[int, bytes]]:
         yield offset, data
 
 
-def _gently(pieces: Iterable[T]) -> Iterator[T]:
+def _gently[T](pieces: Iterable[T]) -> Iterator[T]:
     """Yield the same pieces, and sleep after the work on each, so that the cluster's processes get the CPU."""
     began = time.monotonic()
     for piece in pieces:

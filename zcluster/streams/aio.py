@@ -6,7 +6,7 @@ from collections.abc import Coroutine, Generator, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.coordination.steps import run_async
@@ -20,10 +20,8 @@ if TYPE_CHECKING:
     from zcluster.streams.groups.info import GroupInfo
     from zcluster.streams.groups.member import Retry
 
-T = TypeVar("T")
 
-
-class QueuedAppend(Generic[T]):
+class QueuedAppend[T]:
     """The placeholder of an append in a transaction. The append is queued already, so awaiting this is optional."""
 
     def __init__(self, placeholder: PipelineResult[T]) -> None:

@@ -64,7 +64,7 @@ def checked_start(start: object) -> int | datetime | None:
             if start.utcoffset() is None:
                 return start.astimezone()
             return start
-        except (ValueError, OverflowError, OSError):
+        except ValueError, OverflowError, OSError:
             raise InvalidInput(f"start: {start} cannot be read as local time; give it a time zone") from None
     if isinstance(start, bool) or not isinstance(start, int):
         raise WrongType(f"start must be an offset, a datetime or None, not {type(start).__name__}")

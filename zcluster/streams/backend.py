@@ -14,7 +14,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from datetime import datetime
-from typing import ParamSpec
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.standing import Receiver
@@ -22,10 +21,8 @@ from zcluster.coordination.steps import Step, Steps
 from zcluster.errors import NotSupported, TooLarge
 from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
 
-P = ParamSpec("P")
 
-
-def call(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Step:
+def call[**P](function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Step:
     """Make a step that calls `function`, which blocks or returns an awaitable. The step does not use the store."""
     return lambda kv, seconds: function(*args, **kwargs)
 

@@ -475,7 +475,7 @@ def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bo
         try:
             supervisor.open_control()
             run_files.write_run_file(spec.path, system.identify_self("supervisor"))
-        except (Error, OSError):
+        except Error, OSError:
             supervisor.give_up()
             raise
     except (Error, OSError) as problem:

@@ -63,7 +63,7 @@ def read(directory: Path, target: str) -> ArchiveProgress | None:
     """Return the last report about this target, or None."""
     try:
         return msgspec.json.decode(_path(directory, target).read_bytes(), type=ArchiveProgress)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -80,7 +80,7 @@ def _request_path(directory: Path, target: str) -> Path:
 def read_request(directory: Path, target: str) -> BaseRequest:
     try:
         return msgspec.json.decode(_request_path(directory, target).read_bytes(), type=BaseRequest)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return BaseRequest()
 
 

@@ -63,7 +63,7 @@ def main(arguments: list[str]) -> int:
     try:
         owner = system.open_owner((directory / "run" / "owner").read_text())
         spec = load_spec(directory)
-    except (OSError, ValueError, Error):
+    except OSError, ValueError, Error:
         return 0  # another process was faster
     if owner is not None:
         return 0  # the owner lives: nothing to do here

@@ -312,7 +312,7 @@ def read_progress(directory: Path, name: str) -> Report:
 def _read_report(directory: Path, name: str) -> Report | None:
     try:
         return msgspec.json.decode(report_path(directory, name).read_bytes(), type=Report)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
 
 

@@ -44,6 +44,6 @@ def read(directory: Path, pid: int | None) -> list[RequestCount]:
     """Return the counts of the gateway's process with this pid. The file may be that of an earlier one."""
     try:
         published = msgspec.json.decode((directory / FILE).read_bytes(), type=_Published)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return []
     return published.counts if published.pid == pid else []

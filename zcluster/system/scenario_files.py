@@ -40,5 +40,5 @@ def read_trimmed(directory: Path, node: str) -> int:
     """Return the index up to which a node was told to forget its log, or 0."""
     try:
         return int(read_bytes(directory / TRIMMED.format(node=node)))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

@@ -61,7 +61,7 @@ def read_addresses(spec: ClusterSpec) -> Addresses:
         raise NoPermission(f"{subject} is closed to this user; ask the cluster's owner for access") from None
     except OSError as error:
         problem = f"cannot be read ({error.strerror})"
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         pass
     remedy = f"{config.command(spec.path)} up --kv postgresql://… (or --kv etcd://… --streams nats://…)"
     raise InvalidInput(f"{subject} {problem}; give it again: {remedy}")

@@ -61,5 +61,5 @@ def _has_memory_for(threads: int) -> bool:
             mmap.mmap(-1, (threads + 1) * ARENA_BYTES, mmap.MAP_PRIVATE, prot=0),
         ):
             return True
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return False

@@ -152,7 +152,7 @@ class PolicyProcess:
         """
         try:
             return msgspec.msgpack.decode(self.socket.recv(1 << 16), type=Reply)
-        except (ConnectionError, msgspec.DecodeError):
+        except ConnectionError, msgspec.DecodeError:
             return None
 
     def close(self) -> None:

@@ -36,7 +36,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     try:
         protects = config.getini(PROTECT)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise pytest.UsageError(f"{PROTECT} takes true or false") from None
     PROTECT_SETTINGS.append(None if protects == "" else bool(protects))
     config.addinivalue_line(

@@ -139,7 +139,7 @@ def check_admission(directory: Path, processes: Iterable[str]) -> None:
     for process in processes:
         try:
             pid, ticks, limit = map(int, read_bytes(_note(directory, process)).split())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         # A note is stale if the server that wrote it was killed.
         if start_ticks(pid) == ticks or marks.is_held_anywhere(directory, pid, ticks):
@@ -262,7 +262,7 @@ def count_startable_threads(wanted: int) -> int:
             thread = threading.Thread(target=gate.wait, name="zcluster-probe", daemon=True)
             thread.start()
             started.append(thread)
-    except (RuntimeError, MemoryError):
+    except RuntimeError, MemoryError:
         pass
     finally:
         gate.set()

@@ -105,7 +105,7 @@ class Security:
             public, secret = read_bytes(path).split()
             if zmq.curve_public(secret) != public:
                 raise ValueError
-        except (OSError, ValueError, zmq.ZMQError):
+        except OSError, ValueError, zmq.ZMQError:
             zcluster = command(spec.path)
             advice = (
                 f"restore it. To get new keys instead, delete it, run `{zcluster} down` and `{zcluster} up`, and "

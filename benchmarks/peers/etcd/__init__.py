@@ -94,7 +94,7 @@ class Member:
             with urllib.request.urlopen(request, timeout=timeout) as answer:
                 decoded: dict[str, Any] = json.load(answer)
                 return decoded
-        except (OSError, urllib.error.URLError, ValueError):
+        except OSError, urllib.error.URLError, ValueError:
             return None
 
     def put(self, timeout: float = 1.0) -> bool:

@@ -1,6 +1,5 @@
 """`type` aliases, type parameters, and annotations that are evaluated late."""
 
-
 from pools import Pool
 
 exec(
@@ -31,7 +30,7 @@ class Shape(typing.TypedDict):
 def lazy(value: Missing) -> int:
     return Node([]).add(value), Row(1), Shape.__annotations__, [field.name for field in dataclasses.fields(Node)]
 """
-    )
+)
 
 if __name__ == "__main__":
     with Pool(1) as pool:

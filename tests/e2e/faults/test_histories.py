@@ -167,7 +167,7 @@ def can_mount() -> bool:
     try:
         with small_disk(probe):
             return True
-    except (subprocess.CalledProcessError, FileNotFoundError):
+    except subprocess.CalledProcessError, FileNotFoundError:
         return False
     finally:
         probe.rmdir()

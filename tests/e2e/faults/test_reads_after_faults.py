@@ -21,7 +21,7 @@ def read_until_failure(kv, is_hot, has_struck):
         try:
             kv.get("key", timeout=0.1)
             last_ns, count = began_ns, count + 1
-        except (zcluster.Timeout, zcluster.NoQuorum):
+        except zcluster.Timeout, zcluster.NoQuorum:
             pass
         if count >= 100:
             is_hot.set()

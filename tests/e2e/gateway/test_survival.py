@@ -42,7 +42,7 @@ class Traffic:
                 answer = self.call(*request, idempotency_key=key, **headers)
                 if answer.status not in (429, 503, 504):
                     return answer
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 pass
             self.failures += 1
             polling.pause(request)
@@ -88,7 +88,7 @@ class Traffic:
                             values.append(event.data["value"])
                         if values[-1:] == ["end"]:
                             break
-            except (OSError, http.client.HTTPException, AssertionError):
+            except OSError, http.client.HTTPException, AssertionError:
                 polling.pause()
         return values[:-1]
 

@@ -84,7 +84,7 @@ def machine() -> Iterator[Machine]:
         try:
             machine = Machine(Path(root))
             machine.run(OWNER, "-c", "import zcluster.api")
-        except (OSError, AssertionError):
+        except OSError, AssertionError:
             pytest.skip("other users cannot run this Python, or cannot read zcluster")
         try:
             machine.z(OWNER, f"up -n 1 --group {GROUP}")

@@ -35,7 +35,7 @@ def run_files(spec: ClusterSpec) -> dict[str, dict]:
     for path in (spec.path / "run").glob("[!.]*.json"):
         try:
             record = json.loads(path.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         if living(record):
             found[path.stem] = record
@@ -46,7 +46,7 @@ def serving(spec: ClusterSpec, name: str) -> int | None:
     """The pid of the run of `name` that came past its orders."""
     try:
         return json.loads((spec.path / "data" / f"{name}.seen").read_text())["pid"]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -56,7 +56,7 @@ def leader_and_term(spec: ClusterSpec) -> tuple[int, int]:
     path = spec.path / "data" / "history"
     try:
         history = json.loads(path.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         history = []
     if leader and (not history or history[-1] != leader):
         history.append(leader)

@@ -196,7 +196,7 @@ class Program:
         self.note("listening", source)
         try:
             yield
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             self.note("deaf", source)
             raise
         self.note("deaf", source)
@@ -364,7 +364,7 @@ class Program:
     async def branch(self, node: Node) -> list:
         try:
             return [node.name, await self.do(node)]
-        except (Declined, ExceptionGroup):
+        except Declined, ExceptionGroup:
             return [node.name, "failed"]
 
     async def do_gather(self, node: Node) -> list:

@@ -395,7 +395,7 @@ class World:
         target.stored = self.target.stored
         try:
             history = History(self.head(), log_indices(target, self.progress.history), [])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
         spans = [span for span in history.ranges() if index is None or span.first_index <= index <= span.last_index]
         for span in spans[-1:]:

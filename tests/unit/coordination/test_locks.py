@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -23,8 +23,6 @@ from zcluster.transport import liveness
 
 pytestmark = pytest.mark.medium
 
-T = TypeVar("T")
-
 
 @pytest.fixture
 def store() -> Store:
@@ -37,7 +35,7 @@ def threads() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def start_waiting(store: Store, threads: ThreadPoolExecutor, wait: Callable[[], T], keys: int) -> Future[T]:
+def start_waiting[T](store: Store, threads: ThreadPoolExecutor, wait: Callable[[], T], keys: int) -> Future[T]:
     """Begin in another thread. Returns once there are so many keys: it is in the queue, then."""
     future = threads.submit(wait)
     with store.changed:

@@ -636,7 +636,7 @@ def test_programs_that_die_at_any_write_lose_no_call(store, open_, monkeypatch, 
         client.kv.backend.write = write
         try:
             handle = Replicated(client, "o", cls)
-        except (NoQuorum, Unknown):
+        except NoQuorum, Unknown:
             continue
         for _ in range(chance.randrange(4)):
             total += 1

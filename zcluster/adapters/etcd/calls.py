@@ -162,7 +162,7 @@ def _leases_in(deletions: list[Any]) -> Calls[list[int]]:
     return leases
 
 
-def _with_new_leases(leases: list[int], write: Calls[T]) -> Calls[T]:
+def _with_new_leases[T](leases: list[int], write: Calls[T]) -> Calls[T]:
     """Run a write that is to use these leases. Report them if it has certainly not been applied."""
     try:
         return (yield from write)

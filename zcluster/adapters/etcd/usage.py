@@ -30,7 +30,7 @@ def read_usage(address: EtcdAddress, node: int, timeout: float) -> Usage | None:
             quota_bytes=max(0, int(float(values["etcd_server_quota_backend_bytes"]))),
             compacted=float(values["etcd_debugging_mvcc_compact_revision"]) > 0,
         )
-    except (OSError, HTTPException, KeyError, ValueError):
+    except OSError, HTTPException, KeyError, ValueError:
         return None
 
 

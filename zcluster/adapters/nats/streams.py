@@ -321,7 +321,7 @@ class JetStream:
             if not reading.done():
                 raise self._timeout("the records have not arrived")
             return reading.result(), _info(info.name, await self._describe_for_reader(info.name, deadline))
-        except (Timeout, asyncio.CancelledError):
+        except Timeout, asyncio.CancelledError:
             self._unclaimed[position] = reading
             reading.add_done_callback(partial(self._drop_later, position))
             raise
@@ -431,7 +431,7 @@ class JetStream:
         sent_at = monotonic()
         try:
             reply = msgspec.json.decode(await self._connection.request(subject, payload, deadline, headers), type=kind)
-        except (NotDelivered, NoAnswer):
+        except NotDelivered, NoAnswer:
             self._connection.note_unserved(subject, sent_at)
             raise
         if _has_no_leader(reply) or reply.code == Code.DUPLICATE_IN_PROCESS:
@@ -467,7 +467,7 @@ def _info(name: str, description: Description) -> StreamInfo:
     return info
 
 
-def _checked(reply: R, *expected: Code) -> R:
+def _checked[R: Reply](reply: R, *expected: Code) -> R:
     """Return a reply, unless it is an error other than those `expected`."""
     if reply.error is None or reply.code in expected:
         return reply

@@ -56,7 +56,7 @@ def parse(text: str) -> PostgresAddress:
             others.append(option)
     try:
         options = conninfo_to_dict(f"{location}?{'&'.join(others)}" if others else location)
-    except (psycopg.Error, UnicodeError):
+    except psycopg.Error, UnicodeError:
         options = None
     if options is None or "\0" in text or _has_stray_login(options):
         raise InvalidInput(

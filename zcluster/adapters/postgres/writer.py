@@ -101,7 +101,7 @@ class Writer:
             if self._session.open().is_in_transaction:
                 self._session.open().execute("rollback")
             return bool(self._session.call_in_turn("withdraw_batch", self._id, self.serial)[0])
-        except (Unavailable, Error):
+        except Unavailable, Error:
             return False
 
     def _repeat(

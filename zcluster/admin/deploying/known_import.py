@@ -66,7 +66,7 @@ def take(directory: Path, deployment: Deployment) -> KnownImport | None:
     try:
         saved = msgspec.msgpack.decode(path.read_bytes(), type=_Saved)
         path.unlink()
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
     is_successor = (saved.supervisor_pid, saved.deployment_number) == (os.getppid(), deployment.number)
     return saved.known if is_successor and saved.known.is_current() else None

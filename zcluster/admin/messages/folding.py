@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import Final
 
 ROWS_MAX: Final = 500
 SHORT: Final = 100
@@ -12,10 +12,8 @@ AROUND: Final = (12, 6, 3, 0)
 """How many rows stay on each side of a rare row: the first of these numbers that keeps the diagram within its bound."""
 RUN_MIN: Final = 4
 
-T = TypeVar("T")
 
-
-def fold(
+def fold[T](
     rows: Sequence[T],
     is_rare: Callable[[T], bool],
     count: Callable[[Sequence[T]], T],

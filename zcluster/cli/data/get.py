@@ -102,7 +102,7 @@ def _why_late(app: App, late: Timeout) -> Error:
         from zcluster.status.records import NO_QUORUM
 
         status = Cluster(app.connected_to).describe()
-    except (Error, OSError, ImportError):  # an import fails if no descriptor is left
+    except Error, OSError, ImportError:  # an import fails if no descriptor is left
         return late
     if status.state == NO_QUORUM and not may_have_quorum(status):
         return NoQuorum(f"there is no quorum: {late}")

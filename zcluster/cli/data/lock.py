@@ -189,7 +189,7 @@ class _Job:
         try:
             for holder in self._lock._holders(timeout=LOOK_S):
                 self._app.say(f"{waiting}, held by {line_text(holder.value)}")
-        except (Timeout, NoQuorum):
+        except Timeout, NoQuorum:
             self._app.say(f"{waiting}: the cluster has not responded yet")
         return self._lock.acquire(timeout)
 

@@ -145,7 +145,7 @@ def _ask(app: App, name: str, differences: Differences) -> None:
 def _write(app: App, restore: KeyRestore, differences: Differences) -> None:
     try:
         restore.write(differences.writes)
-    except (Error, KeyboardInterrupt):
+    except Error, KeyboardInterrupt:
         done = len(restore.written.created) + len(restore.written.overwritten)
         total = plural(len(differences.writes), "key")
         app.warn(f"stopped after at least {done:,} of {total}; run the same command again for the rest")

@@ -79,7 +79,7 @@ def _shares_data(name: str) -> bool:
 
     try:
         return load_spec(find_directory(name)).shares_data
-    except (Error, OSError):  # a damaged cluster can still be purged
+    except Error, OSError:  # a damaged cluster can still be purged
         return False
 
 

@@ -397,7 +397,7 @@ def _columns(stream: TextIO) -> int:
     """Return the width of the stream's terminal; 0 if it is none, or does not tell."""
     try:
         return os.get_terminal_size(stream.fileno()).columns
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return 0
 
 
@@ -416,7 +416,7 @@ def pause(seconds: float) -> None:
     """
     try:
         output = sys.stdout.fileno()
-    except (OSError, ValueError, AttributeError):  # nothing that could be closed elsewhere
+    except OSError, ValueError, AttributeError:  # nothing that could be closed elsewhere
         time.sleep(seconds)
         return
     if platform.wait_for_hang_up(output, seconds):

@@ -100,7 +100,7 @@ def parse_moment(text: str) -> datetime:
 
     try:
         return datetime.fromisoformat(text.strip()).astimezone()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         examples = "2030-01-31, 2030-01-31T09:00 or 2030-01-31T09:00Z"
         raise ValueError(f"{reprlib.repr(text)} is not a date; examples: {examples}") from None
 

@@ -64,6 +64,6 @@ def as_json(result: Any) -> Any:
     """The result itself where JSON has it, else its repr."""
     try:
         json.dumps(result, allow_nan=False)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return repr(result)
     return result

@@ -133,7 +133,7 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
     try:
         with open(path, "rb") as file:
             text = decode_text(read_limited(file, FILE_BYTES_MAX, str(path), "a settings file"))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         if required:
             raise InvalidInput(f"there is no file {path}") from None
         return {}
@@ -307,7 +307,7 @@ def cluster_settings(app: App) -> dict[str, Any]:
     """Return the settings of the chosen cluster, or none if it does not exist or cannot be read."""
     try:
         return msgspec.structs.asdict(load_spec(find_directory(app.name)).settings)
-    except (Error, OSError):
+    except Error, OSError:
         return {}
 
 

@@ -205,7 +205,7 @@ class Lease(HeldLease):
         """Run the callbacks in a thread of their own, so that a slow one does not delay the client."""
         try:
             threading.Thread(target=self._call_back, name="zcluster-lease-lost", daemon=True).start()
-        except (RuntimeError, MemoryError):  # no more threads
+        except RuntimeError, MemoryError:  # no more threads
             self._call_back()
 
     def __enter__(self) -> Lease:

@@ -11,7 +11,7 @@ import builtins
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
+from typing import Any, Final, Literal, NamedTuple, overload
 
 from zcluster.base import wire
 from zcluster.base.internals import HidesInternals
@@ -24,13 +24,11 @@ from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import InvalidInput, TooLarge
 from zcluster.platform.clock import monotonic_ns
 
-T = TypeVar("T")
-Held = TypeVar("Held", bound=HeldLease)
 PIPELINE_BYTES_MAX: Final = wire.FRAME_BYTES_MAX // 2
 _PENDING: Final = object()
 
 
-class PipelineResult(Generic[T]):
+class PipelineResult[T]:
     """A placeholder for one operation's result, filled when its pipeline or transaction has run."""
 
     __slots__ = ("_limit", "_value")
@@ -213,7 +211,7 @@ class _Frame(NamedTuple):
         return values
 
 
-class _PipelineOperations(Operations, Generic[Held]):
+class _PipelineOperations[Held: HeldLease](Operations):
     def __init__(self, builder: OperationBuilder, timeout: float, new_lease: Callable[[float], Held]) -> None:
         """`new_lease` returns a lease with the given ttl that has not been granted yet."""
         super().__init__(builder)

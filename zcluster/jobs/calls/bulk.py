@@ -40,7 +40,6 @@ PAUSE_S_MAX: Final = 0.05
 OUTAGE_S_MAX: Final = 30.0
 
 T = TypeVar("T")
-J = TypeVar("J", StoredJob, JobInfo)
 Progress = Callable[[int], object]
 Decide = Callable[[StoredJob], Steps[Write | None]]
 
@@ -214,7 +213,7 @@ def _retry_together(jobs: list[StoredJob], retried: list[StoredJob]) -> Steps[No
             yield from _retry_together([job], retried)
 
 
-def children_first(jobs: Sequence[J], parent_of: Callable[[J], str | None]) -> list[J]:
+def children_first[J: (StoredJob, JobInfo)](jobs: Sequence[J], parent_of: Callable[[J], str | None]) -> list[J]:
     """Put children before their parents, so that a workflow does not wake to their old failures.
 
     The jobs of one generation keep their order, which matters to those with the same key.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
@@ -38,7 +38,6 @@ from zcluster.jobs.model.transitions import Version, Write, add_write
 from zcluster.jobs.values import parameter_names
 from zcluster.platform.clock import monotonic
 
-T = TypeVar("T")
 RESOLVE_S: Final = 5.0
 BATCH_BYTES: Final = 512 << 10
 HELD_BYTES_MAX: Final = 64 << 20
@@ -78,7 +77,7 @@ def _defined_spec(function: Function, chosen: Options) -> JobSpec:
     return spec._replace(priority=spec.priority or int(task.priority))
 
 
-def _read(chosen: Options, steps: Steps[T]) -> Steps[T]:
+def _read[T](chosen: Options, steps: Steps[T]) -> Steps[T]:
     return steps if chosen.connection is None else outbox.read_over(chosen.connection, steps)
 
 

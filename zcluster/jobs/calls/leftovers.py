@@ -48,7 +48,7 @@ def delete(keys: QueueKeys, refs: list[str]) -> Steps[None]:
         prefixes = [prefix for ref in refs[start : start + BATCH] for prefix in retention.leftover_prefixes(keys, ref)]
         try:
             yield partial(_delete_together, prefixes)
-        except (Busy, TooLarge):
+        except Busy, TooLarge:
             for prefix in prefixes:
                 yield partial(_delete_alone, prefix)
 

@@ -33,7 +33,7 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.client.kv.backend import AsyncBackend, BaseBackend
 from zcluster.coordination.steps import EitherKV, Steps
@@ -50,7 +50,6 @@ from zcluster.jobs.model.transitions import Write, add_write
 if TYPE_CHECKING:
     from zcluster.client.kv.backend import Outbox
 
-T = TypeVar("T")
 LOGGER: Final = logging.getLogger("zcluster.jobs")
 PAGE: Final = 250
 JOB_BYTES_MAX: Final = 4 << 20
@@ -69,7 +68,7 @@ def add(jobs: Sequence[NewJob], queue: str, connection: object, backend: BaseBac
     yield from table.add(connection, execute, values)
 
 
-def read_over(connection: object, steps: Steps[T]) -> Steps[T]:
+def read_over[T](connection: object, steps: Steps[T]) -> Steps[T]:
     """Carry out steps that only get and list keys, in the present transaction of a connection."""
     table, execute = _open(connection, (yield _backend), is_logged=False)
     return (yield from table.read(connection, execute, steps))

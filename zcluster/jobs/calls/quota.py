@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster.base.wire import STORE_IS_FULL
 from zcluster.coordination.steps import EitherKV, Steps
@@ -31,7 +31,6 @@ from zcluster.text.formatting import plural
 if TYPE_CHECKING:
     from zcluster.config import ClusterSpec
 
-T = TypeVar("T")
 
 GAUGE_S: Final = 2.0
 GAUGE_IDLE_S: Final = 60.0
@@ -103,7 +102,7 @@ def is_store_full(refusal: LimitReached) -> bool:
     return str(refusal).startswith(STORE_IS_FULL)
 
 
-def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T]:
+def with_room[T](step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T]:
     """Repeat a write that the store has refused, deleting the oldest done and cancelled jobs until it fits.
 
     Raises:
@@ -227,7 +226,7 @@ def _commit(writes: list[Write]) -> Steps[bool]:
     """Commit writes. Return False if a comparison has failed, the transaction is too large, or the store is busy."""
     try:
         return bool((yield partial(transact, writes)))
-    except (Busy, TooLarge):
+    except Busy, TooLarge:
         return False
 
 

@@ -7,7 +7,7 @@ import builtins
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from zcluster.coordination.steps import run_async
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
@@ -32,7 +32,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class AsyncJob(BaseJob["AsyncClient"], Generic[T]):
+class AsyncJob[T](BaseJob["AsyncClient"]):
     """A `Job` whose calls are awaited. Cancelling a wait leaves the job alone."""
 
     _client: AsyncClient

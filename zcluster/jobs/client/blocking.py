@@ -6,7 +6,7 @@ import builtins
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, Unpack, overload
 
 from zcluster.coordination.steps import run
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
@@ -30,10 +30,9 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-C = TypeVar("C", bound="Client | AsyncClient")
 
 
-class BaseJob(Generic[C]):
+class BaseJob[C: "Client | AsyncClient"]:
     """The part of a job's handle that is the same for threads and event loops. Handles of one job are equal."""
 
     def __init__(self, client: C, handle: Handle) -> None:
@@ -74,7 +73,7 @@ class BaseJob(Generic[C]):
         return f"<zcluster.{type(self).__name__} {self.id!r} in queue {self.queue!r}>"
 
 
-class BaseJobs(Generic[C]):
+class BaseJobs[C: "Client | AsyncClient"]:
     """The part of the facade that is the same for threads and event loops.
 
     Args:
@@ -141,7 +140,7 @@ class BaseJobs(Generic[C]):
         return self._options.queue or DEFAULT_QUEUE if queue is None else queue
 
 
-class Job(BaseJob["Client"], Generic[T]):
+class Job[T](BaseJob["Client"]):
     """The handle of a job. It can be pickled. Every call raises UnknownJob once the job is no longer kept."""
 
     def result(self, timeout: float | None = None) -> T:

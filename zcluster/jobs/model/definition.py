@@ -70,7 +70,7 @@ class JobSpec(NamedTuple):
 
 
 @overload
-def job(function: F, /) -> F: ...
+def job[F: Function](function: F, /) -> F: ...
 @overload
 def job(
     *,
@@ -191,7 +191,7 @@ def with_retries(
     return spec
 
 
-def _decorate(spec: JobSpec, function: F) -> F:
+def _decorate[F: Function](spec: JobSpec, function: F) -> F:
     """Check a function and mark it as a job function, by default under the name `module:function`."""
     _check_function(function, spec)
     named = spec._replace(name=spec.name or default_name(function))
@@ -204,7 +204,7 @@ def _decorate(spec: JobSpec, function: F) -> F:
     return mark_job(function, named)
 
 
-def mark_job(function: F, spec: JobSpec) -> F:
+def mark_job[F: Function](function: F, spec: JobSpec) -> F:
     """Make a function a job function with this spec, and return it."""
     # Plain tuples, because tasks pickle a script's function again at each submit if it holds any other object.
     schedule = None if spec.schedule is None else tuple(spec.schedule)

@@ -34,7 +34,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from hashlib import blake2b
-from typing import Final, Generic, Literal, NamedTuple, TypeVar, get_args
+from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -539,11 +539,10 @@ def is_early_step(value: bytes) -> bool:
     return value.startswith(b"\x94")  # MessagePack's header of an array with four items
 
 
-R = TypeVar("R", bound=msgspec.Struct)
 encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class Reader(Generic[R]):
+class Reader[R: msgspec.Struct]:
     """Decodes the records of one type."""
 
     def __init__(self, kind: type[R]) -> None:
@@ -573,7 +572,7 @@ class Reader(Generic[R]):
         """Return the record, or None if this release cannot read it."""
         try:
             return self._decode(value) if _format_of(value) == FORMAT else None
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return None
 
 

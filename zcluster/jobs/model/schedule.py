@@ -98,7 +98,7 @@ def cron_schedule(line: object, timezone: object) -> Schedule:
         timezone = getattr(timezone, "key", "UTC" if timezone is UTC else timezone)
     try:
         _zone(str(timezone))
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise InvalidInput(f'there is no time zone {timezone!r}; give a name such as "Europe/Berlin"') from None
     schedule = Schedule(" ".join(line.split()), str(timezone))
     try:

@@ -65,7 +65,7 @@ def convert(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[s
         value = _choose_one(converter, argument)
         try:
             return converter.decode(msgspec.msgpack.encode(value))
-        except (msgspec.ValidationError, OverflowError, WrongType):  # the annotations of services are not enforced
+        except msgspec.ValidationError, OverflowError, WrongType:  # the annotations of services are not enforced
             return value
 
     return Call(
@@ -98,7 +98,7 @@ def _try_decode(converter: Converter, value: object) -> object:
     """Return a value as its parameter would get it, or _MISMATCH if it does not match the annotation."""
     try:
         return converter.decode(msgspec.msgpack.encode(value))
-    except (msgspec.ValidationError, OverflowError):
+    except msgspec.ValidationError, OverflowError:
         return _MISMATCH
     except Exception:  # from the checks of a class; the real decoding reports it
         return None

@@ -13,7 +13,7 @@ import heapq
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -24,8 +24,6 @@ from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys, ScheduleRe
 from zcluster.jobs.model.schedule import CLOCK_TOLERANCE, NEVER, Schedule
 from zcluster.jobs.model.transitions import Policy, Write
 from zcluster.jobs.values import NO_ARGUMENTS
-
-Progress = TypeVar("Progress", ScheduleRecord, StoredSchedule)
 
 
 class Declared(NamedTuple):
@@ -188,7 +186,9 @@ def _must_rewind(schedule: Schedule, next_time: int, now: int) -> bool:
     return first < next_time and schedule.next_after(first) < next_time
 
 
-def _following(name: str, schedule: Schedule, stored: Progress, is_held: bool, now: int) -> Progress | None:
+def _following[Progress: (ScheduleRecord, StoredSchedule)](
+    name: str, schedule: Schedule, stored: Progress, is_held: bool, now: int
+) -> Progress | None:
     """Return the next record of a schedule, or None if it must wait. If its `job` is new, that job is to be made.
 
     Args:

@@ -114,7 +114,7 @@ class ResultCall:
     def arrived_at(self) -> int | None:
         try:
             child = self._load()
-        except (UnknownJob, Conflict):  # `take` raises it
+        except UnknownJob, Conflict:  # `take` raises it
             return 0
         return child.ended if child.state in ENDED else None
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.jobs.workflow import stacks
 from zcluster.tasks import interrupt
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from zcluster.jobs.workflow.journal import Journal
 
-T = TypeVar("T")
 
 _starting: Final = threading.Lock()
 _inherited: Final[list[object]] = []
@@ -61,7 +60,7 @@ def _forget() -> None:
 liveness.after_fork(_forget)
 
 
-def run(coroutine: Coroutine[Any, Any, T], context: Context | None = None) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T], context: Context | None = None) -> T:
     """Run a coroutine on the loop, and block until it has ended. By default it gets a copy of the caller's context."""
     import asyncio
 
@@ -85,7 +84,7 @@ def run(coroutine: Coroutine[Any, Any, T], context: Context | None = None) -> T:
                 loop.run_until_complete(task)
 
 
-def _run_from_thread(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], context: Context) -> T:
+def _run_from_thread[T](loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], context: Context) -> T:
     """Run a coroutine on a loop that another thread is running, and block until it has ended."""
     import concurrent.futures
 

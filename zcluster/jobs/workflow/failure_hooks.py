@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -23,8 +23,6 @@ from zcluster.jobs.model.info import JobInfo, job_info
 from zcluster.jobs.workflow.direct import current_job
 from zcluster.jobs.workflow.journal import patiently
 
-H = TypeVar("H", bound=Callable[[JobInfo], object])
-
 RETRIES: Final = 8
 BACKOFF: Final = 5 * SECOND
 """A hook that raises an exception is tried again for about twenty minutes."""
@@ -35,7 +33,7 @@ _hooks: Final[dict[str, Function]] = {}
 """The job functions that call this program's hooks, by name."""
 
 
-def on_failure(hook: H) -> H:
+def on_failure[H: Callable[[JobInfo], object]](hook: H) -> H:
     """Register a function that gets the `JobInfo` of each job that fails for good, at least once. It may be async.
 
     That includes jobs that time out or lose their process. It applies to the job runners that this program starts

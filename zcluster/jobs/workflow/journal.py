@@ -97,7 +97,7 @@ ENDINGS: Final = (Suspend, Replaced, Halt)
 
 
 @contextmanager
-def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+def setting[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     token = variable.set(value)
     try:
         yield
@@ -106,7 +106,7 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
             variable.reset(token)
 
 
-def patiently(call: Callable[[], T]) -> T:
+def patiently[T](call: Callable[[], T]) -> T:
     """Repeat a call of the store, which must be safe to repeat, until the store carries it out."""
     warned = False
     while True:

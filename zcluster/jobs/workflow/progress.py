@@ -106,7 +106,7 @@ class Progress:
             if not transaction.commit(TIMEOUT_S):
                 journal.end(Replaced())
             self._stored_bytes = max(self._stored_bytes, covered_bytes)
-        except (Timeout, Unknown):
+        except Timeout, Unknown:
             pass  # a slow store may still apply it, and has held this run up for long enough
         except UNAVAILABLE:
             self._paused_until = monotonic() + PAUSE_S

@@ -63,7 +63,7 @@ def _maybe_commit(journal: Journal, fill: Callable[[Transaction], None]) -> bool
     fill(transaction)
     try:
         return transaction.commit().succeeded
-    except (Busy, TooLarge):
+    except Busy, TooLarge:
         return False
 
 

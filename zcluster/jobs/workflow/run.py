@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zcluster.base.types import SECOND
 from zcluster.errors import (
@@ -514,7 +514,7 @@ class Run:
         try:
             if transaction.commit(TRANSACTION_TIMEOUT_S):
                 return
-        except (Timeout, NoQuorum, Unknown):
+        except Timeout, NoQuorum, Unknown:
             if not journal.may_rerun:
                 raise
             journal.end(Suspend())  # the next claim fences this transaction, and that run finds out its fate
@@ -663,7 +663,7 @@ class ChildOptions:
         return self._run._enqueue(name, function, args, kwargs, self._chosen)
 
 
-class Child(Generic[T]):
+class Child[T]:
     """A job that a workflow has enqueued with `Run.enqueue`. `id` and `queue` identify it for `client.jobs.get`."""
 
     def __init__(

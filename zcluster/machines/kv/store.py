@@ -211,7 +211,7 @@ class KvStore(FirstService):
         """Decode a frame that holds only puts."""
         try:
             frame = decode_puts(data)
-        except (ValueError, RecursionError):  # raised at the first operation that is not a put
+        except ValueError, RecursionError:  # raised at the first operation that is not a put
             return None
         return CheckedFrame(frame.session, frame.id, frame.floor, Puts(frame.ops))
 

@@ -97,7 +97,7 @@ def _read_transaction(op: list[Any]) -> list[list[Any]] | None:
         for key, operand in comparisons:
             if type(key) is not str or type(operand) not in (bytes, int, type(None)):
                 return None
-    except (ValueError, TypeError, IndexError, RecursionError):
+    except ValueError, TypeError, IndexError, RecursionError:
         return None
     if len(op) != 2 or type(first) is not list or type(second) is not list:
         return None

@@ -11,7 +11,7 @@ kind 5  setbacks    [setback, ...]                  see `setbacks`; left out if 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -27,8 +27,6 @@ SEGMENTS: Final = 3
 TAIL: Final = 4
 SETBACKS: Final = 5
 SEGMENTS_PER_SECTION: Final = 100
-
-T = TypeVar("T")
 
 
 class Totals(Fields, frozen=True):
@@ -101,7 +99,7 @@ def _check_whole(stream: StreamState) -> None:
         raise ValueError(f"stream {head.name!r} lacks some of its records")
 
 
-def checked(content: Any, kind: type[T]) -> T:
+def checked[T](content: Any, kind: type[T]) -> T:
     """Convert decoded MessagePack to a type, checking it.
 
     Raises:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import msgspec
 
@@ -44,10 +44,8 @@ MISSED_BLOCKS_MAX: Final = 32
 MISSED_BYTES_MAX: Final = 2_048
 """The bounds on the blocks in the answer to APPEND_AFTER, which its session has to remember."""
 
-Arguments = TypeVar("Arguments", bound=Fields)
 
-
-def _handler(kind: type[Arguments], handle: Callable[[Arguments], Any]) -> Handler:
+def _handler[Arguments: Fields](kind: type[Arguments], handle: Callable[[Arguments], Any]) -> Handler:
     """Make a handler that checks an operation's arguments before it passes them on."""
 
     def handler(op: list[Any]) -> Any:

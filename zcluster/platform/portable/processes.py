@@ -7,7 +7,7 @@ import functools
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.errors import NotSupported
 from zcluster.guest import fakes
@@ -18,7 +18,6 @@ from zcluster.platform.common import TICKS_PER_SECOND, Life, Stat
 if TYPE_CHECKING:
     import psutil
 
-_T = TypeVar("_T")
 _FRAMEWORK_PROGRAM: Final = ".app/Contents/MacOS/"
 _LAUNCHER_VARIABLE: Final = "__PYVENV_LAUNCHER__"
 
@@ -82,7 +81,7 @@ def read_stat(pid: int) -> Stat | None:
             return None
     except psutil.AccessDenied:
         raise PermissionError(errno.EACCES, f"process {pid} is hidden from this user") from None
-    except (psutil.NoSuchProcess, ValueError, FileNotFoundError, ProcessLookupError):
+    except psutil.NoSuchProcess, ValueError, FileNotFoundError, ProcessLookupError:
         return None
     session = parent = 0
     with suppress(OSError):
@@ -103,7 +102,7 @@ def life(pid: int, start_ticks: int | None = None, namespace: str | None = None)
     return common.judge_life(read_stat, pid, start_ticks, namespace)
 
 
-def _ask(pid: int, question: Callable[[psutil.Process], _T], unknown: _T) -> _T:
+def _ask[T](pid: int, question: Callable[[psutil.Process], T], unknown: T) -> T:
     """Return `question(process)` for the process with this id, or `unknown` if it is gone or hidden."""
     if _is_psutil_blind():
         return unknown
@@ -111,7 +110,7 @@ def _ask(pid: int, question: Callable[[psutil.Process], _T], unknown: _T) -> _T:
 
     try:
         return question(psutil.Process(pid))
-    except (psutil.Error, OSError, SystemError):  # macOS fails in several ways for a process that is exiting
+    except psutil.Error, OSError, SystemError:  # macOS fails in several ways for a process that is exiting
         return unknown
 
 

@@ -92,7 +92,7 @@ def held_at(place: Place) -> Any:
     for name in place[1:]:
         try:
             found = (found if type(found) in _SEARCHED else vars(found))[name]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return ABSENT
     return found
 

@@ -48,7 +48,7 @@ def excerpt(uses: list[Use], namespace: dict[str, Any]) -> Excerpt | None:
         if not body or (read - local_names) & _reused_after(statement):
             return None
         function = cutter.define(template, body, namespace)
-    except (SyntaxError, RecursionError):  # what remains may be invalid, as `nonlocal` is without its variable
+    except SyntaxError, RecursionError:  # what remains may be invalid, as `nonlocal` is without its variable
         return None
     return Excerpt(function, _reachable_globals(statement))
 

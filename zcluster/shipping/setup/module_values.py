@@ -45,7 +45,7 @@ import sys
 import types
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from zcluster.shipping import script, waits
 from zcluster.shipping.definitions import UNNAMED, GlobalName
@@ -99,7 +99,6 @@ from zcluster.shipping.setup.module_state import (
 )
 from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
 
-T = TypeVar("T")
 SLOT_BYTES_MAX: Final = 1 << 20
 REACHED_BYTES_MAX: Final = 32 << 20
 """Larger data is taken to come from the import, unless the program has put it there, or code is seen to change it."""
@@ -591,7 +590,7 @@ def _is_complete(slot: Slot) -> bool:
     return slot.action is not Action.TOO_BIG and b"Unavailable" not in slot.data
 
 
-def _retry_if_changed(entry: Entry, read: Callable[[], T]) -> T:
+def _retry_if_changed[T](entry: Entry, read: Callable[[], T]) -> T:
     """Call `read` again if another thread resizes a container meanwhile, provided that a task needs the entry."""
     for _ in range(RETRIES_MAX if entry.reached else 0):
         try:

@@ -230,7 +230,7 @@ class OwnModule:
         try:
             with open(self.file, "rb") as file:
                 return script.parse(file.read(), self.file)
-        except (OSError, SyntaxError, ValueError):
+        except OSError, SyntaxError, ValueError:
             return ast.Module([], [])
 
     def initial_values(self) -> dict[str, ast.expr]:

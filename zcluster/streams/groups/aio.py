@@ -133,7 +133,7 @@ class AsyncGroup(BaseGroup):
         member = self._own_member()
         try:
             delivery = await self._run(member.next_batch(timeout, self._is_stopped), monotonic() + timeout)
-        except (Timeout, Compacted, asyncio.CancelledError):
+        except Timeout, Compacted, asyncio.CancelledError:
             self._watch(member)
             raise
         if delivery is None:

@@ -215,7 +215,7 @@ class Group(BaseGroup):
             return unseen
         try:
             delivery = self._run(member.next_batch(timeout, self._is_stopped), monotonic() + timeout)
-        except (Timeout, Compacted, KeyboardInterrupt):
+        except Timeout, Compacted, KeyboardInterrupt:
             self._watch(member)
             raise
         if delivery is None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from types import EllipsisType
-from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar, get_args, overload
+from typing import Any, ClassVar, Final, get_args, overload
 
 from msgspec.structs import replace
 
@@ -32,14 +32,13 @@ from zcluster.streams.handle import BaseStream
 from zcluster.text.notices import notify_once
 from zcluster.transport import liveness
 
-G = TypeVar("G")
 PARTITIONS_MAX: Final = 256
 PAUSE_S_MAX: Final = 86_400
 ALREADY_KEPT: Final = (
     "records of this batch were committed by a block that then raised an exception. This transaction has written "
     "nothing; continue with the next batch"
 )
-Through: TypeAlias = Record | EllipsisType
+type Through = Record | EllipsisType
 """The last record of a commit, or `...` for all. None is refused: a variable for the last record may hold it."""
 
 
@@ -58,7 +57,7 @@ def check_options(options: Options, stream: str) -> None:
     if options.linger_bytes is not None:
         checked_number(options.linger_bytes, "linger_bytes", 1)
     ttl_ms(options.ttl)
-    if options.retry not in get_args(Retry):
+    if options.retry not in get_args(Retry.__value__):
         raise InvalidInput(f'retry must be "single" or "split", not {options.retry!r}; `attempts` limits the failures')
     if options.backoff is not None and options.backoff_max is not None and options.backoff_max < options.backoff:
         raise InvalidInput("backoff_max must be at least backoff, which is the first pause")
@@ -137,7 +136,7 @@ def _iterate(records: Iterator[Record]) -> Generator[Record]:
     yield from records
 
 
-class BaseBatch(Sequence[Record], Generic[G]):
+class BaseBatch[G](Sequence[Record]):
     """The records of a `Batch` or an `AsyncBatch`."""
 
     def __init__(self, group: G, delivery: Delivery) -> None:

@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -72,7 +72,7 @@ READ_AHEAD_BATCHES: Final = 4
 Beyond it, the other partitions hand out what they have. Holding them back instead would make each of them read the
 stream again. Nearly empty ones still linger, because partitions that are stuck may use up the budget for good.
 """
-Retry: TypeAlias = Literal["single", "split"]
+type Retry = Literal["single", "split"]
 
 
 class Options(NamedTuple):

@@ -92,7 +92,7 @@ class ActorFiles:
         """
         try:
             return _decode_record(read_bytes(self.directory / f"{actor_id}.json"))
-        except (FileNotFoundError, msgspec.DecodeError):  # a loss of power may leave an empty file
+        except FileNotFoundError, msgspec.DecodeError:  # a loss of power may leave an empty file
             return None
 
     def read_all(self) -> list[ActorRecord]:

@@ -48,7 +48,7 @@ class KeptActors:
     def read(self, actor_id: str) -> Kept | None:
         try:
             return _decode((self._directory / f"{actor_id}.json").read_bytes())
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return None
 
     def update(self, record: ActorRecord) -> None:

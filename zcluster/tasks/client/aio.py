@@ -48,11 +48,11 @@ class AsyncTasks(TaskFacade[AsyncTaskBackend]):
         return self._open_backend().map_async(MapRequest(function, iterables, self.task_options, timeout, chunksize))
 
 
-def _as_future(awaitable: Awaitable[T] | Future[T]) -> asyncio.Future[T]:
+def _as_future[T](awaitable: Awaitable[T] | Future[T]) -> asyncio.Future[T]:
     return asyncio.wrap_future(awaitable) if isinstance(awaitable, Future) else asyncio.ensure_future(awaitable)
 
 
-async def gather(awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
+async def gather[T](awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
     """Return the results in order. If an awaitable fails or the wait is cancelled, cancel the other awaitables."""
     futures = [_as_future(awaitable) for awaitable in awaitables]
     try:
@@ -62,7 +62,7 @@ async def gather(awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
             future.cancel()
 
 
-async def as_completed(
+async def as_completed[T](
     awaitables: Iterable[Awaitable[T] | Future[T]], timeout: float | None
 ) -> AsyncGenerator[asyncio.Future[T]]:
     """Yield each future as soon as it is done.
@@ -81,7 +81,7 @@ async def as_completed(
             yield future
 
 
-async def wait(
+async def wait[T](
     awaitables: Iterable[Awaitable[T] | Future[T]], timeout: float | None, return_when: str
 ) -> tuple[set[asyncio.Future[T]], set[asyncio.Future[T]]]:
     """Like `asyncio.wait`, but accept any awaitables and `concurrent.futures` futures, or none at all."""

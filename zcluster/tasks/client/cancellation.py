@@ -285,6 +285,6 @@ def in_event_loop() -> bool:
     """Return whether an event loop is running in this thread, without importing asyncio."""
     try:
         sys.modules["asyncio"].get_running_loop()
-    except (KeyError, AttributeError, RuntimeError):  # the attribute is missing while another thread imports asyncio
+    except KeyError, AttributeError, RuntimeError:  # the attribute is missing while another thread imports asyncio
         return False
     return True

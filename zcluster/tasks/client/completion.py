@@ -13,15 +13,13 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION, Future
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from zcluster.client.channel import latest_condition
 from zcluster.client.shield import ThreadWakeup, interruptible, reentered, shielded
 from zcluster.errors import InvalidInput
 from zcluster.platform.clock import monotonic
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, TaskFuture
-
-F = TypeVar("F", bound=Future[Any])
 
 
 def _condition_of(future: Future[Any]) -> threading.Condition:
@@ -113,7 +111,7 @@ class _Waiter:
         return None if self._deadline is None else max(0.0, self._deadline - monotonic())
 
 
-def wait(futures: Iterable[F], timeout: float | None, return_when: str) -> tuple[set[F], set[F]]:
+def wait[F: Future[Any]](futures: Iterable[F], timeout: float | None, return_when: str) -> tuple[set[F], set[F]]:
     """Wait as `concurrent.futures.wait` does, and return the sets of finished and of unfinished futures.
 
     Raises:
@@ -139,7 +137,7 @@ def wait(futures: Iterable[F], timeout: float | None, return_when: str) -> tuple
     return cast("tuple[set[F], set[F]]", result)
 
 
-def as_completed(futures: Iterable[F], timeout: float | None) -> Iterator[F]:
+def as_completed[F: Future[Any]](futures: Iterable[F], timeout: float | None) -> Iterator[F]:
     """Yield each future once, when it is done, and keep no reference to it afterwards.
 
     Raises:

@@ -199,7 +199,7 @@ def stop_tasks(futures: Iterable[Future[Any]]) -> None:
         cancel_calls(link, calls, running=True)
 
 
-def gather(futures: Iterable[Future[T]]) -> list[T]:
+def gather[T](futures: Iterable[Future[T]]) -> list[T]:
     """Return the results in order. Ctrl-C stops the tasks, to free their workers."""
     awaited = list(futures)
     try:

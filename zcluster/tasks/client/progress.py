@@ -7,18 +7,17 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-T = TypeVar("T")
 REFRESH_S: Final = 0.1
 
 
-def progress(futures: Iterable[Future[T]], description: str = "") -> list[Future[T]]:
+def progress[T](futures: Iterable[Future[T]], description: str = "") -> list[Future[T]]:
     """Show a progress bar until all `futures` are done, and return them as a list.
 
     Ctrl-C ends the wait but does not cancel the tasks.

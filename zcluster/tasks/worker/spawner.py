@@ -364,7 +364,7 @@ class Spawner(zygote.Forker):
                 startup.preload_in_fork_server()
             post = spawned.Post(worker, self._environment, self._tasks_max, own_id(), self._can_break)
             child = self._new_child(self._initializer, post)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             if not self._has_fork_server:
                 raise
             text = "the fork server has exited while it imported the script or a preload. Its own error is above"

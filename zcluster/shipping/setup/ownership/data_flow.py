@@ -1117,7 +1117,7 @@ def parse_cell(text: str) -> list[ast.stmt]:
     """Return the statements of a notebook's cell; none if it is no valid Python."""
     try:
         return script.parse(text.encode(errors="replace"), "<cell>").body
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
 
 
