@@ -390,7 +390,8 @@ def test_a_call_in_a_loop_that_kills_its_runner_is_lost_alone(loop):
 @pytest.mark.medium
 def test_held_calls_leave_when_the_program_needs_them_but_not_from_its_fork_or_after_terminate(loop):
     assert not loop("""
-        import time
+        import time, warnings
+        warnings.filterwarnings("ignore", ".*is multi-threaded, use of fork", module="__main__")  # its own fork
         def held(pool, name):
             outcomes(burst(pool, abs, range(9)))
             results = burst(pool, note, [name] * 9)
