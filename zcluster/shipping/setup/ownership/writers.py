@@ -153,33 +153,39 @@ def _follow(search: Search, root: _Root) -> list[Write]:
 
 
 def _without_namesakes(modules: list[OwnModule], data: Any, names: set[str]) -> list[OwnModule]:
-    """Leave out the modules that have other data under these names, and name no module that has this."""
+    """Leave out the modules that have other data under these names, and name no module that has this.
+
+    If only test files have it, every module that names none of them is left out.
+    """
     owners = [own for own in modules if any(vars(own.module).get(name) is data for name in names)]
     words = [own.spec.name.rpartition(".")[2].encode() for own in owners]
+    is_shared = not all(word.startswith(b"test_") for word in words) or not all(map(outside.is_test, owners))
     return [
         own
         for own in modules
         if own in owners
         or not words
-        or not names <= vars(own.module).keys()
+        or (is_shared and not names <= vars(own.module).keys())
         or any(word in own.source.code for word in words)
     ]
 
 
-def _writes_of_test(
-    test: OwnModule, thing: Any, names: set[str], search: Search, fixtures: dict[str, list[Value]]
+def _writes_of_tests(
+    tests: list[OwnModule], thing: Any, names: set[str], leads_to_data: Callable[[Value], bool], search: Search
 ) -> list[Write]:
-    """Return the writes of a test that may get at a library's object, or at one of its dictionaries by any way."""
-    fields, namespace = dict(own_attributes(thing)), vars(test.module)
+    """Return the writes of tests that may get at a library's object, or at one of its dictionaries by any way."""
+    fields, names, writes = dict(own_attributes(thing)), set(names), []
     tables = {id(value): Step(id(thing), name) for name, value in fields.items() if issubclass(type(value), dict)}
-    names = {*names, *fixtures, *(name for name, value in namespace.copy().items() if id(value) in tables)}
     members = [name for cls in type(thing).__mro__ for name in vars(cls).copy()]
     attributes = {name for name in (*fields, *members) if type(name) is str and name[:2] != "__"}
-    if not any(name.encode() in test.source.code for name in names | attributes):
-        return []
-    search.fixtures = fixtures
-    writes = search.run_top_level(statements_naming(test.tree.body, names, attributes), namespace).writes
-    search.fixtures = None
+    for test in tests:
+        namespace = vars(test.module)
+        aliases = [name for name, value in namespace.copy().items() if id(value) in tables] if tables else []
+        if aliases or any(name.encode() in test.source.code for name in names | attributes):
+            statements = statements_naming(test.tree.body, {*names, *aliases}, attributes)
+            writes += search.run_top_level(statements, namespace).writes
+            fixtures = (search.fixtures or {}).items() if statements else ()
+            names.update(name for name, results in fixtures if any(map(leads_to_data, results)))
     return [_by_way_of(tables, write) for write in writes]
 
 
@@ -231,12 +237,15 @@ def writes_of_program(
         if getters <= names:
             break
         names |= getters
+    tests = dict.fromkeys(filter(outside.is_test, modules) if opens else ())
+    if tests:
+        search.fixtures = fixtures
+        writes += _writes_of_tests(list(tests), data, names, leads_to_data, search)
+        search.fixtures = None
     for own in modules:
-        if opens and outside.is_test(own):
-            writes += _writes_of_test(own, data, names, search, fixtures)
-        elif own is home or (names if opens else data_names).isdisjoint(own.defined):
+        if own in tests or own is home or (names if opens else data_names).isdisjoint(own.defined):
             continue
-        elif opens or uses(own.code, "STORE_ATTR"):
+        if opens or uses(own.code, "STORE_ATTR"):
             outcome = search.run_top_level(without_definitions(own.tree.body), vars(own.module))
             writes += [write for write in outcome.writes if opens or (not write.target and not write.origin.name)]
     cells = [parse_cell(cell) for cell in outside.cells() if any(name in cell for name in names)]
