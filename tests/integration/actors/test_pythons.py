@@ -21,7 +21,7 @@ for name, read in json.load(sys.stdin).items():
 def installed_pythons() -> set[str]:
     """Return this Python, and the other supported ones that are on the path or belong to pyenv."""
     folders = [*os.get_exec_path(), *Path("~/.pyenv/versions").expanduser().glob("*/bin")]
-    found = (path for folder in folders for path in Path(folder).glob("python3.1[1-9]") if path.parent.name != "shims")
+    found = (path for folder in folders for path in Path(folder).glob("python3.1[4-9]") if path.parent.name != "shims")
     return {os.path.realpath(path) for path in (sys.executable, *found)}
 
 

@@ -135,6 +135,17 @@ def test_kept_actor_of_another_version_is_dead_and_says_why(backend, versions) -
     assert (backend.spec.path / "actors" / "a.recipe").read_bytes() == b"the recipe"
 
 
+def test_running_actor_is_dormant_under_a_router_of_another_python_and_returns_with_its_own(backend, monkeypatch):
+    start_with_kept(backend, KEPT_SAMPLE % (p.PYTHON, p.PROTOCOL))
+    with monkeypatch.context() as patch:
+        patch.setattr("zcluster.tasks.actor_hosting.kept.PYTHON", "3.99")
+        actors.Actors(backend).close()
+    record = ActorFiles(backend.spec.path).read("a")
+    assert (record.state, record.dormant) == ("dead", True) and "another version" in record.cause
+    actors.Actors(backend).close()
+    assert ActorFiles(backend.spec.path).read("a").state == "restarting"
+
+
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_dormant_actor_loses_its_files_when_it_is_ended_or_replaced(backend, is_replaced) -> None:
     start_with_kept(backend, KEPT_SAMPLE % ("2.7", p.PROTOCOL))

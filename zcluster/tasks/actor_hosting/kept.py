@@ -70,15 +70,17 @@ class KeptActors:
             if earlier is None:
                 config.sync_directory(self._directory.parent)
                 config.sync_file(recipe)
-        protocol = PROTOCOL if earlier is None else earlier.protocol  # the recipe never changes
-        python = earlier.python if earlier is not None and record.dormant else PYTHON
+        # The recipe never changes.
+        python, protocol = (PYTHON, PROTOCOL) if earlier is None else (earlier.python, earlier.protocol)
         config.write_durably(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(python, protocol, record)))
 
     def restore(self, present: list[ActorRecord]) -> list[ActorRecord]:
         """Copy back to run/ the recipes of the kept actors that are dormant, or missing from the records `present`.
 
-        Return the records for the next incarnations of these actors.
+        Return the records for the next incarnations of these actors. One of another Python becomes dormant, even if it
+        is present: its bytecode would crash a runner.
         """
+        present = [record for record in present if not (record.alive and self._is_of_another_python(record.id))]
         ids = {record.id for record in present if not record.dormant}
         names = {record.name for record in present if record.alive}
         restored = []
@@ -90,6 +92,10 @@ class KeptActors:
             else:
                 restored.append(self._restore(kept))
         return restored
+
+    def _is_of_another_python(self, actor_id: str) -> bool:
+        kept = self.read(actor_id)
+        return kept is not None and kept.python != PYTHON
 
     def _restore(self, kept: Kept) -> ActorRecord:
         """Put one recipe back into run/, and return the next incarnation's record: DEAD if the recipe is unusable."""
