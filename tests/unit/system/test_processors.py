@@ -34,7 +34,6 @@ def test_no_cgroups_mean_no_quota(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("quota", "expected"), [(3, 3), (9, 5)])
 def test_the_lower_of_affinity_and_quota_counts(monkeypatch: pytest.MonkeyPatch, quota: int, expected: int) -> None:
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(5)), raising=False)
-    monkeypatch.delattr("os.process_cpu_count", raising=False)
+    monkeypatch.setattr("os.process_cpu_count", lambda: 5)
     monkeypatch.setattr(processors, "cgroup_quotas", lambda _: [quota])
     assert usable_processors() == expected
