@@ -29,6 +29,7 @@ WITHOUT_CLUSTER = {
     "config show",
     "bench",
     "bench compare",
+    "stage",  # only its subcommands do something
 }
 ARGUMENTS = {
     "actors end": "--all",

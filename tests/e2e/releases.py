@@ -74,6 +74,23 @@ def note_unpickled(event, arguments):
 
 sys.addaudithook(note_unpickled)
 """
+LINUX_CALLS = """
+import ctypes, os, signal
+
+def call(*arguments):
+    if (result := ctypes.CDLL(None, use_errno=True).syscall(*arguments)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+vars(os).setdefault("pidfd_open", lambda pid, flags=0: call(434, pid, flags))
+vars(signal).setdefault("pidfd_send_signal", lambda descriptor, number: call(424, descriptor, int(number), None, 0))
+
+def spawn(path, argv, env, setsid=False, real=os.posix_spawn, **options):
+    return os.posix_spawnp("setsid", ["setsid", *argv], env, **options) if setsid else real(path, argv, env, **options)
+
+os.posix_spawn = spawn
+"""
+"""Release 0.1.0 needs these calls, which conda-forge's builds of Python lack."""
 
 
 class Release(NamedTuple):
@@ -145,6 +162,9 @@ class Installation:
     def install_release(self, release: Release) -> None:
         """Install the code of an earlier release from the repository's history."""
         shutil.rmtree(self.package, ignore_errors=True)
+        if release.number == "0.1.0":
+            with open(self._directory / "sitecustomize.py", "a") as file:
+                file.write(LINUX_CALLS)
         try:
             export(release.commit, self._directory, "zcluster")
         except MissingCommitError as error:

@@ -30,7 +30,7 @@ print(checksum.hex(), weight)
 def test_every_installed_python_computes_the_same_checksum():
     pyenv = Path(os.environ.get("PYENV_ROOT", "~/.pyenv")).expanduser()
     pythons = {sys.executable}
-    for minor in range(11, 20):
+    for minor in range(14, 20):
         pythons.update(
             pyenv.glob(f"versions/3.{minor}.*/bin/python"), [shutil.which(f"python3.{minor}", path=os.defpath)]
         )

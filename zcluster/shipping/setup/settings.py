@@ -215,18 +215,18 @@ def _torch_setting(reader: str, writer: str) -> Setting:
     return Setting("torch", lambda m: getattr(m, reader)(), lambda m, v: getattr(m, writer)(v), early=False)
 
 
-def _sums_to(checksum: int) -> Callable[[Any, Any], bool]:
+def _sums_to(*checksums: int) -> Callable[[Any, Any], bool]:
     """Recognize a new interpreter's table without a copy of it. If a later Python has another, that is merely sent."""
-    return lambda _, table: binascii.crc32(repr(table).encode()) == checksum
+    return lambda _, table: binascii.crc32(repr(table).encode()) in checksums
 
 
 ATTRIBUTES: Final[dict[str, dict[str, Any]]] = {
     "calendar": {"c._firstweekday": 0},
     "copyreg": {"_extension_registry": {}, "_inverted_registry": {}},
     "email.charset": {
-        "CHARSETS": _sums_to(0xD4CD82EB),
-        "ALIASES": _sums_to(0x5B9A280),
-        "CODEC_MAP": _sums_to(0x734EB3F),
+        "CHARSETS": _sums_to(0xD4CD82EB, 0x4725FF04),
+        "ALIASES": _sums_to(0x5B9A280, 0x6D673458),
+        "CODEC_MAP": _sums_to(0x95DE971),
     },
     "gettext": {"_current_domain": "messages", "_localedirs": {}},
     "reprlib": {"aRepr.__dict__": lambda m, limits: limits == vars(m.Repr())},

@@ -10,6 +10,7 @@ if (library === "eventsource") {
   const source = new EventSource(url, {
     fetch: (to, init) => fetch(to, { ...init, headers: { ...init.headers, authorization } }),
   });
+  setInterval(() => {}, 60_000); // the library lets Node.js exit while it waits to reconnect
   source.onopen = () => console.log("open");
   source.onmessage = (event) => console.log(event.data);
 } else {
