@@ -126,6 +126,8 @@ class LeaseExpired(Error):
 class Compacted(Error):
     """The changes that a watch needs, or the records that a reader asked for, are no longer kept.
 
+    It is also raised for a position that a rollback has lost, as in a power cut under buffered writes.
+
     Attributes:
         revision: for a watch: read the keys, then watch `since=revision`.
         first, end: for a stream: the offset of its oldest record, and the offset that its next record will get.
@@ -136,8 +138,8 @@ class Compacted(Error):
     def __init__(self, revision: int = 0, text: str = "", first: int = 0, end: int = 0) -> None:
         super().__init__(
             text
-            or "the cluster's history no longer has all requested changes: read the keys again, then watch from "
-            f"revision {revision}"
+            or "the cluster's history no longer has all requested changes, or a rollback has lost that revision: "
+            f"read the keys again, then watch from revision {revision}"
         )
         self.revision, self.first, self.end = revision, first, end
 

@@ -8,13 +8,11 @@ from __future__ import annotations
 import signal
 import time
 from contextlib import ExitStack
-from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
 from zcluster import config, events
 from zcluster.admin.access import Access
-from zcluster.client.lookup import LOSSES
 from zcluster.errors import Conflict, NotRunning, NotSupported, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.storage.disk import PosixDisk, storage_error
@@ -68,26 +66,14 @@ def power_cut(cluster: Access, owner: str | None = None) -> dict[str, int]:
             run_files.write_file(directory / "run" / "owner", owner.encode())
         digest = cluster_digest(spec.cluster_id)
         lost = dict.fromkeys(cluster.staying, 0)
-        count_loss = cache(partial(_count_loss, directory))  # once for all nodes
         for node in nodes:
             wal = spec.data_directory(node.name) / WAL
             try:
                 witnessed = read_watermark(disk, directory / WITNESSES, digest, str(node.replica_id))
-                lost[node.name] = cut_log(disk, wal, digest, system.boot_id(), witnessed, count_loss)
+                lost[node.name] = cut_log(disk, wal, digest, system.boot_id(), witnessed)
             except OSError as error:
                 raise storage_error("cut", wal, error) from error
         return lost
-
-
-def _count_loss(directory: Path) -> None:
-    """Tell the clients that new writes will get the numbers of lost ones. A real power cut would end the clients."""
-    try:
-        with open(directory / LOSSES, "ab") as file:
-            file.write(b"power cut\n")
-    except OSError as error:
-        raise storage_error(
-            "note the power cut for the clients, so no log was cut", directory / LOSSES, error
-        ) from error
 
 
 def _freeze_replicas(cluster: Access) -> None:

@@ -16,7 +16,7 @@ from zcluster.config import ClusterSpec
 from zcluster.platform.clock import monotonic
 from zcluster.system.ask import ask
 
-_UPKEEP: Final = (wire.OP_REGISTER, wire.OP_MARK, wire.OP_TICK, wire.OP_IDLE, wire.OP_RESUME)
+_UPKEEP: Final = (wire.OP_REGISTER, wire.OP_MARK, wire.OP_JUMP, wire.OP_TICK, wire.OP_IDLE, wire.OP_RESUME)
 _LOOK_BYTES: Final = 64 << 10
 
 

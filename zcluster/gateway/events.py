@@ -56,13 +56,16 @@ def next_heartbeat() -> float:
 
 
 def event(data: Any, *, event_id: int | str | None = None, name: str | None = None) -> bytes:
-    """Encode one event. Its data is JSON, which has no line breaks."""
-    head = ""
+    """Encode one event. Its data is JSON, which has no line breaks.
+
+    The id comes last, because fetch-event-source keeps an id as soon as its line has arrived.
+    """
+    head = tail = ""
     if name is not None:
-        head += f"event: {name}\n"
+        head = f"event: {name}\n"
     if event_id is not None:
-        head += f"id: {event_id}\n"
-    return b"%bdata: %b\n\n" % (head.encode(), msgspec.json.encode(data))
+        tail = f"id: {event_id}\n"
+    return b"%bdata: %b\n%b\n" % (head.encode(), msgspec.json.encode(data), tail.encode())
 
 
 def position(event_id: int | str) -> bytes:

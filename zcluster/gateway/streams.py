@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, UnsetType
 from starlette.responses import Response
 
 from zcluster.base.media_types import acceptance
-from zcluster.coordination.steps import POLL_S, is_outage
+from zcluster.coordination.steps import POLL_S, Steps, is_outage, run_async
 from zcluster.errors import Error
 from zcluster.gateway import batches, receipts, transactions
 from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
@@ -25,15 +25,17 @@ from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
 from zcluster.gateway.problems import invalid
 from zcluster.gateway.transactions import Plan
 from zcluster.gateway.values import Input, value_fields
+from zcluster.machines.streams.jumps import Bookmark, Jumps
 from zcluster.machines.streams.records import NO_STREAM, Page, Record
 from zcluster.platform.clock import monotonic
 from zcluster.streams.aio import AsyncStream
 from zcluster.streams.cluster import ClusterStreams
-from zcluster.streams.handle import WAIT_S
+from zcluster.streams.handle import WAIT_S, lost_position
 
 RECORDS: Final = "application/vnd.zcluster.records+json"
 _RECORD_BYTES: Final = 200
 """The memory of a record's objects."""
+_TIMEOUT_S: Final = 10.0
 _OFFSET: Final = re.compile(r"-1|[0-9]{1,18}")
 
 
@@ -138,11 +140,12 @@ async def _append(
 
 
 async def read_records(exchange: Exchange) -> Response | None:
-    """Read one page of records. With `Accept: text/event-stream`, follow the stream; an event's id is its offset.
+    """Read one page of records. With `Accept: text/event-stream`, follow the stream.
 
     `start` is an offset or `end`, and `limit` is the most records. The stream is followed if `Accept` gives
     `text/event-stream` a weight above 0, and no less than that of JSON. A deleted stream counts from 0 again. To notice
-    that when you resume, pass a page's `stream_id`.
+    that when you resume with an offset, pass a page's `stream_id`. An event's id is its offset, a colon, and a text by
+    which the gateway notices that, and a rollback.
     """
     name = exchange.names["name"]
     exchange.caller.require_read(f"streams/{name}")
@@ -150,11 +153,9 @@ async def read_records(exchange: Exchange) -> Response | None:
     query: ReadQuery = exchange.query
     follows = _wants_events(exchange.header(b"accept"))
     last_id = exchange.header(b"last-event-id")
-    start: int | None
+    start: int | Bookmark | None
     if follows and last_id:
-        if not _OFFSET.fullmatch(last_id):
-            raise invalid("Last-Event-ID must be the offset of a record")
-        start = int(last_id) + 1
+        start = _after_event(last_id)
     elif query.start == "end":
         start = (await stream.info()).end
     else:
@@ -162,9 +163,20 @@ async def read_records(exchange: Exchange) -> Response | None:
     if follows:
         await send_events(exchange, _follow(exchange.unread, stream, start, query.stream_id, query.limit), 0)
         return None
+    assert not isinstance(start, Bookmark)
     page = await stream.fetch(start, stream_id=query.stream_id)
     records = [_stored(record) for record in page.records[: query.limit or 1_000]]
     return json_response(RecordPage(records, page.start + len(records), page.end, page.stream_id))
+
+
+def _after_event(last_id: str) -> int | Bookmark:
+    """Return the start of a reader that has had the event with this id, or the record with this offset."""
+    if _OFFSET.fullmatch(last_id):
+        return int(last_id) + 1
+    bookmark = Bookmark.parse(last_id)
+    if bookmark is None:
+        raise invalid("Last-Event-ID must be the id of an event of a stream, or the offset of a record")
+    return bookmark
 
 
 def _wants_events(accept: str | None) -> bool:
@@ -178,35 +190,47 @@ def _stored(record: Record) -> StoredRecord:
     return StoredRecord(record.offset, record.key, record.time, **value_fields(record.value))
 
 
-async def _fetch_counted(holding: Holding, fetch: Callable[[], Awaitable[Page]]) -> Page:
+def _fetch(stream: AsyncStream, start: int | Bookmark | None, stream_id: int, wait: float) -> Steps[tuple[Page, Jumps]]:
+    """Fetch a page. Raise Compacted for a bookmark whose record is lost."""
+    if not isinstance(start, Bookmark):
+        return (yield from stream.backend.fetch_with_jumps(stream.name, start, stream_id, wait, _TIMEOUT_S))
+    page, jumps = yield from _fetch(stream, start.offset + 1, start.stream_id or stream_id, wait)
+    if start.is_lost(jumps):
+        raise (yield from lost_position(stream, _TIMEOUT_S))
+    return page, jumps
+
+
+async def _fetch_counted(
+    holding: Holding, stream: AsyncStream, start: int | Bookmark | None, stream_id: int, wait: float
+) -> tuple[Page, Jumps]:
     """Fetch a page, and count its memory. Without room, wait without the page, and fetch it again."""
-    page = await fetch()
+    page, jumps = await run_async(None, _fetch(stream, start, stream_id, wait))
     size_bytes = sum(_RECORD_BYTES + len(record.key or "") + len(record.value) for record in page.records)
-    if not holding.try_grow(size_bytes):
-        del page
-        await holding.grow(size_bytes)
-        page = await fetch()
-    return page
+    if holding.try_grow(size_bytes):
+        return page, jumps
+    del page
+    await holding.grow(size_bytes)
+    return await run_async(None, _fetch(stream, start, stream_id, wait))
 
 
-def _chunks(records: list[Record]) -> Iterator[bytes]:
+def _chunks(records: list[Record], stream_id: int, jumps: Jumps) -> Iterator[bytes]:
     chunk = bytearray()
     for record in records:
-        chunk += event(_stored(record), event_id=record.offset)
+        chunk += event(_stored(record), event_id=str(Bookmark.before(record.offset + 1, stream_id, jumps)))
         if len(chunk) >= CHUNK_BYTES or record is records[-1]:
             yield bytes(chunk)
             chunk.clear()
 
 
 async def _follow(
-    holding: Holding, stream: AsyncStream, start: int | None, stream_id: int, limit: int | None
+    holding: Holding, stream: AsyncStream, start: int | Bookmark | None, stream_id: int, limit: int | None
 ) -> AsyncGenerator[bytes]:
     """Yield the records from `start` on, also through outages."""
-    page = await _fetch_counted(holding, partial(stream.fetch, start, stream_id=stream_id))
-    yield position(page.start - 1)
+    page, jumps = await _fetch_counted(holding, stream, start, stream_id, 0)
+    yield position(str(Bookmark.before(page.start, page.stream_id, jumps)))
     remaining = limit
     while True:
-        for chunk in _chunks(page.records[:remaining]):
+        for chunk in _chunks(page.records[:remaining], page.stream_id, jumps):
             yield chunk
             del chunk  # the stream may be idle for long
         if remaining is not None:
@@ -218,16 +242,16 @@ async def _follow(
         heartbeat_at = next_heartbeat()
         notice: _Notice | None = None
         while not page.records:
+            bookmark = Bookmark.before(page.start, page.stream_id, jumps)
             if notice is None:
                 notice = _notice_of_record(stream, page)
             if not await notice.arrives_by(heartbeat_at):
-                yield position(page.start - 1)
+                yield position(str(bookmark))
                 heartbeat_at = next_heartbeat()
                 continue
             notice = None
             try:
-                fetch = partial(stream.fetch, page.start, stream_id=page.stream_id, wait=WAIT_S)
-                page = await _fetch_counted(holding, fetch)
+                page, jumps = await _fetch_counted(holding, stream, bookmark, NO_STREAM, WAIT_S)
             except Error as error:
                 if not is_outage(error):
                     raise

@@ -235,6 +235,10 @@ class Service(ABC):
             digest.update(encode(section))
         capture.close()
 
+    def note_jump(self, revision: int) -> None:
+        """Take note that later writes may have been lost, and that the store goes on from this revision."""
+        return
+
     def start_new_cluster(self) -> None:
         """Drop the state that must not carry over into a cluster that is restored from this one."""
         return

@@ -13,7 +13,8 @@
 The sections of the first service, the store, are stored inline under kinds 1, 4 and 5, and its counters are part of the
 header and the end. From cluster version 3 on there are kinds 4 and 5, and a value begins with the revision that wrote
 it. From version 4 on the header continues with [quota in bytes, ttl clock in ms, last serial], and rows of kind 4 may
-end with a deadline. From version 6 on the header ends with the list of the limits (`machines.kv.limits`).
+end with a deadline. From version 6 on it continues with the list of the limits (`machines.kv.limits`), and from
+version 9 on with the term of the latest jump and the list of the history's gaps.
 """
 
 from __future__ import annotations
@@ -64,6 +65,10 @@ class FirstService(Service):
         """The number of changes so far, which the header, OP_HASH and OP_INDEX report."""
 
     @abstractmethod
+    def jump(self, term: int, revision: int) -> None:
+        """Go on from this revision, or from the next one if that is later. `term` is that of the proposing leader."""
+
+    @abstractmethod
     def add_routes(self, routes: Routes) -> None:
         """Pass another service's operations on to it, until the next `set_version`."""
 
@@ -84,6 +89,8 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
     ttl_clock_ms: Natural = 0
     ttl_starts: Natural = 0
     limits: list[int] = []
+    jump_term: Natural = 0
+    gaps: list[tuple[Natural, Natural]] = []
 
 
 class MachineSnapshot:
@@ -200,7 +207,8 @@ def read_snapshot(
 
 def _inline_sections(header: _Header, contents: Iterator[tuple[int, Any]], sessions: Sessions) -> Iterator[Section]:
     """Yield the first service's sections, and load the sessions that lie between them."""
-    yield Section(HEADER, [header.revision, header.quota_bytes, header.ttl_clock_ms, header.ttl_starts, header.limits])
+    counters = header.quota_bytes, header.ttl_clock_ms, header.ttl_starts, header.limits, header.jump_term, header.gaps
+    yield Section(HEADER, [header.revision, *counters])
     for kind, content in contents:
         if kind == SESSIONS:
             sessions.load(content)

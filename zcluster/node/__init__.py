@@ -15,6 +15,7 @@
       duty              `LeaderDuty`: leader-only work for a service; its subclasses are in `kv` and `streams`
       snapshots         checkpoints and digests of a frozen state
       histories         detects diverged logs, ignores the diverged peers, and decides when the replica must stop
+      jumps             when a leader makes the revision jump after a rollback
       handover          when a leader transfers its leadership
       invariants        the checks that tests and the simulator run after every iteration
     server              the real environment: sockets, threads and the clock

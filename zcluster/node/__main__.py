@@ -123,7 +123,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
             default_quota=default_quota,
         )
 
-    me = _own_envelope(spec, store.identity.replica_id, incarnation)
+    me = _own_envelope(spec, store.identity.replica_id, incarnation, recovered.loss_term)
     server = Server(
         spec,
         node,
@@ -141,7 +141,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     return server
 
 
-def _own_envelope(spec: ClusterSpec, replica_id: int, incarnation: int) -> Envelope:
+def _own_envelope(spec: ClusterSpec, replica_id: int, incarnation: int, loss_term: int) -> Envelope:
     pid = os.getpid()
     return Envelope(
         protocol=wire.PROTOCOL,
@@ -153,6 +153,7 @@ def _own_envelope(spec: ClusterSpec, replica_id: int, incarnation: int) -> Envel
         start_ticks=start_ticks(pid) or 0,
         version=wire.VERSION,
         clock=clock_id(),
+        loss_term=loss_term,
     )
 
 

@@ -1,4 +1,4 @@
-"""The revision at which a restored or recovered cluster begins. Pure.
+"""The revision at which a restored or recovered cluster begins, and from which one goes on after a rollback. Pure.
 
 Revisions are fencing tokens, so the new cluster's revisions must exceed all revisions that the old cluster has issued.
 A backup does not tell how far the old cluster got after it. A fixed jump would not be enough, because two clusters

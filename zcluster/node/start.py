@@ -306,6 +306,7 @@ def new_replica(
         duties=duties_for(machine, spec.settings, default_quota),
         quick_for=QUICK_FOR,
     )
+    replica.jumps.note_loss(store.recovered.loss_term)
     replica.histories.recover(store.recovered.entries, core.commit_index, store.recovered.divergence)
     return replica
 

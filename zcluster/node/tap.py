@@ -35,6 +35,7 @@ REQUESTS: Final = {
     wire.WATCH: "Watch",
     wire.WATCH_PREVIOUS: "Watch",
     wire.FETCH: "Fetch",
+    wire.FETCH_JUMPS: "Fetch",
 }
 """The kinds of request that are recorded. Others, such as HELLO, STATUS, UNWATCH and FAULTS, are left out."""
 REPLIES: Final = {wire.RESULT: "Result", wire.NOT_LEADER: "NotLeader", wire.BUSY: "Busy", wire.FAILED: "Failed"}
@@ -105,7 +106,7 @@ class Tap:
         for origin, message in inputs.peer_messages:
             self.message("received", origin.sender, message)
         for client, kind, number, body in inputs.requests:
-            is_poll = number >= wire.POLLS_FROM and kind in (wire.READ, wire.FETCH)
+            is_poll = number >= wire.POLLS_FROM and kind in (wire.READ, wire.FETCH, wire.FETCH_JUMPS)
             if kind in REQUESTS and not is_poll:
                 detail = "opens a session" if kind == wire.WRITE and _is_registration(body) else ""
                 writes = _writes_in([body]) if kind == wire.WRITE else None

@@ -57,9 +57,9 @@ class Caller:
         self._forks = liveness.forks
 
     def renewed(self) -> Caller:
-        """Return this Caller or, once a power cut has lost writes, one that loads a new copy of the same object."""
+        """Return this Caller or, after a rollback, one that loads a new copy of the same object."""
         storage = self.storage
-        if not storage.has_had_power_cut():
+        if not storage.has_jumped():
             return self
         caller = Caller(Storage(storage.client, storage.name, storage.timeout), self.definition)
         caller._head = self._head
@@ -127,7 +127,7 @@ class Caller:
         return self._write(method, run_users_code(dump_arguments, method, args, kwargs)).result.take()
 
     def _write(self, method: str, arguments: bytes) -> Outcome:
-        """Append a call, and return its outcome. After a power cut that has lost writes, a new copy takes over."""
+        """Append a call, and return its outcome. After a rollback, a new copy takes over."""
         try:
             stream_id = self.open()
             call_id = next(self._ids)
@@ -143,7 +143,7 @@ class Caller:
             offset, missed = self.storage.append(record, stream_id, known)
             outcome = self._await_outcome(stream_id, call_id, offset, [*missed, record])
         except Unknown:
-            if (found := self._outcome_after_power_cut(call_id)) is None:
+            if (found := self._outcome_after_rollback(call_id)) is None:
                 raise
             return found
         finally:
@@ -151,7 +151,7 @@ class Caller:
         self._maybe_snapshot(outcome)
         return outcome
 
-    def _outcome_after_power_cut(self, call_id: int) -> Outcome | None:
+    def _outcome_after_rollback(self, call_id: int) -> Outcome | None:
         """Look for a call in a new copy, if the cluster has answered since it lost writes. The call may be one."""
         if not self.storage.is_replaced or (caller := self.renewed()) is self:
             return None

@@ -145,12 +145,12 @@ def _current(handle: _Handle) -> Caller:
 
 
 def _repeating(handle: _Handle, method: Callable[..., Any], *arguments: Any) -> Any:
-    """Call an idempotent method of the handle's `Caller`, and repeat it if a power cut has lost writes meanwhile."""
+    """Call an idempotent method of the handle's `Caller`, and repeat it if it has met a rollback."""
     caller = _current(handle)
     try:
         return interrupts.watched(method, caller, *arguments)
     except Conflict:
-        if not caller.storage.has_had_power_cut():
+        if not caller.storage.has_jumped():
             raise
     return _repeating(handle, method, *arguments)
 

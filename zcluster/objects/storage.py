@@ -46,8 +46,8 @@ class Storage:
     """Reads and writes the calls and snapshots of one object. Thread-safe. Each request may take `timeout` seconds.
 
     Attributes:
-        origin: A checksum of the id of the cluster that answered first. After a restore, or a power cut that has
-            lost writes, the id differs. The same offsets may then have other records, so this storage refuses to work.
+        origin: A checksum of the id of the cluster that answered first. After a restore or a rollback, the id
+            differs. The same offsets may then have other records, so this storage refuses to work.
         is_replaced: An answer has come since that id has changed.
     """
 
@@ -71,9 +71,9 @@ class Storage:
             backend = self._backends[liveness.forks] = self.client.stream_backend
         return backend
 
-    def has_had_power_cut(self) -> bool:
-        """Return whether the cluster is still the one that answered first, but has lost writes since."""
-        return self._history_id is not None and self._backend.has_had_power_cut(self._history_id)
+    def has_jumped(self) -> bool:
+        """Return whether the cluster is still the one that answered first, but may have lost writes since."""
+        return self._history_id is not None and self._backend.has_jumped(self._history_id)
 
     def _check_cluster(self) -> None:
         """Check that the latest answer came from the same cluster as the first. Call this after each answer.
@@ -93,6 +93,11 @@ class Storage:
                 "was made, so calls that it has seen may be gone; make a new handle"
             )
 
+    def _look_for_jump(self) -> None:
+        """Like `_check_cluster`, for answers that do not name the latest jump."""
+        run(None, self._backend.look_for_jump(self._stream, self.timeout))
+        self._check_cluster()
+
     # -- records ------------------------------------------------------------------------------------------------------
     def append(self, record: bytes, stream_id: int, known: int) -> tuple[int, list[bytes]]:
         """Append a record. Return its offset, and perhaps the records from offset `known` up to it."""
@@ -108,7 +113,7 @@ class Storage:
         try:
             appended = run(None, backend.append_after(self._stream, record, stream_id, known, self.timeout))
         except Conflict:
-            self._check_cluster()
+            self._look_for_jump()
             raise self.deleted() from None
         try:
             self._check_cluster()
@@ -146,8 +151,10 @@ class Storage:
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def head(self) -> Head | None:
         """Read the description of the current snapshot. Return None if the object does not exist."""
+        if self._history_id is None:
+            self._look_for_jump()
         stored = self.client.kv.get(self._head_key, timeout=self.timeout)
-        self._check_cluster()
+        self._look_for_jump()
         if stored is None:
             return None
         try:

@@ -5,7 +5,7 @@ freezegun replaces the functions of `time`, and every global of any module that 
 from a private instance of that built-in module. They are as fast, and are real even if time is frozen at this import.
 
 `sleep` is not here, because gevent must be able to replace it. A test may set the time of day, so use `file_time` only
-to tell the age of a file.
+to tell the age of a file, or of another process's work.
 """
 
 from collections.abc import Callable

@@ -15,7 +15,6 @@ which is also a possible outcome of a real power cut.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -34,18 +33,10 @@ from zcluster.storage.witness import is_behind
 EARLIER_BOOT: Final = "power-cut"
 
 
-def cut_log(
-    disk: Disk,
-    wal: Path,
-    digest: bytes,
-    boot_id: str,
-    witnessed: SyncWatermark | None,
-    before_loss: Callable[[], None] = lambda: None,
-) -> int:
+def cut_log(disk: Disk, wal: Path, digest: bytes, boot_id: str, witnessed: SyncWatermark | None) -> int:
     """Drop the unsynced tail of the log in the directory `wal`, and return the number of bytes that were dropped.
 
-    The caller must hold the lock of the data directory. If any bytes are to be dropped, `before_loss` is called first,
-    while the log is still complete.
+    The caller must hold the lock of the data directory.
     """
     cut = read_watermark(disk, wal, digest)
     if cut is None or (witnessed is not None and is_behind(cut, witnessed)):
@@ -67,8 +58,6 @@ def cut_log(
     if cut.end + len(mark) == kept.scan.end:
         mark = _mark(start, cut, digest, EARLIER_BOOT + ".")
     lost_bytes = kept.scan.end - cut.end + sum(segment.scan.end for segment in later)
-    if lost_bytes:
-        before_loss()
     replace_file(disk, kept.path, [disk.read(kept.path)[: cut.end], mark])
     for segment in later:
         disk.unlink(segment.path)

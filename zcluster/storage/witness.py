@@ -5,6 +5,8 @@
     <cluster>/witness/<replica id>.together   the witnesses of the peers that were restored together with this replica
     <cluster>/witness/<replica id>.partial    the peers' witnesses, if this replica is damaged in a copied cluster
     <cluster>/witness/<replica id>.loss       the replica's last incarnation before a possible loss of committed writes
+    <cluster>/witness/<replica id>.jump       the replica's term before its last power cut, rollback or copy
+                                              (`node.jumps`)
 
 An older copy is consistent in itself, but lacks votes and entries that the replica has acknowledged. Recovery restores
 the vote from the witness. The entries must come from a leader, so the replica starts in repair mode.
@@ -154,6 +156,16 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
     def note_loss(self, state: WalState) -> None:
         """Record that the replica starts from this hard state after a possible loss of writes."""
         self._write(self.path.with_suffix(".loss"), [SyncWatermark(0, 0, state)])
+
+    def loss_term(self) -> Term:
+        """Return the highest term that `note_loss_term` has recorded, or 0."""
+        note = read_watermark(self.disk, self.directory, self.digest, f"{self.replica}.jump")
+        return 0 if note is None else note.state.term
+
+    def note_loss_term(self, term: Term) -> None:
+        """Record that the cluster may have lost writes of the terms up to this one."""
+        if term > self.loss_term():
+            self._write(self.path.with_suffix(".jump"), [SyncWatermark(0, 0, WalState(term))])
 
     def predates_loss(self, state: WalState) -> bool:
         """Return whether a hard state of this replica predates the last loss that `note_loss` has recorded."""

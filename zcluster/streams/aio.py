@@ -95,7 +95,9 @@ class AsyncStream(BaseStream):
             return QueuedAppend(self._append_all_in(transaction, records, expect))
         return run_async(None, self._append_all(records, expect, timeout))
 
-    def read(self, start: int | datetime | None = None, *, follow: bool = False, timeout: float = 10) -> AsyncReader:
+    def read(
+        self, start: int | str | datetime | None = None, *, follow: bool = False, timeout: float = 10
+    ) -> AsyncReader:
         """See Stream.read: `async for record in stream.read(): ...`."""
         return AsyncReader(self, start, follow, timeout)
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from zcluster.client.kv.pipeline import Operations
 from zcluster.client.requests import text
 from zcluster.errors import InvalidInput, TooLarge, WrongType
+from zcluster.machines.streams.jumps import Bookmark
 from zcluster.machines.streams.operations import NAME_BYTES_MAX, NUMBER_MAX, PAYLOAD_BYTES_MAX
 from zcluster.machines.streams.records import NewRecords, RetentionChange
 
@@ -69,6 +70,13 @@ def checked_start(start: object) -> int | datetime | None:
     if isinstance(start, bool) or not isinstance(start, int):
         raise WrongType(f"start must be an offset, a datetime or None, not {type(start).__name__}")
     return checked_number(start, "start")
+
+
+def checked_position(position: str) -> Bookmark:
+    bookmark = Bookmark.parse(position)
+    if bookmark is None:
+        raise InvalidInput(f"start: {position[:60]!r} is not a reader's `position`; pass an offset as an int")
+    return bookmark
 
 
 def checked_transaction(transaction: object) -> Operations:

@@ -19,6 +19,7 @@ from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Step, Steps
 from zcluster.errors import NotSupported, TooLarge
+from zcluster.machines.streams.jumps import Jumps
 from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
 
 
@@ -59,20 +60,27 @@ class StreamBackend(ABC):
         return f"a record has {size_bytes} bytes, and record_bytes_max is {self.record_bytes_max}; nothing was appended"
 
     def cluster_id(self) -> str:
-        """Return a value that changes when ids and offsets may be reused: in another system, or after a power cut."""
+        """Return a value that changes when offsets may be reused: in another system, or after a jump.
+
+        A backend learns of a jump from its answers to `fetch`, `append_after`, `hold` and `look_for_jump`.
+        """
         return ""
 
     def history_id(self, name: str) -> str:
         """Return a value that changes with `cluster_id`, and when this one stream is found to have lost records."""
         return self.cluster_id()
 
-    def losses(self) -> str:
-        """Return a value that changes when a power cut has dropped writes. This needs no connection."""
-        return ""
-
-    def has_had_power_cut(self, history_id: str) -> bool:
-        """Return whether only a power cut that lost writes has changed the `history_id` since it had this value."""
+    def has_jumped(self, history_id: str) -> bool:
+        """Return whether only a jump after a rollback has changed the `history_id` since it had this value."""
         return False
+
+    def look_for_jump(self, name: str, timeout: float) -> Steps[None]:
+        """Learn of every jump so far."""
+        yield from ()
+
+    def note_jump(self, answer: object) -> None:
+        """Learn of the latest jump from an answer that may name it, such as the result of `hold`."""
+        return
 
     def time_before(self, name: str, offset: int, stream_id: int, timeout: float) -> Steps[int]:
         """Return the time of the record just below an offset, in milliseconds, or 0 if it was removed.
@@ -113,6 +121,12 @@ class StreamBackend(ABC):
         Raises:
             Compacted: The stream lacks the start. `records.compacted` makes this error.
         """
+
+    def fetch_with_jumps(
+        self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float
+    ) -> Steps[tuple[Page, Jumps]]:
+        """Like `fetch`, with the jumps that give the origins of the records."""
+        return (yield from self.fetch(name, start, stream_id, wait, timeout)), ()
 
     def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
         """Call `receiver.receive(None)` once a fetch at this offset may return a record or fail. Does not wait.
@@ -178,12 +192,17 @@ class StreamBackend(ABC):
         """Queue an `append`."""
         raise NotSupported(_NO_TRANSACTIONS)
 
-    def hold(self, transaction: Operations, name: str, stream_id: int, group: str, partition: int, offset: int) -> None:
+    def hold(
+        self, transaction: Operations, name: str, stream_id: int, group: str, partition: int, offset: int
+    ) -> PipelineResult[object] | None:
         """Queue the note that a partition of a group has consumed the records below `offset`, for `until_consumed`.
 
         The note is ignored unless the stream has this id. A backend without `until_consumed` queues nothing.
+
+        Returns:
+            The placeholder of an answer for `note_jump`, if there is one.
         """
-        return
+        return None
 
     def release(self, transaction: Operations, name: str, group: str) -> None:
         """Queue the removal of all that `hold` has noted for a group."""

@@ -96,16 +96,18 @@ class Stream(BaseStream):
             return self._append_all_in(transaction, records, expect)
         return run(None, self._append_all(records, expect, timeout))
 
-    def read(self, start: int | datetime | None = None, *, follow: bool = False, timeout: float = 10) -> Reader:
+    def read(self, start: int | str | datetime | None = None, *, follow: bool = False, timeout: float = 10) -> Reader:
         """Return an iterator over the records, which sees all that were acknowledged before this call.
 
         Args:
-            start: An offset, or a time (the first record that is not older). By default the oldest record.
+            start: An offset, an earlier reader's `position`, or a time (the first record that is not older). By default
+                the oldest record.
             follow: At the end of the stream, wait for further records. Such a reader also waits through outages.
             timeout: The limit on each request of a reader that does not follow.
 
         The iterator raises Compacted if the next record has been removed, if `start` lies beyond the end, if the
-        stream was deleted, or if a power cut has lost writes. The error's `first` and `end` are the offsets that exist.
+        stream was deleted, or if a rollback has lost a record before its position. The error's `first` and `end` are
+        the offsets that exist.
         """
         return Reader(self, start, follow, timeout)
 
@@ -115,7 +117,7 @@ class Stream(BaseStream):
         """Read about a megabyte of records in one request. `read` is a loop around this call.
 
         Args:
-            start: As for `read`.
+            start: An offset or a time, as for `read`.
             stream_id: The `stream_id` of an earlier page. Compacted is raised if that stream has been deleted.
             wait: If there is no record at `start` yet, wait up to this many seconds, and at most two, for one.
         """

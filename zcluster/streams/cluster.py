@@ -15,11 +15,12 @@ from zcluster.client.kv.operations import decode
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.requests import OP_BYTES
 from zcluster.client.standing import Receiver
-from zcluster.coordination.steps import Steps
+from zcluster.coordination.steps import Step, Steps
 from zcluster.errors import NotSupported, TooLarge
 from zcluster.machines.streams import operations
 from zcluster.machines.streams.blocks import decode_lone_values, decode_records, encode_payload
-from zcluster.machines.streams.operations import PAYLOAD_BYTES_MAX, WAIT_MS_MAX, Fetch, Fetched
+from zcluster.machines.streams.jumps import Jumps
+from zcluster.machines.streams.operations import NUMBER_MAX, PAYLOAD_BYTES_MAX, WAIT_MS_MAX, Fetch, FetchedWithJumps
 from zcluster.machines.streams.records import (
     NO_STREAM,
     NewRecords,
@@ -39,6 +40,7 @@ class ClusterStreams(StreamBackend):
     def __init__(self, store: Backend | AsyncBackend) -> None:
         self.store = store
         self.record_bytes_max = store.settings.record_bytes_max
+        self._latest_jump = 0
 
     def check_record_size(self, size_bytes: int) -> None:
         self.record_bytes_max = self.store.current_settings().record_bytes_max
@@ -48,13 +50,19 @@ class ClusterStreams(StreamBackend):
         return super()._too_large_text(size_bytes) + self.store.how_to_raise("record_bytes_max")
 
     def cluster_id(self) -> str:
-        return self.store.cluster_id() + self.store.losses()
+        if not self._latest_jump:
+            return self.store.cluster_id()
+        return f"{self.store.cluster_id()}/{self._latest_jump}"
 
-    def losses(self) -> str:
-        return self.store.losses()
-
-    def has_had_power_cut(self, history_id: str) -> bool:
+    def has_jumped(self, history_id: str) -> bool:
         return history_id != self.cluster_id() and history_id.partition("/")[0] == self.store.cluster_id()
+
+    def look_for_jump(self, name: str, timeout: float) -> Steps[None]:
+        yield from self.read_page(Fetch(name, NO_STREAM, NUMBER_MAX, None, 0), timeout)
+
+    def note_jump(self, answer: object) -> None:
+        if type(answer) is int:  # it is not before cluster version 9
+            self._latest_jump = max(self._latest_jump, answer)
 
     def append(
         self, name: str, records: NewRecords, expect: int | None, timeout: float, stream_id: int = NO_STREAM
@@ -69,32 +77,45 @@ class ClusterStreams(StreamBackend):
     ) -> Steps[tuple[int, list[bytes]]]:
         payload = _payload(NewRecords(None, [value]))
         op = operations.APPEND_AFTER.code, name, payload, stream_id, known
-        _, payloads, offset = yield call(self.store.write, op, len(name) + len(payload) + 2 * OP_BYTES, timeout)
+        jump, payloads, offset = yield call(self.store.write, op, len(name) + len(payload) + 2 * OP_BYTES, timeout)
+        self.note_jump(jump)
         return offset, decode_lone_values(payloads)
 
     def fetch(
         self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float
     ) -> Steps[Page]:
+        page, _ = yield from self.fetch_with_jumps(name, start, stream_id, wait, timeout)
+        return page
+
+    def fetch_with_jumps(
+        self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float
+    ) -> Steps[tuple[Page, Jumps]]:
         offset, time_ms = (None, max(0, milliseconds_of(start))) if isinstance(start, datetime) else (start, None)
         wait_ms = math.ceil(min(wait * 1000, WAIT_MS_MAX))
-        page = yield from self.read_page(Fetch(name, stream_id, offset, time_ms, wait_ms), timeout)
+        fetched = yield from self.read_page(Fetch(name, stream_id, offset, time_ms, wait_ms), timeout)
+        page = fetched.page
         if page.start is None:
             raise compacted(name, start, page.first, page.end, deleted=stream_id not in (NO_STREAM, page.stream_id))
-        return Page(page.stream_id, page.start, decode_records(page.index, page.payloads, page.start), page.end)
+        records = decode_records(page.index, page.payloads, page.start)
+        return Page(page.stream_id, page.start, records, page.end), fetched.jumps
 
-    def read_page(self, fetch: Fetch, timeout: float) -> Steps[Fetched]:
-        ask = call(self.store.ask, wire.FETCH, wire.encode(fetch), fetch.wait_ms / 1000, timeout)
-        losses = self.store.losses()
+    def read_page(self, fetch: Fetch, timeout: float) -> Steps[FetchedWithJumps]:
+        def ask(kind: int) -> Step:
+            return call(self.store.ask, kind, wire.encode(fetch), fetch.wait_ms / 1000, timeout)
+
         try:
-            answer = yield ask
+            answer = yield ask(wire.FETCH_JUMPS)
         except NotSupported:
             answer = None
         if answer is None:
             yield from self.info(fetch.name, timeout)  # waits for a new cluster's version, or names the old nodes
-            answer = yield ask
-        if self.store.losses() != losses:  # the answer may be from before the cut, and hold lost records
-            answer = yield ask
-        return msgspec.convert(answer, Fetched)
+            try:
+                answer = yield ask(wire.FETCH_JUMPS)
+            except NotSupported:  # the leader runs 0.12.0, so the cluster has never jumped
+                answer = [(yield ask(wire.FETCH))]
+        fetched = msgspec.convert(answer, FetchedWithJumps)
+        self.note_jump(fetched.latest_jump)
+        return fetched
 
     def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
         self.store.with_session(lambda session, now: wait_at(session, Tail(name, stream_id, offset), receiver, now))
@@ -140,8 +161,10 @@ class ClusterStreams(StreamBackend):
         transaction.check_place(self.store.place)
         return transaction.call(operations.APPEND_ALL, name, _payload(records), len(records.values), expect)
 
-    def hold(self, transaction: Operations, name: str, stream_id: int, group: str, partition: int, offset: int) -> None:
-        transaction.call(operations.HOLD, name, stream_id, group, partition, offset)
+    def hold(
+        self, transaction: Operations, name: str, stream_id: int, group: str, partition: int, offset: int
+    ) -> PipelineResult[object]:
+        return transaction.call(operations.HOLD, name, stream_id, group, partition, offset)
 
     def release(self, transaction: Operations, name: str, group: str) -> None:
         transaction.call(operations.RELEASE, name, group)

@@ -13,13 +13,15 @@ from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Busy, Closed, Compacted, Error, NoQuorum, NotSupported, Timeout, Unknown
+from zcluster.machines.streams.jumps import Bookmark, Jumps
 from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, Record
-from zcluster.platform.clock import monotonic
+from zcluster.platform.clock import file_time, monotonic
 from zcluster.streams.arguments import (
     Item,
     checked_expect,
     checked_name,
     checked_number,
+    checked_position,
     checked_record,
     checked_records,
     checked_seconds,
@@ -107,16 +109,22 @@ class BaseReader:
     The position changes only when a page has arrived, so a reader can go on after any exception.
     """
 
-    def __init__(self, stream: BaseStream, start: int | datetime | None, follow: bool, timeout: float) -> None:
+    def __init__(self, stream: BaseStream, start: int | str | datetime | None, follow: bool, timeout: float) -> None:
         timeout_ns(timeout)
         self._stream = stream
         self._follow = follow
         self._timeout = timeout
         self._records: deque[Record] = deque()
-        self._start = checked_start(start)  # of the next fetch
         self._stream_id = NO_STREAM
+        self._jumps: Jumps = ()  # as of the last page
+        self._bookmark: Bookmark | None = None  # the position before `_start`
+        if isinstance(start, str):
+            self._bookmark = checked_position(start)
+            self._stream_id = self._bookmark.stream_id
+            start = self._bookmark.offset + 1
+        self._start = checked_start(start)  # of the next fetch
+        self._made_ms = 1000 * file_time()
         self._history_id: str | None = None  # at the first fetch
-        self._losses = stream.backend.losses() if isinstance(start, int) and start else None  # `start` may get lost
         self._end: int | None = None  # the stream's end at the first fetch
         self._closed = False
 
@@ -128,6 +136,17 @@ class BaseReader:
         if isinstance(self._start, int):
             return self._start
         return None
+
+    @property
+    def position(self) -> str | None:
+        """A text to save, from which a later `read` goes on with the next record. None until it is known.
+
+        Unlike an offset, it makes that reader raise Compacted if the stream was deleted, or if a rollback has lost a
+        record that this reader has returned. It is known from the first record, timeout or end of the iteration on.
+        """
+        if self._records:
+            return str(Bookmark.before(self._records[0].offset, self._stream_id, self._jumps))
+        return None if self._bookmark is None else str(self._bookmark)
 
     def close(self) -> None:
         """End the iteration. Any thread may call this; one that waits for a record stops within two seconds."""
@@ -176,12 +195,17 @@ class BaseReader:
             timeout = min(timeout, WAIT_S)
         stream = self._stream
         try:
-            page = yield from stream.backend.fetch(stream.name, self._start, self._stream_id, wait, timeout)
+            page, jumps = yield from stream.backend.fetch_with_jumps(
+                stream.name, self._start, self._stream_id, wait, timeout
+            )
         except Closed:
             yield from self._check_cluster(timeout)
             raise
         yield from self._check_cluster(timeout)
+        if self._is_start_lost(jumps):
+            raise (yield from lost_position(stream, timeout))
         self._history_id = stream.backend.history_id(stream.name)
+        self._stream_id, self._jumps = page.stream_id, jumps
         end = self._end
         if end is None:
             end = page.end
@@ -190,22 +214,35 @@ class BaseReader:
             records = records[: end - page.start]
         waits_for_time = self._follow and isinstance(self._start, datetime)  # that time may still lie ahead
         if records or not waits_for_time:
+            start = page.start + len(records)
+            bookmark = Bookmark.before(start, page.stream_id, jumps)
             # One statement, so that an interruption cannot come between the records and the position after them.
-            self._records, self._start = deque(records), page.start + len(records)
-        self._stream_id = page.stream_id
+            self._records, self._start, self._bookmark = deque(records), start, bookmark
         self._end = end
+
+    def _is_start_lost(self, jumps: Jumps) -> bool:
+        """Return whether a rollback has replaced the record before the start of this fetch."""
+        if self._bookmark is not None:
+            return self._bookmark.is_lost(jumps)
+        # A bare offset stands for the stream as it was when this reader was made.
+        start, now_ms = self._start, 1000 * file_time()
+        return type(start) is int and any(jump.end < start and self._made_ms < jump.time_ms <= now_ms for jump in jumps)
 
     def _check_cluster(self, timeout: float) -> Steps[None]:
         """Raise Compacted in a restored or new cluster, where the same id and offsets may stand for other records."""
         backend = self._stream.backend
-        name = self._stream.name
-        has_lost_start = self._losses not in (None, backend.losses())
-        if has_lost_start or (self._history_id is not None and self._history_id != backend.history_id(name)):
-            info = yield from backend.info(name, timeout)
-            raise Compacted(
-                text=f"the cluster was restored or replaced, or records were lost, after this reader of stream "
-                f"{name!r} began, so the offsets that it has read may hold other records. Read from offset "
-                f"{info.first} to get all records",
-                first=info.first,
-                end=info.end,
-            )
+        known = self._history_id
+        if known is not None and known != backend.history_id(self._stream.name) and not backend.has_jumped(known):
+            raise (yield from lost_position(self._stream, timeout))
+
+
+def lost_position(stream: BaseStream, timeout: float) -> Steps[Compacted]:
+    """Make the error for a position whose offset now stands for another record."""
+    info = yield from stream.backend.info(stream.name, timeout)
+    return Compacted(
+        text=f"the cluster was restored or replaced, or records were lost, since this position in stream "
+        f"{stream.name!r} was reached, so the offsets before it may hold other records. Read from offset "
+        f"{info.first} to get all records",
+        first=info.first,
+        end=info.end,
+    )

@@ -91,9 +91,6 @@ class _Recorder(BaseBackend):
     def read_node(self, op: Op, node: str, timeout: float) -> Any:
         return RecordingBackend._record([self._begin(op, EVER)], lambda: [self._inner.read_node(op, node, timeout)])[0]
 
-    def losses(self) -> str:
-        return self._inner.losses()
-
     def new_feed(self) -> Feed:
         return self._inner.new_feed()
 

@@ -12,7 +12,7 @@ from zcluster.adapters.postgres.requests import read_page
 from zcluster.client.shield import ThreadWakeup
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Steps
-from zcluster.machines.streams.operations import Fetch, Fetched
+from zcluster.machines.streams.operations import Fetch, Fetched, FetchedWithJumps
 from zcluster.streams.backend import StreamBackend, call
 from zcluster.streams.cluster import ClusterStreams
 from zcluster.streams.tails import Tail
@@ -24,8 +24,9 @@ class PostgresStreams(ClusterStreams):
     store: PostgresBackend | AsyncPostgresBackend
 
     append_after = StreamBackend.append_after
+    look_for_jump = StreamBackend.look_for_jump
 
-    def read_page(self, fetch: Fetch, timeout: float) -> Steps[Fetched]:
+    def read_page(self, fetch: Fetch, timeout: float) -> Steps[FetchedWithJumps]:
         read = call(self.store.call, partial(read_page, fetch), timeout)
         page: Fetched = yield read
         if fetch.wait_ms and page.start == page.end:
@@ -33,7 +34,7 @@ class PostgresStreams(ClusterStreams):
             self.notify_of_record(fetch.name, page.end, page.stream_id, notice)
             if (yield call(notice.wait, fetch.wait_ms / 1000)):
                 page = yield read
-        return page
+        return FetchedWithJumps(page)
 
     def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
         self.store.notify_at(Tail(name, stream_id, offset), receiver)

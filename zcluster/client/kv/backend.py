@@ -114,10 +114,6 @@ class BaseBackend(ABC):
         """Return a value that changes when the client has switched to a new cluster in the old one's place."""
         return ""
 
-    def losses(self) -> str:
-        """Return a value that changes when a power cut has dropped writes."""
-        return ""
-
     @abstractmethod
     def keep_alive(self, lease: HeldLease) -> None:
         """Renew a granted lease in the background, holding it weakly. Call `lease.receive(None)` if it is lost."""

@@ -23,7 +23,6 @@ from zcluster.client.connection import DAMAGED, Connection, ThreadConnection
 from zcluster.client.kv.backend import Backend, BaseBackend
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import LeaseKeeper, OpenWatches, SessionFeed, keep_alive
-from zcluster.client.lookup import read_losses
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_version, only_reads, timeout_ns
 from zcluster.client.session import CLOSED, ClientSession
 from zcluster.client.shield import interruptible, reentered, shielded
@@ -97,9 +96,6 @@ class BaseClusterBackend(BaseBackend):
     def command(self) -> str:
         return command(self.spec.path)
 
-    def losses(self) -> str:
-        return read_losses(self.spec)
-
     def how_to_raise(self, setting: str) -> str:
         return f". To raise the limit: {self.command()} config set {setting} N"
 
@@ -111,8 +107,7 @@ class BaseClusterBackend(BaseBackend):
         return read_node(self.spec, op, node, timeout)
 
     def _feed_on(self, connection: Connection) -> SessionFeed:
-        losses = partial(read_losses, self.spec)  # a request in flight must not keep a dropped client alive
-        return SessionFeed(connection.with_session, self._advise, losses)
+        return SessionFeed(connection.with_session, self._advise)
 
     def _needs_probe(self, ops: Ops) -> bool:
         """Return whether to wait for the cluster's version before sending a pipeline, which cannot be retried."""

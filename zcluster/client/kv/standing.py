@@ -5,10 +5,6 @@
 
 Leases and readers are held by weak references, so dropping a lease or a reader ends its requests. When a watch is
 closed or dropped, the client tells the leader with one unacknowledged message, provided that it knows the leader.
-
-After a power cut that has dropped writes, the store reuses revision numbers, so a reader's revision may now denote a
-different change. The reader's watch then accepts no more changes. It asks for a revision that no store ever reaches.
-The leader's refusal contains the revision from which a new watch can start.
 """
 
 from __future__ import annotations
@@ -34,8 +30,6 @@ WATCH_VERSION: Final = 3
 """The cluster version that introduced watches."""
 PREVIOUS_VERSION: Final = 4
 """The cluster version that introduced previous values."""
-UNREACHED: Final = 1 << 62
-"""A revision that no store reaches."""
 
 
 # -- leases -----------------------------------------------------------------------------------------------------------
@@ -159,24 +153,20 @@ class SessionFeed:
     Args:
         with_session: Calls its argument with the session and the time; see `Connection.with_session`.
         advise: Adds the remedy to the error of a feature that needs the given cluster version.
-        losses: See `BaseBackend.losses`.
     """
 
     def __init__(
         self,
         with_session: Callable[[Callable[[ClientSession, Nanoseconds], None]], None],
         advise: Callable[[NotSupported, int], NotSupported] = lambda error, _: error,
-        losses: Callable[[], str] = str,
     ) -> None:
-        at_start = losses()
-        self._is_outdated = lambda: losses() != at_start
         self._with_session = with_session
         self._advise = advise
 
     def request(self, reader: Reader) -> None:
         def poll_unless_closed(session: ClientSession, now: Nanoseconds) -> None:
             if not reader.closed:
-                poll_changes(session, reader, now, self._is_outdated)
+                poll_changes(session, reader, now)
 
         self._with_session(poll_unless_closed)
 
@@ -189,9 +179,7 @@ class SessionFeed:
         return self._advise(error, WATCH_VERSION)
 
 
-def poll_changes(
-    session: ClientSession, reader: Reader, now: Nanoseconds, is_outdated: Callable[[], bool] = bool
-) -> None:
+def poll_changes(session: ClientSession, reader: Reader, now: Nanoseconds) -> None:
     """Ask for the changes after the reader's revision.
 
     The reader gets one notice, with the changes or an error. There is no timeout.
@@ -201,7 +189,7 @@ def poll_changes(
     """
     session.check_open()
     session.clean_up_standing()  # frees the numbers of closed watches
-    session.start(session.standing.source(OpenWatches).new_poll(reader, now, is_outdated), now)
+    session.start(session.standing.source(OpenWatches).new_poll(reader, now), now)
 
 
 def end_watch(session: ClientSession, reader: Reader) -> None:
@@ -234,24 +222,15 @@ class LongPoll(StandingRequest):
     Between attempts, the leader's progress reports can advance that revision.
     """
 
-    __slots__ = ("_asks_for_end", "_fields", "_is_outdated", "_standing", "_started_at", "_watch")
+    __slots__ = ("_fields", "_standing", "_started_at", "_watch")
 
     parked = True
 
-    def __init__(
-        self,
-        standing: StandingRequests,
-        watch: OpenWatch,
-        previous: bool,
-        now: Nanoseconds,
-        is_outdated: Callable[[], bool],
-    ) -> None:
+    def __init__(self, standing: StandingRequests, watch: OpenWatch, previous: bool, now: Nanoseconds) -> None:
         super().__init__(wire.WATCH_PREVIOUS if previous else wire.WATCH, b"", now)
         self._standing = standing
         self._watch = watch
         self._started_at = now
-        self._is_outdated = is_outdated
-        self._asks_for_end = False
         self._fields = 4 if previous else 3
 
     @property
@@ -268,9 +247,7 @@ class LongPoll(StandingRequest):
         self._watch.last_request = next(reversed(self.attempts))
         reader = self._watch.reader()
         if reader is not None:
-            self._asks_for_end = self._asks_for_end or self._is_outdated()
-            revision = UNREACHED if self._asks_for_end else reader.revision
-            self.body = wire.encode((self._watch.number, reader.prefix, revision, True))
+            self.body = wire.encode((self._watch.number, reader.prefix, reader.revision, True))
 
     def is_valid_answer(self, answer: Any) -> bool:
         """Expect [revision, nil] or [revision, [revision, key, value, previous value if requested, ...]]."""
@@ -280,12 +257,6 @@ class LongPoll(StandingRequest):
 
     def handle_answer(self, answer: Any, number: int, now: Nanoseconds) -> LongPoll | None:
         revision, changes = answer
-        if changes is None and self._asks_for_end:
-            text = f"a power cut may have lost writes: read the keys again, then watch from revision {revision}"
-            self.handle_error(Compacted(revision, text))
-            return None
-        if self._is_outdated():
-            revision, changes = 0, []  # ask again
         if changes is None:
             self.handle_error(Compacted(revision))
             return None
@@ -295,7 +266,7 @@ class LongPoll(StandingRequest):
             return None
         reader.revision = max(reader.revision, revision)
         if not changes:
-            return self._standing.source(OpenWatches).new_poll(reader, now, self._is_outdated)
+            return self._standing.source(OpenWatches).new_poll(reader, now)
         self._standing.notify(reader, changes)
         return None
 
@@ -334,7 +305,7 @@ class OpenWatches(StandingSource):
         # Numbers are reused, so that a new watch replaces an ended one at a leader that has missed the UNWATCH.
         self._free_numbers: list[int] = []
 
-    def new_poll(self, reader: Reader, now: Nanoseconds, is_outdated: Callable[[], bool]) -> LongPoll:
+    def new_poll(self, reader: Reader, now: Nanoseconds) -> LongPoll:
         """Return the reader's next request, not yet sent. A reader's first request assigns a number to its watch."""
         watch = self._watches.get(ref(reader))
         if watch is None:
@@ -343,7 +314,7 @@ class OpenWatches(StandingSource):
                 number = self._free_numbers.pop()
             watch = OpenWatch(number, ref(reader, self._mark_ended))
             self._watches[watch.reader] = watch
-        watch.poll = LongPoll(self.standing, watch, reader.previous, now, is_outdated)
+        watch.poll = LongPoll(self.standing, watch, reader.previous, now)
         return watch.poll
 
     def readers(self) -> list[Reader]:

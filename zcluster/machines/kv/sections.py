@@ -26,6 +26,7 @@ class Contents(NamedTuple):
     changes: ChangeHistory
     usage: Quota
     limits: LoggedLimits | None  # None before LIMITS_SINCE
+    jump_term: int
 
 
 def write_sections(
@@ -53,11 +54,12 @@ def read_sections(version: int, sections: Iterator[Section], new_history: Callab
         KeyError: A key names a lease that the checkpoint does not have.
     """
     leases = Leases()
-    revision, quota_bytes, leases.clock_ms, leases.starts, numbers = next(sections).content
+    revision, quota_bytes, leases.clock_ms, leases.starts, numbers, jump_term, gaps = next(sections).content
     limits = None
     if version >= LIMITS_SINCE:
         limits = LoggedLimits.parse(numbers)
     pairs, changes = new_map(), new_history(revision)
+    changes.gaps = gaps
     keys: list[list[str]] = []
     for kind, content in sections:
         if kind == PAIRS:
@@ -74,7 +76,7 @@ def read_sections(version: int, sections: Iterator[Section], new_history: Callab
     if changes.last != revision:
         raise ValueError("its end is missing")
     usage = Quota(total_size(pairs, pairs.values()), quota_bytes)
-    return Contents(pairs, revision, keys, leases, changes, usage, limits)
+    return Contents(pairs, revision, keys, leases, changes, usage, limits, jump_term)
 
 
 def new_map() -> dict[str, bytes]:

@@ -78,6 +78,7 @@ class StoreState:
     """All data of the store, shared by the groups of operations.
 
     Attributes:
+        jump_term: The term of the leader that has proposed the latest jump of the revision, or 0.
         undo: While a transaction runs, the previous stored value and tie of each changed key.
         reply_bytes: The size of the answer to the current frame so far.
         alone: Whether the current frame has only one operation.
@@ -88,6 +89,7 @@ class StoreState:
         self._set_sizes(key_bytes_max, value_bytes_max)
         self.version = 1
         self.revision = 0
+        self.jump_term = 0
         self.floor = b""
         self.map = KeyMap(new_map(), [])
         self.leases = Leases()
@@ -137,6 +139,7 @@ class StoreState:
         """Fill an empty state from a checkpoint of that cluster version."""
         contents = read_sections(version, sections, self.new_history)
         self.version, self.revision = version, contents.revision
+        self.jump_term = contents.jump_term
         self.map = KeyMap(contents.pairs, contents.keys)
         contents.changes.stored_now = self.map.stored
         self.leases, self.changes, self.usage = contents.leases, contents.changes, contents.usage

@@ -16,6 +16,7 @@ import msgspec
 
 from zcluster.base.wire import (
     E_FULL,
+    JUMPS_SINCE,
     OP_APPEND,
     OP_CAS,
     OP_COUNT,
@@ -131,6 +132,17 @@ class KvStore(FirstService):
     @revision.setter
     def revision(self, revision: int) -> None:
         self._state.revision = revision
+
+    @property
+    def jump_term(self) -> int:
+        return self._state.jump_term
+
+    def jump(self, term: int, revision: int) -> None:
+        """See FirstService.jump."""
+        state = self._state
+        state.jump_term = term
+        state.revision = max(revision, state.revision + 1)
+        state.changes.jump(state.revision)
 
     def items(self, *, as_in_checkpoints: bool = False) -> Iterator[tuple[str, bytes]]:
         """Yield all keys and values in key order. This takes O(n log n) and is meant for checks."""
@@ -350,6 +362,8 @@ class KvStore(FirstService):
         counters: list[Any] = [self._state.usage.quota_bytes, self._state.leases.clock_ms, self._state.leases.starts]
         if self._state.version >= LIMITS_SINCE:
             counters.append(list(self.logged_limits))
+        if self._state.version >= JUMPS_SINCE:
+            counters += self.jump_term, list(self.changes.gaps)
         return counters
 
     def hash_into(self, digest: blake2b) -> None:
@@ -391,5 +405,6 @@ class KvStore(FirstService):
         return store
 
     def start_new_cluster(self) -> None:
-        """See Service.start_new_cluster. The history starts empty."""
+        """See Service.start_new_cluster. The history starts empty, and the new cluster counts its own terms."""
+        self._state.jump_term = 0
         self._state.changes = self._state.new_history(self.revision)

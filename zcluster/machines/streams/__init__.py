@@ -14,6 +14,7 @@ nearly full: appends are then refused while there is still enough free space to 
     state        one stream: its tail, the rows of its segments, its retention
     service      all streams: the handlers, the limits, sealing; `sections` is its part of a checkpoint
     setbacks     the age of records after a backward step of the clock
+    jumps        where each stream ended after a rollback, and the positions that readers save
 
 Not here: the leader-only work (`zcluster.node.streams`).
 """

@@ -2,19 +2,20 @@
 
     APPEND        [name, payload, count, expect | nil, stream id]   -> the first offset; `blocks` describes the payload
     APPEND_ALL    the same                                          -> [first offset, end]
-    APPEND_AFTER  [name, payload of one record, stream id, known]   -> [index, payloads, offset]: with the blocks from
+    APPEND_AFTER  [name, payload of one record, stream id, known]   -> [jump, payloads, offset]: with the blocks from
                                                                        the offset `known` on, if they are few
     CONFIGURE     [name, max_age_ms, max_bytes, until_consumed]     -> a description; nil keeps a value, 0 is no limit
     TRIM          [name, before, stream id]                         -> the first offset
     DELETE        [name]                                            -> bool: existed
     INFO          [name]                                            -> a description, with the fields of `StreamInfo`
     LIST          []                                                -> [description, ...]
-    HOLD          [name, stream id, group, partition, offset]       -> nil. The partition has consumed up to there
+    HOLD          [name, stream id, group, partition, offset]       -> jump. The partition has consumed up to there
     RELEASE       [name, group]                                     -> nil. The group's holds end
     EXPIRE        []                                                -> nil. Applies `max_age` at the entry's log time
     LIMITS        the fields of `Limits`                            -> nil
 
-Appends and TRIM fail unless the stream has the given id; 0 stands for any.
+Appends and TRIM fail unless the stream has the given id; 0 stands for any. `jump` is the revision of the latest jump,
+or 0, from which a writer learns of a rollback. Before cluster version 9, it is the blocks' index and nil instead.
 
 Records are read with a request of the kind `wire.FETCH`, because the answer may have to wait for an append or a file.
 Clients import this module too, so it imports nothing of the service.
@@ -28,6 +29,7 @@ import msgspec
 
 from zcluster.base.operations import Operation, declare
 from zcluster.base.wire import FRAME_BYTES_MAX
+from zcluster.machines.streams.jumps import Jumps
 from zcluster.machines.streams.records import StreamInfo
 
 VERSION: Final = 5
@@ -168,3 +170,11 @@ class Fetched(Fields, frozen=True):
     start: int | None
     index: bytes = b""
     payloads: list[bytes] = []
+
+
+class FetchedWithJumps(Fields, frozen=True):
+    """The answer to a FETCH_JUMPS request: the page, the stream's jumps, and the revision of the latest jump or 0."""
+
+    page: Fetched
+    jumps: Jumps = ()
+    latest_jump: int = 0

@@ -6,6 +6,8 @@ kind 2  holds       [group, {partition: offset}]
 kind 3  segments    [row, ...]                      see `state.Segment`
 kind 4  tail        [index, [payload, ...]]         see `blocks`
 kind 5  setbacks    [setback, ...]                  see `setbacks`; left out if there are none
+kind 6  jumps       [jump, ...]                     see `jumps`; left out if the stream has none
+kind 7  last jump   its revision                    left out if there was none
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.machines.service import CHUNK_BYTES, Section
+from zcluster.machines.streams.jumps import Jumps
 from zcluster.machines.streams.operations import Fields, Limits, Name, Number
 from zcluster.machines.streams.setbacks import Setbacks
 from zcluster.machines.streams.state import Head, Segment, StreamState
@@ -26,6 +29,8 @@ HOLDS: Final = 2
 SEGMENTS: Final = 3
 TAIL: Final = 4
 SETBACKS: Final = 5
+JUMPS: Final = 6
+LATEST_JUMP: Final = 7
 SEGMENTS_PER_SECTION: Final = 100
 
 
@@ -36,12 +41,16 @@ class Totals(Fields, frozen=True):
     limits: Limits = Limits()
 
 
-def write_sections(totals: Totals, streams: Iterable[StreamState], setbacks: Setbacks) -> Iterator[Section]:
+def write_sections(
+    totals: Totals, streams: Iterable[StreamState], setbacks: Setbacks, latest_jump: int = 0
+) -> Iterator[Section]:
     """Yield the sections of streams that do not change meanwhile."""
     if totals != Totals():
         yield Section(TOTALS, totals)
     for stream in streams:
         yield Section(HEAD, stream.head)
+        if stream.jumps:
+            yield Section(JUMPS, stream.jumps)
         for group, offsets in stream.holds.items():
             yield Section(HOLDS, [group, offsets])
         for start in range(0, len(stream.segments), SEGMENTS_PER_SECTION):
@@ -53,24 +62,31 @@ def write_sections(totals: Totals, streams: Iterable[StreamState], setbacks: Set
             start += len(payloads)
     if setbacks:
         yield Section(SETBACKS, setbacks)
+    if latest_jump:
+        yield Section(LATEST_JUMP, latest_jump)
 
 
-def read_sections(sections: Iterable[Section]) -> tuple[Totals, list[StreamState], Setbacks]:
-    """Rebuild the totals, streams and setbacks that `write_sections` was given.
+def read_sections(sections: Iterable[Section]) -> tuple[Totals, list[StreamState], Setbacks, int]:
+    """Rebuild the totals, streams, setbacks and latest jump that `write_sections` was given.
 
     Raises:
         ValueError: The sections are malformed or incomplete.
     """
     totals = Totals()
     setbacks: Setbacks = ()
+    latest_jump = 0
     streams: list[StreamState] = []
     for kind, content in sections:
         if kind == TOTALS:
             totals = checked(content, Totals)
         elif kind == SETBACKS:
             setbacks = checked(content, Setbacks)
+        elif kind == LATEST_JUMP:
+            latest_jump = checked(content, int)
         elif kind == HEAD:
             streams.append(StreamState(checked(content, Head)))
+        elif kind == JUMPS and streams:
+            streams[-1].jumps = checked(content, Jumps)
         elif kind == HOLDS and streams:
             group, offsets = checked(content, tuple[Name, dict[Number, Number]])
             streams[-1].holds[group] = offsets
@@ -83,7 +99,7 @@ def read_sections(sections: Iterable[Section]) -> tuple[Totals, list[StreamState
             raise ValueError(f"the streams have an unexpected section of kind {kind}")
     for stream in streams:
         _check_whole(stream)
-    return totals, streams, setbacks
+    return totals, streams, setbacks, latest_jump
 
 
 def _check_whole(stream: StreamState) -> None:

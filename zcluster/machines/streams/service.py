@@ -14,11 +14,12 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from zcluster.base.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT, encode
+from zcluster.base.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT, JUMPS_SINCE, encode
 from zcluster.machines.kv.limits import how_to_raise
 from zcluster.machines.service import Capture, Handler, Handlers, Section, Service
 from zcluster.machines.streams import operations
 from zcluster.machines.streams.blocks import stored_size
+from zcluster.machines.streams.jumps import Jump, with_jump
 from zcluster.machines.streams.operations import (
     Append,
     AppendAfter,
@@ -87,6 +88,7 @@ class Streams(Service):
         ageing: The names of the streams that have a `max_age`.
         now_ms: The log time of the last entry.
         setbacks: The falls of log time.
+        latest_jump: The revision of the latest jump, or 0.
         change_count: Rises whenever a reader may have something new to learn. Not replicated.
     """
 
@@ -100,6 +102,7 @@ class Streams(Service):
         self.ageing: set[str] = set()
         self.now_ms = 0
         self.setbacks: Setbacks = ()
+        self.latest_jump = 0
         self.change_count = 0
         self._version = 1
         self._last_id = 0
@@ -153,6 +156,13 @@ class Streams(Service):
                     self._seal(stream)
         self.now_ms, self._listing = log_time_ms, None
 
+    def note_jump(self, revision: int) -> None:
+        """See Service.note_jump. Each stream keeps its id, and new streams get ids that no lost one has had."""
+        self.latest_jump = revision
+        self._last_id = max(self._last_id, revision)
+        for stream in self.streams.values():
+            stream.jumps = with_jump(stream.jumps, Jump(stream.head.end, revision, self.now_ms), stream.head.first)
+
     # -- operations that a transaction may use ------------------------------------------------------------------------
     def _append(self, append: Append) -> Any:
         """Add a block to a stream's tail, creating the stream if needed. Return its first offset, or an error.
@@ -201,14 +211,21 @@ class Streams(Service):
     def _hold(self, hold: Hold) -> Any:
         """Note how far a partition of a group has consumed, for `until_consumed`. Ignore another stream's id."""
         stream = self.streams.get(hold.name)
+        result = self._latest_jump_or(None)
         if stream is None or stream.head.id != hold.stream_id:
-            return None
+            return result
         offsets = stream.holds.get(hold.group, {}) | {hold.partition: hold.offset}
         holds = stream.holds | {hold.group: offsets}
         if len(holds) > GROUPS_MAX or len(offsets) > PARTITIONS_MAX:
             return [E_LIMIT, f"a stream has at most {GROUPS_MAX} groups of {PARTITIONS_MAX} partitions; delete a group"]
         self._replace_holds(stream, holds)
-        return None
+        return result
+
+    def _latest_jump_or(self, earlier_result: bytes | None) -> int | bytes | None:
+        """Return the latest jump for a result, or what earlier cluster versions have in its place."""
+        if self._version < JUMPS_SINCE:
+            return earlier_result
+        return self.latest_jump
 
     def _release(self, release: Release) -> None:
         """Remove all holds of a group, so that `until_consumed` no longer waits for it."""
@@ -227,7 +244,7 @@ class Streams(Service):
         missed = stream.last_blocks(append.known, MISSED_BLOCKS_MAX, MISSED_BYTES_MAX) if stream else None
         index, payloads = missed or (b"", [])
         result = self._append(Append(append.name, append.payload, 1, None, append.stream_id))
-        return [index, payloads, result] if type(result) is int else result
+        return [self._latest_jump_or(index), payloads, result] if type(result) is int else result
 
     def _configure(self, configure: Configure) -> Any:
         stream = self.streams.get(configure.name)
@@ -334,12 +351,12 @@ class Streams(Service):
     def capture(self) -> Capture:
         """See Service.capture."""
         streams = [stream.copy() for stream in self.streams.values()]
-        return Capture(write_sections(Totals(self._last_id, self.limits), streams, self.setbacks))
+        return Capture(write_sections(Totals(self._last_id, self.limits), streams, self.setbacks, self.latest_jump))
 
     def restored(self, version: int, sections: Iterator[Section]) -> Self:
         """See Service.restored."""
         service = type(self)()
-        totals, streams, service.setbacks = read_sections(sections)
+        totals, streams, service.setbacks, service.latest_jump = read_sections(sections)
         service._last_id, service.limits = totals.last_id, totals.limits
         for stream in streams:
             service.streams[stream.head.name] = stream

@@ -21,6 +21,7 @@ import msgspec
 
 from zcluster.base.owned_files import FileSet, OwnedFile
 from zcluster.machines.streams.blocks import ENTRY, Blocks
+from zcluster.machines.streams.jumps import Jumps
 from zcluster.machines.streams.operations import Fields, Name, Number
 from zcluster.machines.streams.setbacks import Setbacks, corrected
 
@@ -81,7 +82,7 @@ class StreamState:
             rather than changed, so a capture can share it.
     """
 
-    __slots__ = ("head", "holds", "sealed_bytes", "segments", "tail")
+    __slots__ = ("head", "holds", "jumps", "sealed_bytes", "segments", "tail")
 
     def __init__(self, head: Head) -> None:
         self.head = head
@@ -89,6 +90,7 @@ class StreamState:
         self.sealed_bytes = 0
         self.tail = Blocks()
         self.holds: dict[str, dict[int, int]] = {}
+        self.jumps: Jumps = ()
 
     @property
     def size_bytes(self) -> int:
@@ -111,6 +113,7 @@ class StreamState:
         stream.sealed_bytes = self.sealed_bytes
         stream.tail = self.tail.copy()
         stream.holds = self.holds.copy()
+        stream.jumps = self.jumps
         return stream
 
     # -- finding records: None means the tail -------------------------------------------------------------------------

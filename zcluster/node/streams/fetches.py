@@ -11,7 +11,7 @@ so a stale leader can only delay them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -24,7 +24,8 @@ from zcluster.config import Settings
 from zcluster.errors import Busy, InvalidInput
 from zcluster.machines.kv.limits import LIMITS_SINCE, how_to_raise
 from zcluster.machines.streams.blocks import Blocks, SegmentFile
-from zcluster.machines.streams.operations import VERSION, Fetch, Fetched
+from zcluster.machines.streams.jumps import Jumps
+from zcluster.machines.streams.operations import VERSION, Fetch, Fetched, FetchedWithJumps
 from zcluster.machines.streams.records import NO_STREAM
 from zcluster.machines.streams.service import Streams
 from zcluster.machines.streams.setbacks import corrected
@@ -51,6 +52,7 @@ class Waiting(msgspec.Struct, frozen=True):
     waiter: Waiter
     fetch: Fetch
     until: Nanoseconds
+    wants_jumps: bool
 
 
 class Readers(msgspec.Struct, frozen=True):
@@ -64,7 +66,7 @@ class Fetches(LeaderDuty[Streams]):
     """Answers FETCH requests. While `parked_max` are parked, further requests that may wait are refused."""
 
     stage = Stage.LAST
-    request_kinds = (wire.FETCH,)
+    request_kinds = (wire.FETCH, wire.FETCH_JUMPS)
 
     def __init__(self, service: Streams, parked_max: int) -> None:
         super().__init__(service)
@@ -96,7 +98,7 @@ class Fetches(LeaderDuty[Streams]):
         until = 0
         if fetch.wait_ms:
             until = -(-(now + fetch.wait_ms * MS) // EXPIRY_STEP) * EXPIRY_STEP  # rounded up
-        request = Waiting(waiter, fetch, until)
+        request = Waiting(waiter, fetch, until, kind == wire.FETCH_JUMPS)
         if fetch.wait_ms and fetch.stream_id and not is_gone(self._stream(fetch.name).head, fetch):
             return self._answer(replica, request)
         replica.after_barrier(waiter, Parked(partial(self._answer, replica, request)))
@@ -154,18 +156,19 @@ class Fetches(LeaderDuty[Streams]):
     def _answer_all(self, replica: ReplicaView, requests: list[Waiting], *, unchanged: bool) -> list[Reply]:
         """Answer one stream's parked requests, or park them again. Equal requests share one encoded answer."""
         replies: list[Reply] = []
-        bodies: dict[Fetch, bytes] = {}
+        bodies: dict[tuple[Fetch, bool], bytes] = {}
         for request in requests:
+            asked = request.fetch, request.wants_jumps
             if unchanged and replica.now < request.until:
                 self._park(request)
-            elif request.fetch in bodies:
-                replies.append(self._refusal(request.waiter) or self._result(request.waiter, bodies[request.fetch]))
+            elif asked in bodies:
+                replies.append(self._refusal(request.waiter) or self._result(request.waiter, bodies[asked]))
             else:
                 reply = self._answer(replica, request)
                 if reply is None:
                     continue
                 if reply.kind == wire.RESULT:
-                    bodies[request.fetch] = reply.body
+                    bodies[asked] = reply.body
                 replies.append(reply)
         return replies
 
@@ -175,12 +178,15 @@ class Fetches(LeaderDuty[Streams]):
         fetch = request.fetch
         stream = self._stream(fetch.name)
         head = stream.head
+        encode: Callable[[Fetched], bytes] = wire.encode
+        if request.wants_jumps:
+            encode = partial(_encode_with_jumps, stream.jumps, self.service.latest_jump)
         setbacks = self.service.setbacks
         now_ms = max(replica.wall_ms, self.service.now_ms)
         if setbacks and fetch.time_ms is not None:
             head = msgspec.structs.replace(head, trimmed_ms=corrected(setbacks, head.trimmed_ms, now_ms))
         if is_gone(head, fetch):
-            return Reply(waiter, wire.RESULT, wire.encode(Fetched(head.id, head.first, head.end, None)))
+            return Reply(waiter, wire.RESULT, encode(Fetched(head.id, head.first, head.end, None)))
         if fetch.offset is None and fetch.time_ms is not None:
             segment = stream.segment_since(fetch.time_ms, now_ms, setbacks)
         else:
@@ -188,7 +194,7 @@ class Fetches(LeaderDuty[Streams]):
         if segment is not None:
             frozen = msgspec.structs.replace(head)
             remedy = f"give up its records by trimming stream {head.name!r} before offset {segment.end}"
-            replica.read_file(waiter, segment.file, partial(_read_segment, frozen, fetch, segment), remedy)
+            replica.read_file(waiter, segment.file, partial(_read_segment, encode, frozen, fetch, segment), remedy)
             return None
         if fetch.offset != head.end:
             refusal = self._refusal(waiter)
@@ -203,7 +209,7 @@ class Fetches(LeaderDuty[Streams]):
         ):
             self._park(request)
             return None
-        return self._result(waiter, wire.encode(page))
+        return self._result(waiter, encode(page))
 
     def _refusal(self, waiter: Waiter) -> Reply | None:
         """Return a reply that tells the reader to retry, if this iteration has already sent TURN_BYTES_MAX."""
@@ -250,6 +256,12 @@ def page_of(head: Head, fetch: Fetch, blocks: Blocks | SegmentFile) -> Fetched:
     return Fetched(head.id, head.first, head.end, start, *blocks.slice(number, PAGE_BYTES))
 
 
-def _read_segment(head: Head, fetch: Fetch, segment: Segment, read_at: ReadAt) -> bytes:
+def _encode_with_jumps(jumps: Jumps, latest_jump: int, page: Fetched) -> bytes:
+    return wire.encode(FetchedWithJumps(page, jumps, latest_jump))
+
+
+def _read_segment(
+    encode: Callable[[Fetched], bytes], head: Head, fetch: Fetch, segment: Segment, read_at: ReadAt
+) -> bytes:
     """Return the encoded answer from a file. This runs in a thread, so its arguments must not change."""
-    return wire.encode(page_of(head, fetch, SegmentFile(read_at, segment.file.size_bytes, segment.block_count)))
+    return encode(page_of(head, fetch, SegmentFile(read_at, segment.file.size_bytes, segment.block_count)))

@@ -7,6 +7,7 @@
     stream_model   the independent model of the streams
     files          the files of streams on the nodes' disks
     promises       compares the clients' answers with the model
+    positions      no revision or offset is used twice, whatever was lost
 
 The checkers and their models share no code with what they check.
 """

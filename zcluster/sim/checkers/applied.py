@@ -52,6 +52,7 @@ SINCE: Final = {
     wire.OP_RENEW: 4,
     wire.OP_INCREMENT_TTL: 4,
     wire.OP_LIMITS: 6,
+    wire.OP_JUMP: 9,
     **dict.fromkeys(stream_model.OPS, stream_model.VERSION),
 }
 """The cluster version that introduces each later operation. Written out here, so that the model checks the table."""
@@ -62,6 +63,7 @@ LEADER_OPS: Final = (
     wire.OP_RESUME,
     wire.OP_QUOTA,
     wire.OP_LIMITS,
+    wire.OP_JUMP,
     stream_model.EXPIRE,
     stream_model.LIMITS,
 )
@@ -423,7 +425,9 @@ class KeyValueModel(FrameModel):
         ttls: the ttls of leases, by number, and of keys.
         tied: key -> its lease, or OWN.
         expired: index -> the leases and keys that expired there.
-        changes: (key, new value) of each revision after `first_revision`.
+        changes: (key, new value) of each change after `first_revision`.
+        revisions: the revision of each of them.
+        gaps: the revisions that jumps have passed over.
         since: cluster version -> the index where it began.
         oldest: the lowest revision that is reported; values from before version 3 have none of their own.
     """
@@ -440,8 +444,10 @@ class KeyValueModel(FrameModel):
         self.ttls: dict[int | str, Ttl] = {}
         self.tied: dict[str, int] = {}
         self.expired: dict[Index, list[tuple[int | str, Ttl]]] = {}
-        self.first_revision = 0
+        self.first_revision = self.revision = 0
         self.changes: list[tuple[str, bytes | None]] = []
+        self.revisions: list[int] = []
+        self.gaps: list[range] = []
         self.since: dict[int, Index] = {}
         self.oldest = 0
         self.replaced: dict[int, bytes | None] = {}  # revision -> the value before that change
@@ -458,10 +464,6 @@ class KeyValueModel(FrameModel):
         self._version_index: dict[str, list[Index]] = {}
         self._version_value: dict[str, list[bytes | None]] = {}
         self._version_made: dict[str, list[int]] = {}
-
-    @property
-    def revision(self) -> int:
-        return self.first_revision + len(self.changes)
 
     @property
     def size_bytes(self) -> int:
@@ -483,12 +485,15 @@ class KeyValueModel(FrameModel):
 
     def begin_anew(self, sessions: set[int]) -> None:
         super().begin_anew(sessions)
-        self.first_revision, self.changes, self._versions = self.revision, [], 0
+        self.first_revision, self._versions = self.revision, 0
+        self.changes, self.revisions, self.gaps = [], [], []
         self.since = dict.fromkeys(self.since, 0)
 
     def begin_at(self, revision: int) -> None:
         """Set the first revision of the new cluster, after `begin_anew`."""
-        self.first_revision = revision
+        self.first_revision = self.revision = revision
+        if self.version >= SINCE[wire.OP_JUMP]:
+            self.streams.jump(revision)
         self._moments[-1] = self._moments[-1]._replace(revision=revision)
 
     def understand(self, version: int, index: Index) -> None:
@@ -498,6 +503,8 @@ class KeyValueModel(FrameModel):
                 self.oldest = self.revision
             if begun == SINCE[wire.OP_RENEW]:
                 self._ttl_starts = self.previous_after = self.revision
+            if begun == SINCE[wire.OP_JUMP]:
+                self.streams.jump(0)
         super().understand(version, index)
 
     # -- operations ---------------------------------------------------------------------------------------------------
@@ -605,6 +612,16 @@ class KeyValueModel(FrameModel):
         self._settings = Settings(transaction_ops_max=op[4], leases_max=op[5], lease_keys_max=op[6])
         self._ttl_keys_max = op[7]
 
+    def _jump(self, index: Index, op: list[Any]) -> Index:
+        revision = max(op[2], self.revision + 1)
+        self.gaps.append(range(self.revision + 1, revision))
+        self.revision = revision
+        self.streams.jump(revision)
+        return index
+
+    def is_lost(self, revision: int) -> bool:
+        return any(revision in gap for gap in self.gaps)
+
     def _check_quota(self, before_bytes: int, after_bytes: int) -> None:
         if self.quota_bytes and after_bytes > max(before_bytes, self.quota_bytes):
             raise Refused(wire.E_LIMIT)
@@ -621,7 +638,9 @@ class KeyValueModel(FrameModel):
         if self.quota_bytes and value is not None and not self._in_transaction:
             replaced_bytes = len(self.values[key]) if key in self.values else -len(key) - KEY_OVERHEAD_BYTES
             self._check_quota(self.size_bytes, self.size_bytes + len(value) - replaced_bytes)
+        self.revision += 1
         self.changes.append((key, value))
+        self.revisions.append(self.revision)
         self.replaced[self.revision] = self.values.get(key)
         if value is None:
             del self.values[key], self.made[key]
@@ -743,7 +762,8 @@ class KeyValueModel(FrameModel):
             for key, _ in reversed(self.changes[length:]):  # tied anew: the keys of a lease end in this order
                 if key in self.tied:
                     self.tied[key] = self.tied.pop(key)
-            del self.changes[length:]
+            self.revision -= len(self.changes) - length
+            del self.changes[length:], self.revisions[length:]
             raise
         finally:
             self._in_transaction = False
@@ -752,8 +772,8 @@ class KeyValueModel(FrameModel):
 
     def _note_versions(self, index: Index) -> None:
         """Remember what was changed since the last call, each key with its last value."""
-        for revision, (key, value) in enumerate(
-            self.changes[self._versions :], self.first_revision + self._versions + 1
+        for revision, (key, value) in zip(
+            self.revisions[self._versions :], self.changes[self._versions :], strict=True
         ):
             indices = self._version_index.setdefault(key, [0])
             values = self._version_value.setdefault(key, [None])
@@ -780,8 +800,8 @@ class KeyValueModel(FrameModel):
 
     def changed_between(self, prefix: str, after: int, up_to: int) -> list[tuple[str, bytes | None, int]]:
         """Return (key, new value, revision) for each change under `prefix` with a revision in (after, up_to]."""
-        first = self.first_revision
-        found = enumerate(self.changes[after - first : up_to - first], after + 1)
+        part = slice(bisect_right(self.revisions, after), bisect_right(self.revisions, up_to))
+        found = zip(self.revisions[part], self.changes[part], strict=True)
         return [(key, value, revision) for revision, (key, value) in found if key.startswith(prefix)]
 
     # -- what may have been seen --------------------------------------------------------------------------------------
@@ -911,6 +931,7 @@ _EXECUTE: Final[dict[int, Callable[[KeyValueModel, Index, list[Any]], Any]]] = {
     wire.OP_INCREMENT_TTL: KeyValueModel._count_with_ttl,
     wire.OP_QUOTA: KeyValueModel._set_quota,
     wire.OP_LIMITS: KeyValueModel._set_limits,
+    wire.OP_JUMP: KeyValueModel._jump,
 }
 REFUSALS: Final[dict[int, type[Exception]]] = {
     wire.E_TOO_LARGE: TooLarge,

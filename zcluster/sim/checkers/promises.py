@@ -31,6 +31,7 @@ from zcluster.base.types import MS, Index, Nanoseconds
 from zcluster.client.requests import ScanLost
 from zcluster.errors import Busy, NoQuorum, NotSupported, Timeout, Unknown
 from zcluster.sim.checkers.applied import READS, REFUSALS, SINCE, AppliedLog, KeyValueModel, is_told_as, written
+from zcluster.sim.checkers.positions import IssuedPositions
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
 
@@ -188,6 +189,7 @@ class Promises:
         self._world = world
         self._calls: list[Call] = []  # the call of each record in `history`
         self._refused: list[tuple[bytes, Call]] = []
+        IssuedPositions(world, checkers.applied_log)
 
     @property
     def model(self) -> KeyValueModel:
@@ -217,6 +219,7 @@ class Promises:
         log = checkers.applied_log
         self.life = ClusterLife(log, Floors(self._world, log.begin), lineage)
         self.lives.append(self.life)
+        IssuedPositions(self._world, log)
 
     def lineage_at(self, index: Index) -> dict[int, Index]:
         """Return the lineage of a life that begins with the current log up to `index`."""

@@ -36,9 +36,12 @@ class Refused(Exception):
 
 
 class ModelRecord(NamedTuple):
+    """One record. `origin` is the revision of the last jump between its stream's creation and its append."""
+
     key: str | None
     value: bytes
     time_ms: int
+    origin: int = 0
 
 
 class Batch(NamedTuple):
@@ -108,6 +111,7 @@ class State(NamedTuple):
     last_id: int = 0
     streams_max: int = 1_000
     disk_is_low: bool = False
+    latest_jump: int | None = None  # None before the cluster version that has jumps
 
 
 class Version(NamedTuple):
@@ -145,6 +149,10 @@ class StreamsModel:
             self.steady_ms += now_ms - self._now_ms
         self._now_ms = now_ms
 
+    def jump(self, revision: int) -> None:
+        """Take the revision from which the store goes on after a rollback, or 0 once jumps are possible."""
+        self.state = self.state._replace(latest_jump=revision, last_id=max(self.state.last_id, revision))
+
     def stream(self, name: str) -> ModelStream:
         return self.state.streams.get(name, ABSENT)
 
@@ -173,7 +181,8 @@ class StreamsModel:
             return self._delete(*arguments)
         if code == HOLD:
             self._hold(*arguments)
-        elif code == RELEASE:
+            return self.state.latest_jump
+        if code == RELEASE:
             self._release(*arguments)
         elif code == LIMITS:
             self.state = self.state._replace(streams_max=arguments[0], disk_is_low=arguments[3])
@@ -202,9 +211,11 @@ class StreamsModel:
         if self.state.disk_is_low:
             raise Refused(wire.E_LIMIT)
         keys, values = wire.decode(payload)
-        records = [
-            ModelRecord(key, value, self._now_ms) for key, value in zip(keys or [None] * count, values, strict=True)
-        ]
+        pairs = zip(keys or [None] * count, values, strict=True)
+        origin = self.state.latest_jump or 0
+        if not 0 < stream.id <= origin:
+            origin = 0
+        records = [ModelRecord(key, value, self._now_ms, origin) for key, value in pairs]
         batch = Batch(stream.end + count, len(payload) + BLOCK_OVERHEAD_BYTES, self.steady_ms)
         self._store(name, stream._replace(records=(*stream.records, *records), batches=(*stream.batches, batch)))
         return [stream.end, batch.end]

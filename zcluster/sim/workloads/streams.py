@@ -25,7 +25,8 @@ from zcluster.base.types import MS, Index
 from zcluster.client.question import SingleReplyRequest
 from zcluster.errors import NotSupported
 from zcluster.machines.streams.blocks import decode_records
-from zcluster.machines.streams.operations import Fetch, Fetched
+from zcluster.machines.streams.jumps import Jumps, origin_of
+from zcluster.machines.streams.operations import Fetch, Fetched, FetchedWithJumps
 from zcluster.machines.streams.records import milliseconds_of
 from zcluster.sim.checkers import stream_model as ops
 from zcluster.sim.checkers.promises import PASSING, Call, Op, Promises
@@ -202,7 +203,7 @@ class StreamReader:
         floors = self._life.floors
         self._read = read = Read(fetch, floors.now, floors.era)
         self._question = SingleReplyRequest(
-            wire.FETCH, wire.encode(fetch), fetch.wait_ms * MS, partial(self._take, read)
+            wire.FETCH_JUMPS, wire.encode(fetch), fetch.wait_ms * MS, partial(self._take, read)
         )
         self._client.tell_session(self._question.ask)
 
@@ -213,21 +214,22 @@ class StreamReader:
         elif isinstance(answer, Exception):
             raise Violation("stream read", f"{read.fetch} ended with {answer!r}")
         else:
-            self._judge(read, msgspec.convert(answer, Fetched), self._life.applied.highest)
+            self._judge(read, msgspec.convert(answer, FetchedWithJumps), self._life.applied.highest)
 
-    def _judge(self, read: Read, page: Fetched, applied_on_arrival: Index) -> None:
+    def _judge(self, read: Read, fetched: FetchedWithJumps, applied_on_arrival: Index) -> None:
         """Check a page against the model, and continue reading.
 
         Args:
             read: The fetch that was answered.
-            page: Its answer.
+            fetched: Its answer.
             applied_on_arrival: The highest index that the model had applied when the answer arrived.
 
         Raises:
             Violation: No permitted state of the stream explains the page.
         """
         life = self._life
-        records = _records_of(page)
+        page = fetched.page
+        records = _records_of(page, fetched.jumps)
         if read.era != life.floors.era or life is not self._promises.life:
             self._jump()  # the log that could explain the answer is gone
             return
@@ -240,7 +242,7 @@ class StreamReader:
                 self._continue(read.fetch, page, len(records))
         elif life.applied.highest == applied_on_arrival and self._unread is None:
             # Readers see the first part of a long entry, while the model learns of it when it is complete.
-            self._world.after(10 * MS, self._judge, read, page, applied_on_arrival)
+            self._world.after(10 * MS, self._judge, read, fetched, applied_on_arrival)
         else:
             shown = f"stream {page.stream_id} with [{page.first}, {page.end}), from {page.start} on: {records}"
             raise Violation("stream read", f"{read.fetch} gave {shown}; the log has no such state from {read.floor} on")
@@ -285,7 +287,7 @@ class StreamReader:
             self._read_next_stream()
 
 
-def _records_of(page: Fetched) -> list[ModelRecord]:
+def _records_of(page: Fetched, jumps: Jumps) -> list[ModelRecord]:
     """Decode an answer as a client does.
 
     Raises:
@@ -297,7 +299,10 @@ def _records_of(page: Fetched) -> list[ModelRecord]:
     offsets = [record.offset for record in records]
     if offsets != list(range(page.start, page.start + len(records))):
         raise Violation("stream read", f"a read from {page.start} on gave the offsets {offsets}")
-    return [ModelRecord(record.key, record.value, milliseconds_of(record.time)) for record in records]
+    return [
+        ModelRecord(record.key, record.value, milliseconds_of(record.time), origin_of(jumps, record.offset))
+        for record in records
+    ]
 
 
 def _explains(

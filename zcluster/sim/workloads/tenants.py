@@ -257,7 +257,8 @@ class Tenant(Holder):
         draw, model = self._random, self.model
         since = model.revision
         if draw.random() < 0.3:
-            since = draw.randint(model.first_revision, since)
+            starts = [model.first_revision, *model.revisions, *(gap.start for gap in model.gaps)]
+            since = draw.choice(starts)
         self._watch_from(draw.choice(("", PASSING, f"{PASSING}0", "k")), since, previous=draw.random() < 0.4)
         if draw.random() < 0.5:
             self._later(self._reopen_watch)
@@ -315,6 +316,8 @@ class Tenant(Holder):
 
     def _judge(self, watch: SimulatedWatch, changes: Sequence[Change]) -> None:
         """Check that a watch has reported exactly the model's changes since `told`, and advance `told`."""
+        if self.model.is_lost(watch.told) and watch.revision != watch.told:
+            raise Violation("watch", f"it has gone on from revision {watch.told}, which a jump has passed over")
         right = self.model.changed_between(watch.prefix, watch.told, watch.revision)
         if changes != right:
             where = f"{watch.prefix!r} from {watch.told} to {watch.revision}"
@@ -325,12 +328,14 @@ class Tenant(Holder):
         watch.told = watch.revision
 
     def _check_gap(self, watch: SimulatedWatch, revision: int) -> None:
-        """Check that only a watcher that is far behind gets `Compacted`. Less than half the history is dropped at a
-        time.
+        """Check that only a watcher that is far behind, or in a gap, gets `Compacted`.
+
+        Less than half the history is dropped at a time.
         """
         model, since = self.model, watch.revision
         oldest = max(model.first_revision, model.previous_after if watch.previous else model.oldest)
-        far = since < oldest or model.revision - since >= self._history_changes // 2
+        behind = len(model.changed_between("", since, model.revision))
+        far = since < oldest or model.is_lost(since) or behind >= self._history_changes // 2
         if not far or not since < revision <= model.revision:
             raise Violation("watch", f"compacted up to {revision}, asked from {since}, the last is {model.revision}")
 

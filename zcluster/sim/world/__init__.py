@@ -86,6 +86,7 @@ class World:
         self.seed = seed
         self.generation = 0  # how many clusters there were before the present one
         self.now: Nanoseconds = START
+        self.has_had_wrong_clock = False  # any node's time of day
         self.trace = Trace()
         self._order = 0
         self._heap: list[tuple[Nanoseconds, int, Action, tuple[Any, ...]]] = []

@@ -175,6 +175,7 @@ class Cluster:
         old = self._world.now < options.upgraded_at and machine.version <= options.old_version
         if old:
             self.loop.old_code[node.id, incarnation] = options.old_version
+        self.loop.loss_terms[node.id, incarnation] = 0 if old else found.loss_term
         replica = start.new_replica(
             self.spec,
             store,

@@ -681,6 +681,7 @@ class Faults:
     def _wall_jump(self, fault: Fault, draw: Random) -> None:
         years = draw.choice((-30, -1, 1, 30)) if draw.random() < 0.3 else 0
         node = self._any_node(draw)
+        self._world.has_had_wrong_clock = True
         node.wall_offset_ms = years * 31_557_600_000 + draw.randrange(-600_000, 600_000)
         if draw.random() < 0.5:  # the clock is corrected
             self._world.after(draw.randrange(1, 1_000) * MS, setattr, node, "wall_offset_ms", 0)

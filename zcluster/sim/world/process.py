@@ -192,7 +192,7 @@ class Node:
 # -- the loop ---------------------------------------------------------------------------------------------------------
 
 
-WALL_MS: Final = 1_700_000_000_000
+WALL_MS: Final = 1_800_000_000_000
 
 _decode = msgspec.msgpack.Decoder(AnyMessage).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -303,6 +303,7 @@ class Driver:
         is_held: elections are held.
         exited: (replica, incarnation) of each process whose exit the kernel knows.
         old_code: the processes that run older code, each with the newest cluster version that it knows.
+        loss_terms: the loss term in each process's envelope.
     """
 
     def __init__(
@@ -319,6 +320,7 @@ class Driver:
         self.on_turn: Callable[[Life], None] = _nothing
         self.exited: dict[tuple[ReplicaId, int], None] = {}
         self.old_code: dict[tuple[ReplicaId, int], int] = {}
+        self.loss_terms: dict[tuple[ReplicaId, int], Term] = {}
         self.is_held = False
         self.guard = guard
         self._world = world
@@ -406,6 +408,7 @@ class Driver:
                 life.watched[sender], is_plain = incarnation, False
                 version = self.old_code.get((sender, incarnation), wire.VERSION)
                 life.replica.meet_peer(sender, version, shares_clock=not self._options.drift)
+                life.replica.jumps.note_loss(self.loss_terms[sender, incarnation])
                 if (sender, incarnation) in self.exited:
                     life.events.append(partial(life.replica.peer_lost, sender, incarnation))
         inputs = LoopInputs(self.local_time(life.node), messages, life.requests, 0, is_plain)

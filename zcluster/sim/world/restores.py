@@ -37,14 +37,14 @@ from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import limits_of
 from zcluster.machines.streams.service import Streams
 from zcluster.node.backup import BARRIER, Rebuilt, SeedState, from_backup, manifest_of, open_for_backup, rebuild
-from zcluster.node.first_revision import EPOCH_MS, first_revision
+from zcluster.node.first_revision import first_revision
 from zcluster.sim.checkers.applied import Applied, KeyValueModel
 from zcluster.sim.checkers.promises import Promises
 from zcluster.sim.world import Violation, World
 from zcluster.sim.world.disk import Crashed, SimulatedDisk
 from zcluster.sim.world.faults import BACKUP, RECOVER, Fault
 from zcluster.sim.world.generation import Generation
-from zcluster.sim.world.process import Node
+from zcluster.sim.world.process import WALL_MS, Node
 from zcluster.storage.backup_file import open_backup, write_backup
 from zcluster.storage.files import FileDirectory
 
@@ -369,8 +369,8 @@ class Restores:
         lives = [life.model for life in self._promises.lives]
         model.begin_anew(model.sessions.union(*(life.sessions for life in lives)))
         model.elsewhere = set().union(*(life.executed for life in lives)) - model.executed.keys()
-        first = first_revision(origin.machine.kv.revision, EPOCH_MS + self._world.now // MS)
-        if first <= max(life.revision for life in lives):
+        first = first_revision(origin.machine.kv.revision, WALL_MS + self._world.now // MS)
+        if first <= max(life.revision for life in lives) and not self._world.has_had_wrong_clock:
             raise Violation("restore", f"it begins at revision {first}, which an earlier life has reached")
         origin.machine.kv.revision = first
         model.begin_at(first)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.coordination.steps import EitherKV, Steps
@@ -22,16 +22,25 @@ PARTITIONS_AT_ONCE: Final = 16
 """Partitions in one transaction, on any backend. The lowest limit is etcd's 128 operations."""
 
 
+class QueuedPosition(NamedTuple):
+    """The placeholders of a position's put, and of its `StreamBackend.hold`."""
+
+    receipt: PipelineResult[int]
+    hold: PipelineResult[object] | None
+
+
 class HeldPartitions:
     """A member's view of its group. It calls `on_forget` when the group's keys must be read again.
 
     Attributes:
         state: The group's keys as last read; None until the group is opened.
+        history_id: That of the stream when the keys were last found to be the group's.
         partitions: The held partitions, by number.
     """
 
     def __init__(self, client: StreamClient, keys: Keys, on_forget: Callable[[], None]) -> None:
         self.state: GroupState | None = None
+        self.history_id = ""
         self.partitions: dict[int, Partition] = {}
         self._client = client
         self._keys = keys
@@ -52,13 +61,13 @@ class HeldPartitions:
         return self.partitions.get(partition.number) is partition and not self.is_from_before_restore(partition)
 
     def may_commit(self, partition: Partition) -> bool:
-        """Like `holds`, for the batch that is handed out. After a power cut, the fence alone decides.
+        """Like `holds`, for the batch that is handed out. After a rollback, the fence alone decides.
 
-        The batch's position was stored after its records were fetched. A cut loses only the end of the log, so the
+        The batch's position was stored after its records were fetched. A rollback loses only the end of the log, so the
         records have survived if that position has.
         """
         is_ours = self.partitions.get(partition.number) is partition
-        return self.holds(partition) or (is_ours and self.backend.has_had_power_cut(partition.history_id))
+        return self.holds(partition) or (is_ours and self.backend.has_jumped(partition.history_id))
 
     def is_from_before_restore(self, partition: Partition) -> bool:
         """Return whether a partition was taken before the cluster was restored, or before it lost writes.
@@ -74,6 +83,7 @@ class HeldPartitions:
         """Take newly read keys, and forget the partitions whose keys differ from what this member has written."""
         self.forget(held for held in self.partitions.values() if not self._is_intact(held, state))
         self.state = state
+        self.history_id = self.backend.history_id(self._keys.stream)
 
     def _is_intact(self, partition: Partition, state: GroupState) -> bool:
         """Return whether a partition's keys still have the values that this member has written."""
@@ -119,14 +129,14 @@ class HeldPartitions:
             transaction.compare(key, value)
         return transaction
 
-    def put_position(self, transaction: Any, partition: Partition, position: Position) -> PipelineResult[int]:
+    def put_position(self, transaction: Any, partition: Partition, position: Position) -> QueuedPosition:
         """Add a partition's position to a transaction, and tell the stream's retention how far it has come."""
         keys = self._keys
         receipt: PipelineResult[int] = transaction.put(keys.position(partition.number), encode(position))
         stream_id = self.settings.stream_id
         needed_from = position.offset if position.unconfirmed is None else position.unconfirmed[0]
-        self.backend.hold(transaction, keys.stream, stream_id, keys.group, partition.number, needed_from)
-        return receipt
+        hold = self.backend.hold(transaction, keys.stream, stream_id, keys.group, partition.number, needed_from)
+        return QueuedPosition(receipt, hold)
 
     def note_fetches(self, partitions: Iterable[Partition]) -> Steps[None]:
         """Store in the positions how far these partitions have fetched. No position may move past that before."""
@@ -157,8 +167,7 @@ class HeldPartitions:
 
     def apply(self, transaction: Any, positions: dict[Partition, Position]) -> Steps[bool]:
         """Commit a fenced transaction with these positions. Forget the partitions if their keys may differ now."""
-        for partition, position in positions.items():
-            self.put_position(transaction, partition, position)
+        holds = [self.put_position(transaction, partition, position).hold for partition, position in positions.items()]
         try:
             succeeded = bool((yield lambda kv, seconds: transaction.commit(seconds)))
         except LimitReached:
@@ -169,6 +178,8 @@ class HeldPartitions:
         if not succeeded:
             self.forget(positions)
             return False
+        for hold in filter(None, holds):  # the records that these positions note may have been lost before
+            self.backend.note_jump(hold.result())
         for partition, position in positions.items():
             partition.move_to(position, encode(position))
         return True

@@ -244,6 +244,7 @@ class Member:
     def open(self) -> Steps[None]:
         """Create or repartition the group, without joining it."""
         if self._held.state is None:
+            yield from self._backend.look_for_jump(self._keys.stream, CALL_S)
             state = yield from admin.open_group(self._backend, self._keys, self._options.partitions)
             self._held.adopt(state)
 
@@ -438,6 +439,9 @@ class Member:
     def _report_gap(self, partition: Partition, error: Compacted) -> Steps[None]:
         """Raise Compacted, unless a seek or the commits of the other members show that nothing is missing."""
         offset = partition.cursor
+        if self._backend.has_jumped(partition.history_id):
+            self._held.forget_all()
+            return
         if (yield from self._backend.info(self._keys.stream, CALL_S)).id != self._held.settings.stream_id:
             raise error
         yield from self._refresh()
@@ -537,7 +541,12 @@ class Member:
         state = yield from admin.read_state(self._keys)
         if not state.belongs_to(self._held.settings.stream_id):
             self._held.forget_all()
-            raise (yield from self._deletion_error())
+            yield from self._backend.look_for_jump(self._keys.stream, CALL_S)
+            if not self._backend.has_jumped(self._held.history_id):
+                raise (yield from self._deletion_error())
+            self._held.reset()  # a rollback has lost the group's creation
+            yield from self.open()
+            return False
         is_unchanged = self._held.state is not None and state.values == self._held.state.values
         self._adopt(state)
         me = self._membership.lease.id
@@ -627,7 +636,7 @@ class Member:
         delivery.is_excused = False
         position = position or delivery.target
         transaction = self._held.fenced([delivery.partition])
-        receipt = self._held.put_position(transaction, delivery.partition, position)
+        receipt = self._held.put_position(transaction, delivery.partition, position).receipt
         return Commit(transaction, receipt, position, delivery.partition.stored)
 
     def begin_through(self, delivery: Delivery, offset: int) -> Commit:
