@@ -148,7 +148,8 @@ def test_httpx_sse_gets_only_data_as_messages(client, call):
 
     client.stream("teas").append(b"green")
     position, record = events(call("GET", "/streams/teas?limit=1", accept="text/event-stream").body)
-    assert (position.event, position.id, record.event, record.json()["value"]) == ("position", "-1", "message", "green")
+    assert (position.event, position.id) == ("position", f"-1:{client.stream('teas').info().id}:0")
+    assert (record.event, record.json()["value"]) == ("message", "green")
     items = call("POST", "/services/Vision/items", {"args": [{"width": 2}]}).body
     assert [each.event for each in events(event(1) + HEARTBEAT + items)] == ["message", "message", "end"]
 
@@ -158,7 +159,9 @@ def test_a_reader_that_splits_at_line_feeds_sees_a_position_as_an_id_alone(clien
     client.stream("lines").append(b"one")
     body = call("GET", "/streams/lines?limit=1", accept="text/event-stream", **headers).body
     lines = [line for line in body.split(b"\n") if not line.startswith(b":")]
-    assert lines[:3] == [b"id: -1", b"", b"id: 0"]
+    stream_id = client.stream("lines").info().id
+    assert lines[:2] == [b"id: -1:%d:0" % stream_id, b""]
+    assert lines[2].startswith(b"data: ") and lines[3:5] == [b"id: 0:%d:0" % stream_id, b""], "an id follows its data"
 
 
 @needs_browser

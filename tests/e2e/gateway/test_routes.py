@@ -124,6 +124,19 @@ def test_lost_positions_are_reported(call, client):
         assert [(event.name, event.data["code"]) for event in events] == [("error", "Compacted")]
 
 
+def test_an_events_id_is_refused_by_a_later_stream_of_the_same_name(call, client):
+    stream = client.stream("again")
+    stream.append(b"old")
+    with call.events("/streams/again") as events:
+        (event,) = with_data(events, 1)
+    stream.delete()
+    stream.append_all([b"new 0", b"new 1"])
+    for last_id, problem in [(event.id, (410, "Compacted")), ("0:1", (400, "InvalidInput"))]:
+        assert call("GET", "/streams/again", accept="text/event-stream", last_event_id=last_id).problem == problem
+    with call.events("/streams/again", last_event_id="0") as events:
+        assert with_data(events, 1)[0].data["value"] == "new 1"
+
+
 def test_a_removed_token_ends_its_streams_and_waits(call, client, port):
     caller = new_caller(client, port, write=EVERYTHING, name="brief")
     job = call("POST", "/jobs", {"function": "deployed:echo", "delay": 999}).json["id"]
@@ -150,7 +163,7 @@ def test_a_stalled_reader_costs_bounded_memory(call, client, cluster):
     with call.events("/streams/large") as stalled, call.events("/streams/large?limit=64") as quick:
         assert len(list(quick)) == 65
         assert gateway.memory_info().rss - before < 32 << 20
-        assert [event.id for event in with_data(stalled, 64)] == list(map(str, range(64)))
+        assert [event.id for event in with_data(stalled, 64)] == [f"{offset}:{stream.info().id}:0" for offset in range(64)]
     stream.delete()
 
 

@@ -1,12 +1,11 @@
-"""After a power cut, new writes get the numbers of lost ones. A client from before it raises, or starts again.
+"""A client from before a power cut raises if its position was lost, and otherwise goes on or starts again.
 
-The client is stalled until the new writes have passed its position. Otherwise the cluster itself would refuse that.
+The client is stalled until the new writes have passed its position.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -51,17 +50,15 @@ def sync(cluster) -> None:
 
 @contextmanager
 def loss(cluster, stalled: zcluster.Client | None = None) -> Iterator[zcluster.Client]:
-    """Cut the power, and give the block a new client. Then write past the old revision, while `stalled` stands."""
+    """Cut the power, and give the block a new client. `stalled` stands meanwhile."""
     with cluster.connect() as other:
-        before = other.kv.revision()
+        before = other.kv.get("filler", meta=True).revision
     with stalled.kv.backend._connected().channel.lock if stalled else nullcontext():
         cluster.power_cut()
         cluster.up()
         with cluster.connect() as other:
-            assert other.kv.revision() < before
+            assert other.kv.get("filler", meta=True).revision < before < other.kv.revision()
             yield other
-            while other.kv.put("filler", b"") <= before:
-                pass
 
 
 def cut_before_next_request(cluster, client, monkeypatch, write=lambda other: None) -> None:
@@ -123,7 +120,7 @@ def test_watches_and_stream_readers_raise_and_new_ones_miss_nothing(cluster, cli
 
     assert busy.next(WAIT_S).key == "busy/old"  # it had arrived
     for watch in (waiting, busy):
-        with pytest.raises(zcluster.Compacted, match="power cut") as caught:
+        with pytest.raises(zcluster.Compacted, match="rollback") as caught:
             watch.next(WAIT_S)
         assert caught.value.revision == client.kv.revision()
     with pytest.raises(zcluster.Compacted, match="records were lost"):
@@ -150,7 +147,7 @@ def test_readers_of_a_blocked_event_loop_raise(cluster, client):
             other.kv.put("key/new", b"")
             other.stream("orders").append_all([b"new 1", b"new 2"])
 
-        with pytest.raises(zcluster.Compacted, match="power cut"):
+        with pytest.raises(zcluster.Compacted, match="rollback"):
             await watch.next(WAIT_S)
         with pytest.raises(zcluster.Compacted, match="records were lost"):
             await following.next(WAIT_S)
@@ -158,44 +155,34 @@ def test_readers_of_a_blocked_event_loop_raise(cluster, client):
     asyncio.run(main())
 
 
-def test_reader_that_has_not_read_yet_raises_only_if_it_has_an_offset(cluster, client):
+def test_reader_that_has_not_read_yet_raises_only_if_its_offset_was_lost(cluster, client):
     stream = client.stream("orders")
     stream.append(b"kept")
     sync(cluster)
     stream.append(b"lost")
-    from_start, from_end = stream.read(), stream.read(start=stream.info().end, follow=True)
+    from_start, from_kept, from_end = stream.read(), stream.read(1), stream.read(stream.info().end, follow=True)
     with loss(cluster) as other:
         other.stream("orders").append_all([b"new 1", b"new 2"])
     assert [record.value for record in from_start] == [b"kept", b"new 1", b"new 2"]
+    assert [record.value for record in from_kept] == [b"new 1", b"new 2"]
     with pytest.raises(zcluster.Compacted, match="records were lost"):
         from_end.next(WAIT_S)
+    assert [record.value for record in stream.read(2)] == [b"new 2"]
 
 
-def test_mock_of_stat_is_no_power_cut(client, monkeypatch):
-    watch = client.kv.watch("key")
-    found = os.stat(".")
-    with monkeypatch.context() as patched:
-        patched.setattr(os, "stat", lambda *_, **__: found)
-        client.kv.put("key", b"value")
-        assert watch.next(WAIT_S).value == b"value"
-
-
-def test_reader_drops_a_first_page_from_just_before_the_cut(cluster, client, monkeypatch):
+def test_readers_from_before_the_lost_writes_go_on(cluster, client):
     stream = client.stream("orders")
     stream.append(b"kept")
+    watch, reader = client.kv.watch("key/"), stream.read(follow=True)
+    assert reader.next(WAIT_S).value == b"kept"
+    position = reader.position
     sync(cluster)
     stream.append(b"lost")
-    ask = client.kv.backend.ask
-
-    def ask_and_cut(*arguments):
-        monkeypatch.setattr(client.kv.backend, "ask", ask)
-        answer = ask(*arguments)
-        with loss(cluster) as other:
-            other.stream("orders").append(b"new")
-        return answer
-
-    monkeypatch.setattr(client.kv.backend, "ask", ask_and_cut)
-    assert [record.value for record in stream.read()] == [b"kept", b"new"]
+    with loss(cluster, client) as other:
+        other.kv.put("key/new", b"")
+        other.stream("orders").append(b"new")
+    assert watch.next(WAIT_S).key == "key/new"
+    assert reader.next(WAIT_S).value == next(stream.read(position)).value == b"new"
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
@@ -252,21 +239,13 @@ def test_write_of_an_object_goes_on_through_a_loss_before_its_append(cluster, cl
     assert tally.all() == ["kept", "under way"]
 
 
-def test_call_of_an_object_that_is_itself_lost_is_unknown(cluster, client):
+def test_object_forgets_a_call_that_was_lost_after_its_answer(cluster, client):
     tally = Replicated(client, "tally", Tally)
     tally.add("kept")
     sync(cluster)
-    append = client.stream_backend.append_after
-
-    def append_and_cut(*arguments):
-        appended = yield from append(*arguments)
-        with loss(cluster) as other:
-            Replicated(other, "tally", Tally).add("new")
-        return appended
-
-    with pytest.MonkeyPatch.context() as patched, pytest.raises(zcluster.Unknown):
-        patched.setattr(client.stream_backend, "append_after", append_and_cut)
-        tally.add("lost")
+    tally.add("lost")
+    with loss(cluster) as other:
+        Replicated(other, "tally", Tally).add("new")
     assert tally.all() == ["kept", "new"]
 
 
@@ -420,7 +399,7 @@ def test_group_bills_exactly_the_records_that_the_stream_has(cluster, client, mo
     assert (orders.info().end, client.stream("dead").info().end) == (9, 0)
 
 
-def test_open_batch_that_has_survived_a_loss_is_committed_but_not_the_records_behind_it(cluster, client):
+def test_open_batch_that_has_survived_a_loss_is_committed_and_no_lost_record_follows(cluster, client):
     orders = client.stream("orders")
     orders.append_all([b"kept 1", b"kept 2", b"kept 3"])
     with orders.group("billing", batch_size=2, ttl=600) as group:
@@ -431,11 +410,36 @@ def test_open_batch_that_has_survived_a_loss_is_committed_but_not_the_records_be
             other.stream("orders").append(b"new")
         with batch.transaction() as step:
             step.increment("billed", len(batch))
-        assert [record.value for record in group.next(WAIT_S)] == [b"kept 3", b"new"]
+        values = []
+        while group.lag():
+            batch = group.next(WAIT_S)
+            values += [record.value for record in batch]
+            batch.commit()
+        assert values == [b"kept 3", b"new"]
     assert client.kv.get("billed") == b"2"
 
 
-# -- the counter ------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("lost", ["group", "stream"])
+def test_member_goes_on_if_the_creation_of_its_group_was_lost(cluster, client, lost):
+    orders = client.stream("orders")
+    expected = [b"new"]
+    if lost == "group":
+        orders.append(b"kept")
+        expected.insert(0, b"kept")
+    sync(cluster)
+    orders.append(b"lost")
+    with orders.group("billing", ttl=2) as group:
+        group.next(WAIT_S).commit()
+        with loss(cluster) as other:
+            other.stream("orders").append(b"new")
+        batch = group.next(WAIT_S)
+        assert [record.value for record in batch] == expected
+        batch.commit()
+        orders.delete()
+        with pytest.raises(zcluster.Compacted, match="deleted"):
+            group.next(WAIT_S)
+
+
 def test_readers_go_on_through_a_cut_that_drops_nothing():
     with zcluster.LocalCluster(workers=0) as cluster, cluster.connect() as client:
         client.stream("orders").append(b"before")
@@ -446,42 +450,4 @@ def test_readers_go_on_through_a_cut_that_drops_nothing():
         client.kv.put("key", b"after")
         client.stream("orders").append(b"after")
         assert watch.next(WAIT_S).value == reader.next(WAIT_S).value == b"after"
-        assert not (cluster.directory / "losses").exists()
-
-
-@pytest.mark.parametrize("harm", ["deleted", "overwritten"])
-def test_harmed_counter_hides_no_loss(cluster, client, harm):
-    counter = cluster.directory / "losses"
-    sync(cluster)
-    with loss(cluster):
-        pass
-    sync(cluster)
-    watch = client.kv.watch("key/")
-    with client.kv.backend._connected().channel.lock:
-        counter.unlink() if harm == "deleted" else counter.write_bytes(b"")
-        with loss(cluster) as other:  # the file has its former size again
-            other.kv.put("key/new", b"")
-    with pytest.raises(zcluster.Compacted):
-        watch.next(WAIT_S)
-
-
-def test_cut_that_cannot_be_counted_loses_nothing(cluster, client):
-    sync(cluster)
-    revision = client.kv.revision()
-    (cluster.directory / "losses").mkdir()
-    with pytest.raises(zcluster.StorageError, match=r"losses: .* no log was cut"):
-        cluster.power_cut()
-    cluster.up()
-    assert client.kv.revision() == revision
-
-
-def test_counter_hinders_no_backup_and_goes_with_a_purge(tmp_path):
-    cluster, _ = lifecycle.up("default", BUFFERED)
-    try:
-        sync(cluster)
-        with loss(cluster):
-            assert (cluster.directory / "losses").read_text() == "power cut\n"
-        cluster.backup(tmp_path / "backup")
-    finally:
-        cluster.down(0, purge=True)
-    assert not cluster.directory.exists()
+        assert client.kv.revision() == 1

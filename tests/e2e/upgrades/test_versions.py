@@ -3,6 +3,7 @@
 `tests/data/version-N.tar.gz`: a stopped node with the data of cluster version N, some of them after its checkpoint.
 In version 6, limits change in the checkpoint and in the log, which also has writes that they refused. Version 7
 continues that sample. Version 8 adds a stream with one setback of the clock in the checkpoint, and one in the log.
+Version 9 was copied twice, so it has one jump in the checkpoint and one in the log, each with a record after it.
 
 `tests/data/buffered.tar.gz`: three stopped Paxos nodes of release 0.8.0 with their witnesses. Their logs have several
 segments of buffered writes, and marks that name the highest earlier index.
@@ -94,6 +95,8 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
                         client.kv.put("fifth", b"", ttl=60)
                 if version > 7:
                     check_stored_setbacks(client)
+                if version > 8:
+                    check_stored_jumps(client)
                 expected["n"] = b"%d" % client.kv.increment("n", number)
         finally:
             down(name)
@@ -183,7 +186,6 @@ def test_stored_cluster_that_lost_a_write_continues_its_split_batch(private_home
     try:
         with cluster.connect() as client:
             assert users_keys(client.kv.list("", timeout=120)) == {"kept": b"1"}
-            assert client.kv.backend.losses()
             with client.stream("orders").group("billing", retry="split") as group:
                 batches = []
                 while group.lag():
@@ -216,7 +218,7 @@ def users_keys(stored: dict[str, bytes]) -> dict[str, bytes]:
 
 def check_stored_streams(client: zcluster.Client) -> None:
     """The sample's records lie in stream segments, in its checkpoint and in its log."""
-    (info,) = (info for info in client.streams() if info.name != "times")
+    (info,) = (info for info in client.streams() if info.name not in ("times", "jumps"))
     assert info._replace(size_bytes=0) == ("orders", 2, 5, 30, 0, 36_500 * DAY_S, 1 << 20, True)
     records = [(record.offset, record.key, record.value) for record in client.stream("orders").read()]
     assert records == [(i, f"k{i % 3}" if i % 2 else None, b"%d" % i * 20) for i in range(5, 30)]
@@ -227,6 +229,23 @@ def check_stored_setbacks(client: zcluster.Client) -> None:
     records = list(stream.read())
     assert [record.time.year for record in records] == [2116, 2026, 2106, 2026]
     assert list(stream.read(datetime(2100, 1, 1, tzinfo=UTC))) == [], "both times are known to be wrong"
+
+
+def check_stored_jumps(client: zcluster.Client) -> None:
+    """The sample's stream `jumps` holds the revision and a reader's position from before each record's append."""
+    stream = client.stream("jumps")
+    records = list(stream.read())
+    assert len(records) == 2
+    for record in records:
+        revision, position = record.value.decode().split()
+        assert next(stream.read(position)) == record
+        with client.kv.watch("n", since=int(revision)) as changes:
+            client.kv.increment("n", 0)
+            assert changes.next(120).key == "n"
+        with pytest.raises(zcluster.Compacted), client.kv.watch("n", since=int(revision) - 1) as changes:
+            changes.next(120)
+    with pytest.raises(zcluster.Compacted):
+        next(stream.read(position.rpartition(":")[0] + ":1"))
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])

@@ -243,23 +243,6 @@ def test_history_that_is_gone(led: Driver) -> None:
     assert error.revision == 300
 
 
-@pytest.mark.parametrize("answer", [[9, [9, "key", b"value"]], [9, []], [9, None]])
-def test_answer_that_meets_a_power_cut_is_dropped_and_the_leader_names_its_revision(led: Driver, answer: Any) -> None:
-    reader, losses = Kept("", 5), []
-    poll_changes(led.session, reader, led.now, lambda: bool(losses))
-    led.flush()
-    ((_, _, request, _),) = led.sends()
-    losses.append("cut")
-    led.receive(1, wire.RESULT, request, answer)
-    ((_, _, request, _),) = led.sends()
-    assert (tell(led), reader.revision) == ([], 5)
-
-    led.receive(1, wire.RESULT, request, [3, None])
-    tell(led)
-    (error,) = reader.answers
-    assert isinstance(error, Compacted) and error.revision == 3
-
-
 def test_refusals(led: Driver) -> None:
     full = Kept()
     led.receive(1, wire.FAILED, watched(led, full), [wire.E_LIMIT, "watchers_max is 1"])

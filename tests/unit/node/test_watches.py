@@ -60,6 +60,18 @@ def test_change_answers_those_who_watch_its_prefix() -> None:
     assert leader.turn() == [(b"e", 5, wire.RESULT, [4, [4, "job/1", b"v"]])]
 
 
+def test_watch_crosses_a_jump_but_does_not_begin_inside_it() -> None:
+    leader = Leader(wire.JUMPS_SINCE)
+    leader.apply(put("a"))
+    leader.machine.kv.jump(2, 1000)
+    leader.apply(put("b"))
+    assert heard(leader, "", 0) == [[1001, [1, "a", b"v", 1001, "b", b"v"]]]
+    for revision in (1, 1000):
+        assert heard(leader, "", revision) == [[1001, [1001, "b", b"v"]]]
+    for revision in (2, 999):
+        assert heard(leader, "", revision) == [[1001, None]]
+
+
 def test_same_prefix_shares_one_encoding() -> None:
     leader = Leader()
     for client in (A, B):

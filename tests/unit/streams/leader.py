@@ -99,10 +99,10 @@ class Leader(Backend):
             self.turn()
         self.now = end
 
-    def send(self, body: bytes) -> int:
+    def send(self, body: bytes, kind: int = wire.FETCH) -> int:
         """Send a FETCH, and return its number."""
         self._requests += 1
-        self._reply(self.fetches.take(self, (b"client", self._requests), wire.FETCH, body, self.now))
+        self._reply(self.fetches.take(self, (b"client", self._requests), kind, body, self.now))
         return self._requests
 
     def _reply(self, reply: Reply | None) -> None:
@@ -144,7 +144,7 @@ class Leader(Backend):
         return [*value, 1] if op[0] == wire.OP_SCAN else value  # a session adds the replica that answered
 
     def ask(self, kind, body, wait, timeout) -> Any:
-        number = self.send(body)
+        number = self.send(body, kind)
         if number not in self.replies:
             self.sleep(wait + 0.02)
         answer = self.replies.pop(number)

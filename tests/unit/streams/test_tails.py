@@ -68,13 +68,19 @@ def test_the_request_lapses_without_sleepers(driver: Driver) -> None:
     only_request(driver)
 
 
-def test_a_new_leader_is_asked_at_once_and_a_lost_answer_again(driver: Driver) -> None:
-    sleep(driver)
+@pytest.mark.parametrize("cause", ["new leader", "lost answer"])
+def test_a_repeated_request_does_not_wait_and_wakes_the_sleepers(driver: Driver, cause: str) -> None:
+    """After a rollback, the stream may end at the same offset with other records."""
+    sleepers = sleep(driver)
     only_request(driver)
-    driver.leader(2, 2)
-    only_request(driver, replica=2)
-    driver.advance(STANDING_WAIT_MS + 1_000)
-    only_request(driver, replica=2)
+    if cause == "new leader":
+        driver.leader(2, 2)
+    else:
+        driver.advance(STANDING_WAIT_MS + 1_000)
+    ((to, _, number, body),) = driver.sends()
+    assert (to, wire.decode(body)) == (driver.session.nodes.leader, ["orders", 7, 3, None, 0])
+    driver.receive(to, wire.RESULT, number, EMPTY)
+    assert woken(driver) == set(sleepers)
 
 
 @pytest.mark.parametrize("end", [lambda session: session.close(), lambda session: session.switch_cluster("restored")])

@@ -257,8 +257,9 @@ class Tenant(Holder):
         draw, model = self._random, self.model
         since = model.revision
         if draw.random() < 0.3:
-            starts = [model.first_revision, *model.revisions, *(gap.start for gap in model.gaps)]
-            since = draw.choice(starts)
+            since = draw.choice([model.first_revision, *model.revisions])
+        elif model.gaps and draw.random() < 0.5:  # as a program would that has saved its revision before a rollback
+            since = draw.choice(model.gaps).start - draw.choice((0, 1))
         self._watch_from(draw.choice(("", PASSING, f"{PASSING}0", "k")), since, previous=draw.random() < 0.4)
         if draw.random() < 0.5:
             self._later(self._reopen_watch)
