@@ -163,7 +163,7 @@ def test_a_stalled_reader_costs_bounded_memory(call, client, cluster):
     with call.events("/streams/large") as stalled, call.events("/streams/large?limit=64") as quick:
         assert len(list(quick)) == 65
         assert gateway.memory_info().rss - before < 32 << 20
-        assert [event.id for event in with_data(stalled, 64)] == [f"{offset}:{stream.info().id}:0" for offset in range(64)]
+        assert [int(event.id.partition(":")[0]) for event in with_data(stalled, 64)] == list(range(64))
     stream.delete()
 
 

@@ -16,7 +16,6 @@ import pytest
 import zcluster
 from tests.e2e.judging import STEADY_MS
 from tests.polling import until
-from zcluster.admin import lifecycle
 from zcluster.client.kv.standing import OpenWatches
 from zcluster.coordination import Election, Lock
 from zcluster.objects import Replicated, delete, reads
