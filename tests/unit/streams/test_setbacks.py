@@ -7,7 +7,7 @@ import pytest
 from tests.unit.streams.leader import Leader
 from zcluster.errors import Compacted
 from zcluster.machines.streams.records import time_of
-from zcluster.machines.streams.setbacks import SETBACKS_MAX, Setback, corrected
+from zcluster.machines.streams.setbacks import SETBACKS_MAX, Setback, corrected, with_pause
 
 YEAR_S = 365 * 86_400
 both_ways = pytest.mark.parametrize("error_s", [YEAR_S, -YEAR_S], ids=["ahead", "behind"])
@@ -101,3 +101,39 @@ def test_many_small_setbacks_do_not_displace_a_large_one() -> None:
 def test_record_from_the_future_keeps_its_time_unless_a_setback_explains_it() -> None:
     setbacks = (Setback(from_ms=900, to_ms=500),)
     assert [corrected(setbacks, time_ms, now_ms=600) for time_ms in (900, 901)] == [500, 901]
+
+
+def restore_after(leader: Leader, seconds: int) -> None:
+    backup_ms = leader.wall_ms
+    leader.clock_error_s += seconds
+    leader.service.setbacks = with_pause(leader.service.setbacks, backup_ms, leader.wall_ms)
+    leader.take_over()
+
+
+def test_time_between_a_backup_and_its_restore_does_not_age_records() -> None:
+    leader = Leader()
+    stream = leader.stream()
+    stream.configure(max_age=100)
+    for _ in range(2):
+        stream.append(b"")
+        leader.sleep(30)
+        restore_after(leader, YEAR_S)
+    stream.append(b"")
+    firsts = []
+    for seconds in (38, 4, 26, 4, 26, 4):
+        leader.sleep(seconds)
+        firsts.append(stream.info().first)
+    assert firsts == [0, 1, 1, 2, 2, 3]
+
+
+def test_restored_records_keep_their_times_and_outlast_a_setback() -> None:
+    leader = Leader()
+    stream = leader.stream()
+    stream.configure(max_age=100)
+    stream.append(b"trimmed")
+    leader.sleep(10)
+    stream.trim(stream.append(b"kept"))
+    restore_after(leader, YEAR_S)
+    leader.clock_error_s -= 60
+    leader.sleep(1)
+    assert values_since(leader, YEAR_S - 55) == [b"kept"]

@@ -8,6 +8,9 @@ A record keeps the time that it was given. At a setback, it is unknown which of 
                             Otherwise they would seem old, and be removed at once.
 
 Both rules make a record younger than it is, if anything.
+
+A restore adds a *pause*, so that the time since the backup does not count for `max_age`. It has the form of a setback
+from 0 to 0 that was made up by a jump of that time, so all earlier records count as later by it.
 """
 
 from __future__ import annotations
@@ -43,8 +46,8 @@ def after_step(setbacks: Setbacks, from_ms: int, to_ms: int) -> Setbacks:
     """Return the setbacks after log time has gone from one value to the next."""
     if to_ms < from_ms:
         kept = list(setbacks)
-        if len(kept) == SETBACKS_MAX:  # the smallest matters least
-            kept.remove(min(kept, key=lambda setback: setback.from_ms - setback.to_ms))
+        if len(kept) >= SETBACKS_MAX:  # the smallest matters least
+            kept.remove(min(kept, key=lambda setback: setback.from_ms - setback.to_ms or setback.jump_ms))
         return (*kept, Setback(from_ms, to_ms))
     updated = []
     for setback in setbacks:
@@ -53,6 +56,18 @@ def after_step(setbacks: Setbacks, from_ms: int, to_ms: int) -> Setbacks:
         else:
             updated.append(setback)
     return tuple(updated)
+
+
+def with_pause(setbacks: Setbacks, from_ms: int, to_ms: int) -> Setbacks:
+    """Return the setbacks of a state from `from_ms` that is restored at `to_ms`. Earlier jumps grow by the pause."""
+    pause_ms = to_ms - from_ms
+    earlier = (replace(one, jump_ms=one.jump_ms + pause_ms) if one.jump_ms else one for one in setbacks)
+    return (*earlier, Setback(0, 0, from_ms, pause_ms))
+
+
+def without_pauses(setbacks: Setbacks) -> Setbacks:
+    """Return the setbacks that tell when a record was appended. A pause only delays its removal."""
+    return tuple(setback for setback in setbacks if setback.from_ms)
 
 
 def corrected(setbacks: Setbacks, time_ms: int, now_ms: int) -> int:
@@ -64,7 +79,7 @@ def corrected(setbacks: Setbacks, time_ms: int, now_ms: int) -> int:
         return time_ms
     latest_ms = time_ms
     for setback in setbacks:
-        is_made_up = setback.jump_ms and setback.reached_ms + setback.jump_ms <= now_ms
+        is_made_up = not setback.from_ms or (setback.jump_ms and setback.reached_ms + setback.jump_ms <= now_ms)
         if is_made_up and setback.to_ms <= time_ms <= setback.reached_ms:
             latest_ms = max(latest_ms, time_ms + setback.jump_ms)
     return latest_ms

@@ -28,7 +28,7 @@ from zcluster.machines.streams.jumps import Jumps
 from zcluster.machines.streams.operations import VERSION, Fetch, Fetched, FetchedWithJumps
 from zcluster.machines.streams.records import NO_STREAM
 from zcluster.machines.streams.service import Streams
-from zcluster.machines.streams.setbacks import corrected
+from zcluster.machines.streams.setbacks import corrected, without_pauses
 from zcluster.machines.streams.state import Head, Segment, StreamState
 from zcluster.node.duty import DutyResult, LeaderDuty, ReplicaView, Stage
 from zcluster.node.requests import Parked, Reply, Waiter
@@ -184,6 +184,7 @@ class Fetches(LeaderDuty[Streams]):
         setbacks = self.service.setbacks
         now_ms = max(replica.wall_ms, self.service.now_ms)
         if setbacks and fetch.time_ms is not None:
+            setbacks = without_pauses(setbacks)
             head = msgspec.structs.replace(head, trimmed_ms=corrected(setbacks, head.trimmed_ms, now_ms))
         if is_gone(head, fetch):
             return Reply(waiter, wire.RESULT, encode(Fetched(head.id, head.first, head.end, None)))
