@@ -26,10 +26,18 @@ def test_put_get_roundtrip(run: Run, cluster: FakeCluster) -> None:
     assert run("get", "k").stdout_bytes == raw
 
 
-@pytest.mark.parametrize("raw", [b"", b"\x00\xff\r\n binary", bytes(range(256)) * 8192])
+@pytest.mark.parametrize("raw", [b"\x00\xff\r\n binary", bytes(range(256)) * 8192])
 def test_put_reads_stdin(run: Run, cluster: FakeCluster, raw: bytes) -> None:
     assert run("put", "k", input=raw).exit_code == 0
     assert run("get", "k").stdout_bytes == raw
+
+
+@pytest.mark.parametrize(("value", "code", "stored"), [((), 2, b"old"), (("-",), 0, b""), (("",), 0, b"")])
+def test_put_empties_a_key_only_if_asked(
+    run: Run, cluster: FakeCluster, value: tuple[str, ...], code: int, stored: bytes
+) -> None:
+    cluster.client.kv.data = {"k": b"old"}
+    assert (run("put", "k", *value, input=b"").exit_code, cluster.client.kv.data) == (code, {"k": stored})
 
 
 def test_put_needs_value_on_terminal(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,18 +26,23 @@ def put(app: App, key: str, value: str | None, ttl: float | None, timeout: float
     \b
     zcluster put greeting hello
     zcluster put picture < cat.png       without VALUE, or with `-`: standard input
+
+    Without VALUE, empty input is refused, as from `put KEY $UNSET` in a script. `-` and "" store an empty value.
     """
     what = "stored"
-    if value is None:
-        if sys.stdin is None or sys.stdin.isatty():
-            raise click.UsageError(
-                f"VALUE is missing; pass it as an argument or from a file: {app.command} put KEY < FILE"
-            )
+    data = b""
+    if value is not None:
+        data = value_bytes(value)
+    elif sys.stdin is not None and not sys.stdin.isatty():
         app.notice("   reading the value from standard input …")
-        value = "-"
-        what = "stored {:,} bytes of standard input"
-    data = value_bytes(value)
+        data = value_bytes("-")
+        what = f"stored {len(data):,} bytes of standard input"
+    if value is None and not data:
+        raise click.UsageError(
+            f"VALUE is missing, so nothing was stored; pass it as an argument, or from a file: {app.command} put KEY "
+            '< FILE. To store an empty value, pass "" or -'
+        )
     with app.connect() as client:
         revision = client.kv.put(key, data, ttl=ttl, timeout=timeout)
-    app.say(f"{what.format(len(data))}, revision {revision}")
+    app.say(f"{what}, revision {revision}")
     app.emit({"key": key, "revision": revision})
