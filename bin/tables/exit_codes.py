@@ -11,7 +11,7 @@ MEANINGS = {
     errors.Error.exit_code: "a failure without a more specific code, or a bug in zcluster",
     errors.InvalidInput.exit_code: "invalid usage: a bad option, name or value",
     errors.NotRunning.exit_code: "the cluster does not exist or is stopped; for `up --foreground`, it crashed",
-    app.DEGRADED: "the cluster is serving, but part of it is down, or data is lost or refused",
+    app.DEGRADED: "the cluster is serving, but part of it is down, or data is lost, refused or not archived",
     errors.NoQuorum.exit_code: "there is no quorum; a write was not applied",
     app.NOT_SWAPPED: "the request conflicts with the current state; for `cas`, the value differed; for `lock`, the "
     "lock was lost",

@@ -11,6 +11,8 @@ from zcluster.system.deployments import ARCHIVER
 from zcluster.text.formatting import age_text
 
 PROMISED_S: Final = 10.0
+SILENT_S: Final = 600.0
+"""An archiver without an error gets this long for a write or its first base. A disk that hangs gives no error."""
 
 
 class ArchiveStatus(Struct, kw_only=True):
@@ -40,6 +42,15 @@ class ArchiveStatus(Struct, kw_only=True):
             is_failing = self.error or self.state not in ("running", "stopped")
             return "not working" if is_failing else "up to date"
         return f"{age_text(max(1.0, self.lag_seconds))} behind"
+
+
+def has_stopped_archiving(archive: ArchiveStatus | None) -> bool:
+    """Return whether a write has waited too long for an archiver that fails. That makes a cluster degraded."""
+    if archive is None:
+        return False
+    if archive.error or archive.state != "running":
+        return archive.lag_seconds > PROMISED_S
+    return archive.lag_seconds > SILENT_S
 
 
 def explain_archive(archive: ArchiveStatus | None) -> tuple[list[Problem], list[Fix]]:

@@ -22,7 +22,7 @@ from zcluster.base.problems import (
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
 from zcluster.consensus.quorum import prepare_quorum_size
 from zcluster.status.app_problems import explain_apps
-from zcluster.status.archive import explain_archive
+from zcluster.status.archive import explain_archive, has_stopped_archiving
 from zcluster.status.capacities import explain_capacities, explain_due_restarts
 from zcluster.status.histories import explain_histories
 from zcluster.status.job_problems import explain_jobs
@@ -56,6 +56,8 @@ def judge(status: Status, command: str) -> None:
     if status.supervisor is not None:
         status.state = judge_processes(status)
     if status.state == HEALTHY and any(problem.code in DATA_PROBLEMS for problem in _explain_data(status)[0]):
+        status.state = DEGRADED
+    if status.state == HEALTHY and has_stopped_archiving(status.archive):
         status.state = DEGRADED
     status.problem_details, status.fix_details = _explain(status)
     status.problems = [text(problem, command) for problem in status.problem_details]

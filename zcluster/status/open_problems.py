@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from zcluster.base.problems import Fix, Problem
 from zcluster.status.apps import REASON_CHARACTERS_MAX
-from zcluster.status.archive import ArchiveStatus
+from zcluster.status.archive import SILENT_S, ArchiveStatus
 from zcluster.status.job_problems import listed, operand
 from zcluster.status.records import GroupStatus, Status
 from zcluster.status.shared_data import SharedData
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 
 BEHIND_S: Final = 60.0
 """A group is behind if its lag exceeds the records that were appended within this time."""
-FIRST_BASE_S: Final = 600.0
-"""An archiver without an error gets this long for its first base."""
 WENT_BACK_S: Final = 86_400
 """A store that has lost writes is reported for this long."""
 
@@ -54,7 +52,7 @@ def is_storing_first_base(archive: ArchiveStatus | None) -> bool:
     """Whether the archive is behind only because it is new, which is normal work."""
     if archive is None or archive.state != "running" or archive.error:
         return False
-    return not archive.index and archive.lag_seconds <= FIRST_BASE_S
+    return not archive.index and archive.lag_seconds <= SILENT_S
 
 
 def explain_unrestored_copy(status: Status) -> Explained:

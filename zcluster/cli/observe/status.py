@@ -70,7 +70,8 @@ def status(
 ) -> None:
     """Show the state of a cluster, its open problems, its nodes, and the deployed services and consumers.
 
-    Exits 0 when healthy, 3 when stopped, 4 when degraded (also when data is lost or refused), 5 without a quorum.
+    Exits 0 when healthy, 3 when stopped, 4 when degraded (also when data is lost, refused or no longer archived),
+    5 without a quorum.
     """
     if watch and app.json and not strict:
         raise click.UsageError("--json prints one object, so it can be used with --watch only if --strict ends that")
