@@ -109,6 +109,23 @@ def test_an_archive_is_excused_only_while_it_works_on_its_first_base(changes: di
     assert "archive_behind" in codes(archive=replace(ARCHIVE, **changes))
 
 
+@pytest.mark.parametrize(
+    ("changes", "state"),
+    [
+        ({"error": "denied", "lag_seconds": 9}, "healthy"),
+        ({"error": "denied", "lag_seconds": 11}, "degraded"),
+        ({"state": "paused", "lag_seconds": 0}, "healthy"),
+        ({"state": "paused"}, "degraded"),
+        ({"state": "down"}, "degraded"),
+        ({"index": 7}, "healthy"),
+        ({"index": 7, "lag_seconds": 601}, "degraded"),
+    ],
+    ids=str,
+)
+def test_a_write_that_waits_for_a_failing_archiver_degrades_the_cluster(changes: dict[str, Any], state: str) -> None:
+    assert judged(archive=replace(ARCHIVE, **changes)).state == state
+
+
 def test_a_blocked_consumer_is_named_once() -> None:
     blocked = replace(CONSUMER, state="blocked", problem="no")
     assert codes(consumers=[blocked], groups=[group(blocked="no", behind_seconds=61)]) == ["consumer_blocked"]
