@@ -18,7 +18,7 @@ from tests.adapters.moved_data import DAY_S, Model, Tally, generate, observe
 from tests.adapters.postgres_server import new_schema
 from tests.adapters.restore_target import Interrupted, emptied, start_target
 from tests.depth import SEED, deep
-from tests.e2e.cli.commands import z, z_json
+from tests.e2e.cli.commands import in_process, z, z_json
 from tests.e2e.gateway.calling import needs_gateway
 from tests.polling import until
 from zcluster import config, moving
@@ -306,6 +306,26 @@ def test_a_check_changes_nothing_and_names_a_missing_permission(old, backup, pos
     postgres.administer(f"create schema {name}")
     (refusal,) = moving.check(path, postgres.address(name)).refusals
     assert isinstance(refusal, zcluster.NoPermission)
+
+
+def test_records_that_are_too_old_by_now_are_lost_only_if_that_is_accepted(old, backup, postgres, stack, monkeypatch):
+    from zcluster.moving.contents import streams_of
+
+    old.stream("brief").append(b"")
+    from_backup = restoring.from_backup
+
+    def with_short_max_age(*arguments):
+        state = from_backup(*arguments)
+        streams_of(state).streams["brief"].head.max_age_ms = 1
+        return state
+
+    monkeypatch.setattr(restoring, "from_backup", with_short_max_age)
+    path, name = backup(), new_schema()
+    with pytest.raises(zcluster.Conflict, match=r"'brief' loses 1 record.*--accept-loss"):
+        moving.restore(path, postgres.address(name))
+    assert not has_schema(postgres, name)
+    assert in_process("-c", postgres.address(name), "restore", str(path), "--accept-loss").returncode == 0
+    assert stack.enter_context(zcluster.connect(postgres.address(name))).stream("brief").info().end == 1
 
 
 def test_times_are_put_in_order_after_the_clock_was_set_back(old, backup, postgres, stack, monkeypatch):

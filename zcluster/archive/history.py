@@ -156,6 +156,19 @@ def time_text(time_ms: int) -> str:
     return (EPOCH + timedelta(milliseconds=time_ms)).astimezone().isoformat(timespec="milliseconds")
 
 
+def writes_after_gap(history: History, histories: Sequence[History]) -> str | None:
+    """Describe the writes after a history's last range, if the archive knows of any. The history must have a range.
+
+    They may lie in a history of the same cluster, or of a namesake, that has no base.
+    """
+    last_index = history.ranges()[-1].last_index
+    for later in histories:
+        is_related = later.cluster_id == history.cluster_id or later.head.cluster == history.head.cluster
+        if is_related and not later.ranges() and any(chain.last_index > last_index for chain in later.head.chains):
+            return f"the cluster went on in history {later.name}, but those writes cannot be restored: it has no base"
+    return history.without_base()
+
+
 def choose_history(histories: Sequence[History], moment: Moment) -> History:
     """Return the one history that a moment can mean. It has a range."""
     usable = [history for history in histories if history.ranges() or history.doubts]

@@ -120,7 +120,9 @@ def open_own(spec: config.ClusterSpec, env_file: str | None = None, patience_s: 
     return S3Target(address, server_in_force(address, variables, spec.path).applied_to(variables), patience_s)
 
 
-def open_named(address: str, env_file: str | None = None, cluster: str | None = None) -> Target:
+def open_named(
+    address: str, env_file: str | None = None, cluster: str | None = None, patience_s: float = PATIENCE_S
+) -> Target:
     """Return the archive that a user has named, for reading, with the variables of a file or of this process.
 
     If `cluster` exists and has this address, this is `open_own`, unless the variables name another server.
@@ -135,8 +137,8 @@ def open_named(address: str, env_file: str | None = None, cluster: str | None = 
     if spec is not None and spec.settings.archive == address.rstrip("/"):
         server = remembered_servers(spec.path).get(spec.settings.archive)
         if server is None or server.is_meant_by(variables):
-            return open_own(spec, env_file)
-    return S3Target(address, named_server(address, variables, None).applied_to(variables))
+            return open_own(spec, env_file, patience_s)
+    return S3Target(address, named_server(address, variables, None).applied_to(variables), patience_s)
 
 
 def has_history(spec: config.ClusterSpec, target: Target) -> bool:

@@ -63,13 +63,18 @@ class _Fetched(NamedTuple):
 # -- histories --------------------------------------------------------------------------------------------------------
 def read_histories(target: Target, progress: Tell = silent) -> list[History]:
     """Return an archive's histories, oldest first, or raise InvalidInput if it has none."""
+    if histories := find_histories(target, progress):
+        return histories
+    raise InvalidInput(f"{target.address} holds no archive; give the place that `up --archive` was given")
+
+
+def find_histories(target: Target, progress: Tell = silent) -> list[History]:
+    """Return the histories at a target, oldest first. There may be none."""
     histories = []
     for cluster_id in _matching(target, "", CLUSTER_ID_PATTERN):
         for run in _matching(target, cluster_id, RUN_PATTERN):
             if history := _read_history(target, f"{cluster_id}/{run}", progress):
                 histories.append(history)
-    if not histories:
-        raise InvalidInput(f"{target.address} holds no archive; give the place that `up --archive` was given")
     continued = {name for history in histories for name in history.head.continues}
     return sorted((_as_ended(one) if one.name in continued else one for one in histories), key=History.times)
 

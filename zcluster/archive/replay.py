@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zcluster.archive.format import Base, Chain, base_name, time_after
-from zcluster.archive.history import History, Moment, Range, choose_history, ranges_with, time_text
+from zcluster.archive.history import History, Moment, Range, choose_history, ranges_with, time_text, writes_after_gap
 from zcluster.archive.place import open_named
 from zcluster.archive.reading import Tell, checking, open_base, read_entries, read_histories, silent
 from zcluster.archive.target import Target
@@ -43,19 +43,13 @@ class Source(NamedTuple):
 
 
 class Located(NamedTuple):
-    """A moment's place in an archive.
-
-    Attributes:
-        histories: all of the archive.
-        ends_before_gap: the latest state was asked for, and later writes are known that cannot be restored.
-    """
+    """A moment's place in an archive. `histories` are all of the archive."""
 
     moment: Moment
     target: Target
     histories: list[History]
     history: History
     span: Range
-    ends_before_gap: bool = False
 
 
 class Replayed(NamedTuple):
@@ -171,7 +165,7 @@ def replayed(moment: Moment, scratch: Path, progress: Tell = silent, warn: Tell 
 
     Raises:
         InvalidInput: The archive does not hold that moment, or a history must be chosen.
-        DamagedBackup: An object that the moment needs is missing or damaged.
+        DamagedBackup: An object that the moment needs is missing or damaged, or the latest state lies after a gap.
         FormatTooNew: A newer release has written the archive.
         StorageError: The target or the disk of `scratch` has failed.
     """
@@ -214,19 +208,13 @@ def locate(moment: Moment, progress: Tell, warn: Tell) -> Located:
             warn(f"taking {history.title}, but history {rival.name} is damaged: {rival.doubts[0]}")
         elif rival.holds(moment) and not moment.is_latest:
             warn(f"taking {history.title}. {moment} is also in --history {rival.name}")
-    ends_before_gap = False
-    for candidate in histories if moment.is_latest else ():
-        is_continuation = candidate is history or _continues(candidate, history, span.last_index)
-        if (is_continuation or candidate in rivals) and (unusable := candidate.without_base()):
+    if moment.is_latest:
+        if lost := writes_after_gap(history, histories):
+            command = moment.advice("--index", str(span.last_index))
+            raise DamagedBackup(f"{lost}. To give them up, and restore the state before the gap:\n  {command}")
+        for unusable in filter(None, map(History.without_base, rivals)):
             warn(unusable)
-            ends_before_gap |= is_continuation
-    return Located(moment, target, histories, history, span, ends_before_gap)
-
-
-def _continues(later: History, history: History, last_index: Index) -> bool:
-    """Return whether a history of the same cluster, or of a namesake, has entries after `last_index` but no base."""
-    is_related = later.cluster_id == history.cluster_id or later.head.cluster == history.head.cluster
-    return is_related and not later.ranges() and any(chain.last_index > last_index for chain in later.head.chains)
+    return Located(moment, target, histories, history, span)
 
 
 def _start(stack: ExitStack, source: Source, span: Range, moment: Moment, warn: Tell) -> Replay:

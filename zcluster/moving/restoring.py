@@ -73,7 +73,13 @@ def _silent(work: str, done: int, total: int) -> None:
 
 
 def restore(
-    source: Source, kv: str, *, streams: str | None = None, timeout: float = 30.0, progress: Progress = _silent
+    source: Source,
+    kv: str,
+    *,
+    streams: str | None = None,
+    timeout: float = 30.0,
+    progress: Progress = _silent,
+    accept_loss: bool = False,
 ) -> Restored:
     """Copy a backup into an empty schema of PostgreSQL, or an empty etcd and NATS, and verify the copy.
 
@@ -97,9 +103,10 @@ def restore(
         streams: The address of NATS. With etcd, it is needed if the backup has streams or replicated objects.
         timeout: The seconds that each request may take.
         progress: Gets the name of the present work, the amount done and the amount in all.
+        accept_loss: Give up the records that are past their `max_age` by now, which PostgreSQL removes at once.
 
     Raises:
-        Conflict: The target has other data, or has been used since an earlier call.
+        Conflict: The target has other data, or has been used since an earlier call. Or records would be lost.
         TooLarge: A value or a record exceeds a limit of the servers.
         LimitReached: The servers have too little room.
         NotSupported: A key has a name that etcd cannot take, or an adapter's packages are not installed.
@@ -107,7 +114,7 @@ def restore(
         InvalidInput: An address is malformed or missing, a login is refused, or the user lacks a permission.
         NotRunning: No server answers at an address.
     """
-    with _prepare(source, kv, streams, timeout, progress) as (manifest, move):
+    with _prepare(source, kv, streams, timeout, progress, accept_loss) as (manifest, move):
         for refusal in move.refusals():
             raise refusal
         move.run()
@@ -115,7 +122,13 @@ def restore(
 
 
 def check(
-    source: Source, kv: str, *, streams: str | None = None, timeout: float = 30.0, progress: Progress = _silent
+    source: Source,
+    kv: str,
+    *,
+    streams: str | None = None,
+    timeout: float = 30.0,
+    progress: Progress = _silent,
+    accept_loss: bool = False,
 ) -> Checked:
     """Tell what `restore` would change and refuse, and change nothing. The arguments are those of `restore`.
 
@@ -125,7 +138,7 @@ def check(
         NotSupported: An adapter's packages are not installed.
         NotRunning: No server answers at an address.
     """
-    with _prepare(source, kv, streams, timeout, progress) as (manifest, move):
+    with _prepare(source, kv, streams, timeout, progress, accept_loss) as (manifest, move):
         refusals = list(move.refusals())
         return Checked(_outcome(manifest, move), refusals)
 
@@ -137,7 +150,7 @@ def _outcome(manifest: Manifest, move: Move) -> Restored:
 
 @contextmanager
 def _prepare(
-    source: Source, kv: str, streams: str | None, timeout: float, progress: Progress
+    source: Source, kv: str, streams: str | None, timeout: float, progress: Progress, accept_loss: bool
 ) -> Iterator[tuple[Manifest, Move]]:
     if not isinstance(kv, str) or not kv.startswith(STORE_PREFIXES):
         examples = f"{ADAPTERS['postgresql'].example} or {ADAPTERS['etcd'].example}"
@@ -150,7 +163,7 @@ def _prepare(
         if holds_streams(kv):
             with needs(ADAPTERS["postgresql"]):
                 from zcluster.moving.to_postgres import PostgresMove
-            yield manifest, PostgresMove(manifest, state, kv, timeout, progress)
+            yield manifest, PostgresMove(manifest, state, kv, timeout, progress, accept_loss)
         else:
             yield manifest, EtcdMove(stack, manifest, contents_of(state, manifest), (kv, streams), timeout, progress)
 

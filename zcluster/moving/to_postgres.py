@@ -18,13 +18,13 @@ from zcluster.adapters.postgres.address import parse
 from zcluster.adapters.postgres.connection import Connection
 from zcluster.adapters.postgres.dumping import SchemaReader, StoredKey, StoredStream, begin, connected
 from zcluster.adapters.postgres.loading import Loader, check_writable
-from zcluster.admin.restoring.revived_tokens import tokens_in
+from zcluster.admin.restoring.removed_tokens import tokens_in
 from zcluster.base.wire import OP_GET_META
 from zcluster.errors import Conflict, Error, FormatTooNew, NoPermission, NotSupported, StorageError
 from zcluster.gateway.tokens import PREFIX
 from zcluster.machines.kv.leases import OWN
 from zcluster.machines.streams.blocks import Entry
-from zcluster.machines.streams.setbacks import corrected
+from zcluster.machines.streams.setbacks import corrected, without_pauses
 from zcluster.moving import differences
 from zcluster.moving.contents import Progress, SavedStream, batches, streams_of
 from zcluster.node.backup import SeedState
@@ -40,7 +40,10 @@ CLOCK_SKEW_MS_MAX: Final = 60_000
 class PostgresMove:
     """The move of one backup to one schema; see `restoring.Move`."""
 
-    def __init__(self, manifest: Manifest, state: SeedState, address: str, timeout: float, progress: Progress) -> None:
+    def __init__(
+        self, manifest: Manifest, state: SeedState, address: str, timeout: float, progress: Progress, accept_loss: bool
+    ) -> None:
+        self._accept_loss = accept_loss
         self._manifest = manifest
         self._address = parse(address)
         self._timeout = timeout
@@ -48,6 +51,7 @@ class PostgresMove:
         self._state = state
         self._store = state.machine.kv
         self._service = streams_of(state)
+        self._setbacks = without_pauses(self._service.setbacks)  # the schema has no place for a pause
         self._leased_keys = sorted(key for key, owner in self._store.leases.owner.items() if owner != OWN)
         self._is_restored = False
         self._now_ms = 0  # by the server's clock
@@ -69,7 +73,7 @@ class PostgresMove:
 
     def _saved_blocks(self, stream: SavedStream) -> Iterator[tuple[Entry, bytes]]:
         """Yield the blocks with times that never fall, as the schema needs them, although a clock was set back."""
-        setbacks = self._service.setbacks
+        setbacks = self._setbacks
         latest_ms = 0
         for entry, payload in stream.blocks():
             if setbacks:
@@ -91,10 +95,16 @@ class PostgresMove:
             try:
                 self._check_target(connection)
             except (Conflict, FormatTooNew, NoPermission, NotSupported) as error:
-                refusal = error
+                refusal: Error | None = error
             else:
-                return
-        yield refusal
+                refusal = None
+        if refusal is not None:
+            yield refusal
+        if not self._is_restored and not self._accept_loss and (losses := " ".join(self._losses())):
+            yield Conflict(
+                f"{losses} Nothing was changed. To give those records up, add --accept-loss, or accept_loss=True in "
+                "Python. A restore into a cluster keeps them"
+            )
 
     def _check_target(self, connection: Connection) -> None:
         if not schema.exists(connection, self._address):
@@ -197,14 +207,17 @@ class PostgresMove:
             yield f"These tokens of the gateway work, even if they were removed after the backup: {names}."
         if self._manifest.deployments:
             yield "Deployed modules, settings and named actors belong to a host, and do not move."
+        yield from self._losses()
         yield from self._changes_of_times()
 
-    def _changes_of_times(self) -> Iterator[str]:
-        setbacks = self._service.setbacks
+    def _losses(self) -> Iterator[str]:
+        setbacks = self._setbacks
         for name, stream in self._service.streams.items():
             if stream.head.max_age_ms and (aged := stream.first_to_keep(self._now_ms, setbacks) - stream.head.first):
                 yield f"Stream {name!r} loses {plural(aged, 'record')} at once, because of its max_age."
-        for saved in self.streams if setbacks else ():
+
+    def _changes_of_times(self) -> Iterator[str]:
+        for saved in self.streams if self._setbacks else ():
             pairs = zip(saved.blocks(), self._saved_blocks(saved), strict=True)
             if count := sum(old.record_count for (old, _), (new, _) in pairs if old != new):
                 yield (

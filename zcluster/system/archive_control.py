@@ -6,20 +6,36 @@ import os
 import signal
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from zcluster.config import ClusterSpec, sync_directory, write_durably
-from zcluster.system import archive_progress
+from zcluster.system import archive_progress, run_files
 
 REFUSE_WRITES: Final = signal.SIGUSR1
 """Tells a replica that the cluster is stopping. One that has no handler yet dies, and acknowledges nothing either."""
 ACCEPT_WRITES: Final = signal.SIGUSR2
 COMPLETE_FILE: Final = "archive.complete"
 """In a stopped cluster's directory: holds the address of an archive that has all of the cluster's writes."""
+OFF_FILE: Final = "archive.off"
+"""In a cluster's directory: a command has left the cluster without an archive, so it takes none from the settings."""
 
 
 def s3_variables(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name.startswith("AWS_")}
+
+
+def mark_off(directory: Path) -> None:
+    """Write OFF_FILE, or raise InvalidInput."""
+    try:
+        write_durably(directory / OFF_FILE, b"")
+    except OSError as error:
+        raise run_files.unwritable(directory, error) from None
+
+
+def is_switched_off(directory: Path) -> bool:
+    """Whether a cluster without an archive is so on purpose. Up to 0.12.0, only an archiver's report shows that."""
+    return (directory / OFF_FILE).exists() or any(directory.glob("archive-*.json"))
 
 
 def mark_complete(spec: ClusterSpec) -> None:

@@ -54,7 +54,7 @@ def running(name: str, **settings: object) -> Iterator[Cluster]:
     try:
         yield lifecycle.up(name, {"workers": 0, **settings}, TIMEOUT_S, measured=False)[0]
     finally:
-        lifecycle.down(name, 0, purge=True)
+        lifecycle.down(name, 0, purge=True, accept_loss=True)
 
 
 def progress_of(cluster: Cluster) -> archive_progress.ArchiveProgress:
@@ -181,7 +181,7 @@ def survive_disaster(cluster: Cluster, outage: Outage, seed: int, scratch: Path)
             writer.wait_steps(chooser.randrange(20))
     end_processes(cluster.directory)
     shutil.copytree(cluster.directory, scratch / "lost")
-    lifecycle.down(cluster.name, 0, purge=True)
+    lifecycle.down(cluster.name, 0, purge=True, accept_loss=True)
 
     last_ms = archived_until_ms(address)
     archived = [step for step in writer.steps if step.acknowledged_ms <= last_ms]

@@ -18,8 +18,9 @@ import pytest
 import zcluster
 from tests.e2e.archive.disaster import damage_object, progress_of, running, unmounted, wait_archived
 from tests.e2e.archive.model import TIMEOUT_S, archived_state, now_ms
-from tests.e2e.cli.commands import COMMAND, in_process, z
+from tests.e2e.cli.commands import COMMAND, in_process, z, z_json
 from tests.polling import until
+from tests.unit.archive.recorder import Recorder
 from zcluster.admin import lifecycle
 from zcluster.admin.backups.archive_base import report_damage, take_base
 from zcluster.admin.cluster import Cluster
@@ -219,3 +220,61 @@ def test_the_next_supervisor_undoes_an_interrupted_stop(cluster: Cluster) -> Non
             client.kv.put("refused", b"", timeout=0.2)
         cluster.control.ensure().close()
         client.kv.put("accepted", b"", timeout=TIMEOUT_S)
+
+
+@pytest.mark.parametrize("is_running", [False, True], ids=["stopped", "running"])
+def test_up_takes_the_archive_of_the_settings_until_it_is_switched_off(
+    archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_running: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("zcluster.toml").write_text('archive = ""')
+    try:
+        z("up", "-n", "1", "-w", "0")
+        z("put", "keys/early", "1")
+        if not is_running:
+            z("down")
+        Path("zcluster.toml").write_text('archive = "archive"\ndurability = "none"')
+        report = z_json("up")
+        assert (report["archive"], report["archive_changed"]) == (str(archive), is_running)
+        assert (report["durability"], report["unused_settings"]) == ("fsync", ["durability"])
+        z("config", "set", "archive", "")
+        assert archived_keys(archive) == {"keys/early"}
+        assert z_json("up")["archive"] is None
+    finally:
+        z("down", "--timeout", "0")
+
+
+@pytest.mark.parametrize(
+    ("name", "command", "takes_it"),
+    [
+        ("shop", ["restore", "archive"], True),
+        ("drill", ["restore", "archive"], False),
+        ("other", ["up", "--archive", ""], False),
+    ],
+    ids=["restore", "drill", "flag"],
+)
+def test_a_drill_and_a_flag_keep_the_archive_of_the_settings_away(
+    archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, command: list[str], takes_it: bool
+) -> None:
+    Recorder(archive).base()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ZCLUSTER_NAME", name)
+    monkeypatch.setenv("ZCLUSTER_ARCHIVE", str(archive))
+    try:
+        assert z_json(*command, "-n", "1", "-w", "0")["archive"] is None
+        z("down")
+        assert z_json("--yes", "recover", "--force-new", "n1")["archive"] is None
+        assert bool(z_json("up")["archive"]) == takes_it
+    finally:
+        z("down", "--timeout", "0")
+
+
+def test_a_private_cluster_with_an_incomplete_archive_is_removed_unless_its_data_is_kept(tmp_path: Path) -> None:
+    with zcluster.LocalCluster(1, 0, archive=tmp_path / "archive") as temporary:
+        temporary.down(0, purge=True)
+    with zcluster.LocalCluster(1, 0, archive=tmp_path / "archive", data_dir=tmp_path / "kept") as kept:
+        with pytest.raises(Degraded, match="may NOT be in its archive"):
+            kept.down(0, purge=True)
+        assert (temporary.directory.exists(), kept.directory.exists()) == (False, True)
+        kept.down(purge=True, accept_loss=True)
+    assert not kept.directory.exists()

@@ -145,7 +145,7 @@ def test_a_cluster_of_an_older_release_remembers_the_server_with_its_history(
     for variables in (server.variables(), other.variables()):
         shell(variables)
         assert place.open_for_archiver(spec).children() == ["c"]
-    lifecycle.down("shop", 0, purge=True)
+    lifecycle.down("shop", 0, purge=True, accept_loss=True)
 
 
 def test_variables_without_an_endpoint_do_not_lead_to_amazon(shell: Shell, tmp_path: Path) -> None:
@@ -165,4 +165,4 @@ def test_repeating_the_address_only_warns_while_the_server_refuses(server: S3Moc
     server.fault = lambda one: Refusal(403, "AccessDenied")
     assert "AccessDenied" in shop("config", "set", "archive", ADDRESS)
     assert not place.remembered_servers(spec.path)
-    lifecycle.down("shop", 0, purge=True)
+    lifecycle.down("shop", 0, purge=True, accept_loss=True)

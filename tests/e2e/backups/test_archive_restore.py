@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -10,8 +11,13 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.e2e.cli.commands import z, z_json
 from tests.e2e.manual.pages import ROOT, blocks, paste
+from tests.unit.archive.recorder import Recorder
 from zcluster.archive.format import ARCHIVE_FORMAT
+from zcluster.base.wire import OP_DELETE, OP_PUT
+from zcluster.gateway.tokens import PREFIX
+from zcluster.machines.streams.operations import CONFIGURE
 from zcluster.storage.backup_file import open_backup
 from zcluster.storage.disk import PosixDisk
 
@@ -61,3 +67,42 @@ def test_the_drills_bring_deleted_keys_and_a_lost_cluster_back(tmp_path: Path, m
     output, failed = paste(drills, tmp_path)
     assert failed == [], output
     assert "\nadmin" in output and "\npaid" in output
+
+
+@pytest.fixture
+def old_archive(tmp_path: Path) -> Recorder:
+    """An archive of years ago. Its stream keeps records for an hour, and its last entry removes one of two tokens."""
+    archive = Recorder(tmp_path / "archive")
+    archive.write([CONFIGURE.code, "orders", 3_600_000, None, None])
+    archive.write(*([OP_PUT, PREFIX + name, b"1"] for name in ("kept", "leaked")))
+    archive.base()
+    archive.work(5)
+    archive.write([OP_DELETE, PREFIX + "leaked"])
+    archive.log()
+    return archive
+
+
+@pytest.mark.medium
+def test_a_restore_keeps_old_records_until_the_printed_trim_and_no_removed_token(old_archive: Recorder) -> None:
+    before = str(old_archive.applied.index - 1)
+    try:
+        restored = z_json("restore", str(old_archive.root), "--index", before, "-n", "1", "-w", "0")
+        with zcluster.connect() as client:
+            assert list(client.kv.list(PREFIX)) == [PREFIX + "kept"]
+            orders = client.stream("orders")
+            orders.append(b"new")  # an append applies the retention
+            assert (orders.info().first, orders.info().max_age) == (0, 3600)
+            (trim,) = restored["trim_commands"]
+            z(*shlex.split(trim[trim.index("streams trim") :]))
+            assert [record.value for record in orders.read()] == [b"new"]
+    finally:
+        z("down", "--purge")
+
+
+def test_a_private_cluster_keeps_old_records_and_no_removed_token(old_archive: Recorder, tmp_path: Path) -> None:
+    with zcluster.LocalCluster(1, 0, restore=old_archive.root) as first, first.connect() as client:
+        first.backup(tmp_path / "backup")
+        client.kv.delete(PREFIX + "kept")
+        with zcluster.LocalCluster(1, 0, restore=tmp_path / "backup") as second, second.connect() as again:
+            again.stream("orders").append(b"new")
+            assert (again.stream("orders").info().first, again.kv.list(PREFIX)) == (0, {})

@@ -79,7 +79,8 @@ def test_undo_and_verification_beside_a_running_cluster(tmp_path: Path, monkeypa
             tokens.remove(client.kv, "leaked")
             check_keys(client, place, monkeypatch)
         copy = z("-c", "copy", "--json", "restore", str(tmp_path / "backup"))
-        assert json.loads(copy.stdout)["revived_tokens"] == ["leaked"] and "tokens remove leaked" in copy.stderr
+        assert json.loads(copy.stdout)["removed_tokens"] == ["leaked"]
+        assert "leaked" not in z("-c", "copy", "tokens", "list").stdout
 
         run("pause", "archiver")
         assert "paused" in run("-c", "other", "archive", place, "--verify", code=8)["problems"][0]

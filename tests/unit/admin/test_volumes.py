@@ -78,12 +78,15 @@ def test_lost_and_found_does_not_make_a_test_s_cluster_look_old(tmp_path: Path) 
     assert not fence.existed_before(tmp_path, began_ns)
 
 
-def test_recover_says_what_to_do_with_a_mount_point(tmp_path: Path, mount: Mount) -> None:
+@pytest.mark.parametrize("part", [".", "data", "data/n1"])
+def test_recover_refuses_to_leave_a_mount_point_behind(tmp_path: Path, mount: Mount, part: str) -> None:
     spec = directory.create("c", config.Settings(), directory=tmp_path / "c")
-    cluster: Any = SimpleNamespace(spec=spec, directory=spec.path, running=False)
-    mount(spec.path)
-    with pytest.raises(Conflict, match=r"is a mount point.*copy it to another directory"):
-        recover.force_new(cluster, "n1")
+    (tmp_path / "link").symlink_to(spec.path)
+    mount(spec.path / part)
+    for path in (spec.path, tmp_path / "link"):
+        cluster: Any = SimpleNamespace(spec=spec, directory=path, running=False)
+        with pytest.raises(Conflict, match=r"is a mount point.*Recover a copy"):
+            recover.force_new(cluster, "n1")
 
 
 @pytest.mark.parametrize("name", ["a b", "a\tb\nc", "a\\040b", "ä"])

@@ -11,6 +11,7 @@ from datetime import datetime
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
 from tests.unit.archive.recorder import HISTORY, START_MS, Recorder
@@ -22,11 +23,18 @@ from zcluster.archive.history import Moment, time_text
 from zcluster.archive.replay import Source, replayed
 from zcluster.archive.verification import check_beside_retention, verify
 from zcluster.base.wire import OP_DELETE, OP_PUT
+from zcluster.cli.main import root
 from zcluster.errors import DamagedBackup, FormatTooNew, InvalidInput
 from zcluster.gateway import tokens
-from zcluster.machines.streams.operations import CONFIGURE, TRIM
+from zcluster.machines.streams.operations import TRIM
+from zcluster.node.first_revision import JUMP
 
 PUT = [OP_PUT, "key", b"value"]
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
 
 
 @pytest.fixture
@@ -158,15 +166,20 @@ def test_objects_that_the_head_does_not_name_yet_are_restored(archive):
     follow_advice(archive, str(refused.value))
 
 
+@pytest.mark.parametrize("in_new_history", [False, True])
 @pytest.mark.medium
-def test_logs_that_still_lack_their_base_are_reported(archive):
+def test_the_latest_state_is_refused_after_a_gap_with_the_index_before_it(archive, in_new_history):
     last = archive.applied.index
     archive.write(PUT)
+    if in_new_history:
+        archive.update(history=HISTORY.removesuffix("1") + "2", bases=(), chains=())
     archive.gap()
     archive.work()
-    warnings = []
-    assert restore(archive, warnings.append).index == last
-    assert "no base" in warnings[0]
+    with pytest.raises(DamagedBackup, match=rf"(?s)cannot be restored.* --index {last}$"):
+        restore(archive)
+    assert restore(archive, entry=last).index == last
+    verified = CliRunner().invoke(root, ["archive", str(archive.root), "--verify"])
+    assert verified.exit_code == 8
 
 
 @pytest.mark.medium
@@ -246,19 +259,31 @@ def findings(archive, tmp_path, **choice):
 
 
 @pytest.mark.medium
-def test_a_restore_finds_revived_tokens_and_a_gap_at_its_end(archive, tmp_path, monkeypatch):
-    monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
+def test_a_restore_finds_the_tokens_that_were_removed_later(archive, tmp_path):
     archive.write(*([OP_PUT, tokens.PREFIX + name, b"1"] for name in ("kept", "removed", "replaced")))
-    name, before = archive.head.history, archive.applied.index
+    before = archive.applied.index
     archive.write([OP_DELETE, tokens.PREFIX + "removed"], [OP_PUT, tokens.PREFIX + "replaced", b"2"])
     archive.log()
-    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], []), name, False)
-    assert findings(archive, tmp_path) == (([], []), name, False)
+    assert findings(archive, tmp_path, entry=before).tokens == (["removed", "replaced"], [])
+    assert findings(archive, tmp_path).tokens == ([], [])
     archive.write(PUT)
     archive.gap()
     archive.work()
-    assert findings(archive, tmp_path, entry=before) == ((["removed", "replaced"], ["kept"]), name, False)
-    assert findings(archive, tmp_path) == (([], ["kept", "replaced"]), name, True)
+    assert findings(archive, tmp_path, entry=before).tokens == (["removed", "replaced"], ["kept"])
+
+
+@pytest.mark.medium
+def test_a_successor_removes_a_token_and_a_namesake_that_began_empty_does_not(archive, tmp_path):
+    archive.write([OP_PUT, tokens.PREFIX + "web", b"1"])
+    archive.log()
+    later_history(archive, "a", 9000)
+    assert findings(archive, tmp_path, history=HISTORY).tokens == ([], [])
+    successor = Recorder(archive.root, f"{'b' * 32}/20270105-140300-00000001")
+    successor.machine.kv.revision = JUMP
+    successor.machine.kv.start_new_cluster()
+    successor.write(PUT, after_ms=5000)
+    successor.base()
+    assert findings(archive, tmp_path, history=HISTORY).tokens == (["web"], [])
 
 
 @pytest.mark.medium
@@ -356,14 +381,6 @@ def test_an_interrupted_restore_leaves_nothing(archive, tmp_path, step):
     with pytest.raises(KeyboardInterrupt):
         seed_from_archive(Moment(str(archive.root)), "copy", home / "copy", {}, copying=interrupt, replaying=interrupt)
     assert list(home.iterdir()) == []
-
-
-@pytest.mark.medium
-def test_records_that_are_too_old_by_now_are_reported(archive, tmp_path):
-    archive.write([CONFIGURE.code, "orders", 60_000, None, None])
-    archive.log()
-    with pytest.warns(UserWarning, match="5 records of stream 'orders'"):
-        seed_from_archive(Moment(str(archive.root)), "copy", tmp_path / "copy", {"nodes": 1})
 
 
 def test_an_archive_in_the_place_of_a_backup_file_gets_the_commands(archive):

@@ -7,12 +7,17 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+import zcluster
+from tests.unit.archive.recorder import HISTORY, Recorder
 from zcluster import config
 from zcluster.admin import directory, lifecycle
-from zcluster.admin.backups.archiving import prepare_archive
+from zcluster.admin.backups.archiving import prepare_archive, refuse_empty_start
+from zcluster.admin.cluster import Cluster
+from zcluster.admin.settings import adopt_archive
 from zcluster.cli.shared.settings import gather, parse_value
-from zcluster.errors import Conflict, InvalidInput
+from zcluster.errors import Conflict, InvalidInput, StorageError
 from zcluster.supervisor.archiving import with_variables
+from zcluster.system import archive_progress
 
 
 @pytest.fixture(autouse=True)
@@ -78,3 +83,40 @@ def test_a_file_of_variables_is_checked_only_when_it_is_new(tmp_path: Path) -> N
         lifecycle.up("shop", {"archive_env_file": "keys"})
     spec = directory.create("shop", config.make_settings(archive_env_file="keys"))
     assert prepare_archive({"archive_env_file": "keys"}, spec.path) == {"archive_env_file": f"{tmp_path}/keys"}
+
+
+@pytest.mark.medium
+def test_no_empty_cluster_is_created_beside_its_own_backup(tmp_path: Path) -> None:
+    archive = Recorder(tmp_path / "saved")
+    given = {"archive": str(archive.root)}
+    refuse_empty_start("shop", tmp_path / "new", given)  # without a base, it holds no data
+    archive.base()
+    refuse_empty_start("other", tmp_path / "new", given)
+    with pytest.raises(Conflict, match=f"(?s)another place.*restore .* --history {HISTORY} --archive "):
+        lifecycle.up("shop", given)
+    archive.update(cluster="local")
+    with pytest.raises(Conflict, match="restore="):
+        zcluster.LocalCluster(data_dir="new", archive=archive.root)
+    with pytest.raises(StorageError, match="cannot be read"):
+        refuse_empty_start("shop", tmp_path / "new", {"archive": str(tmp_path / "absent")})
+    assert not list(tmp_path.rglob("cluster.json"))
+
+
+@pytest.mark.parametrize("kind", ["temporary", "shared", "archived", "once archived"])
+def test_only_a_lasting_cluster_that_never_had_an_archive_takes_that_of_the_settings(tmp_path: Path, kind: str) -> None:
+    settings = config.make_settings(archive="own" if kind == "archived" else "")
+    spec = directory.create("shop", settings, ephemeral=kind == "temporary")
+    if kind == "shared":
+        config.save_spec(replace(spec, format=config.SHARED_DATA_FORMAT))
+    elif kind == "once archived":
+        archive_progress.write(spec.path, archive_progress.ArchiveProgress(target="/earlier"))
+    assert not adopt_archive(Cluster(spec.path), {"archive": str(tmp_path / "saved")}, pytest.fail)
+    assert config.load_spec(spec.path).settings == settings and not (tmp_path / "saved").exists()
+
+
+def test_an_unusable_archive_of_the_settings_is_taken_so_that_the_status_reports_it(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    cluster = Cluster(directory.create("shop", config.make_settings()).path)
+    warnings: list[str] = []
+    assert adopt_archive(cluster, {"archive": f"{tmp_path}/file/saved"}, warnings.append)
+    assert cluster.spec.settings.archive == f"{tmp_path}/file/saved" and "cannot create" in warnings[0]

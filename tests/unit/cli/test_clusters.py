@@ -332,7 +332,7 @@ def test_foreground_ends_when_every_node_has_failed(
 def downs(monkeypatch: pytest.MonkeyPatch, home: Path) -> list[tuple[Any, ...]]:
     calls: list[tuple[Any, ...]] = []
 
-    def down(name: str, timeout: float, *, purge: bool) -> bool:
+    def down(name: str, timeout: float, *, purge: bool, accept_loss: bool) -> bool:
         calls.append((name, timeout, purge))
         return name != "stopped" and (home / name).exists()
 
@@ -470,7 +470,7 @@ def test_unreadable_cluster(run: Run, home: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_down_all_continues_after_error(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    def down(name: str, timeout: float, *, purge: bool) -> bool:
+    def down(name: str, timeout: float, *, purge: bool, accept_loss: bool) -> bool:
         if name == "a":
             raise Conflict("a is special")
         return True

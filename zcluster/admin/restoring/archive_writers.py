@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from zcluster import config
+from zcluster.admin.backups.archive_check import absence_from
 from zcluster.admin.cluster import Cluster
 from zcluster.archive.history import History, Moment
 from zcluster.archive.reading import Tell
@@ -70,12 +71,12 @@ def _normal(address: str) -> str:
 
 
 def check_writer(writer: Writer, histories: Sequence[History], warn: Tell) -> list[str]:
-    """Return the problem of a running cluster whose writes do not arrive in `histories`. Warn of other ones."""
+    """Return the problem of a cluster whose writes do not arrive in `histories`. Warn if it has another archive now."""
     cluster = writer.cluster
     status = cluster.describe().archive if writer.is_current and cluster.running else None
     if not cluster.running:
         if writer.is_current and (incomplete := archive_control.describe_incomplete(cluster.spec)):
-            warn(incomplete)
+            return [f"{incomplete}. To archive them: {config.command(cluster.directory)} up"]
         return []
     if status is None and (other := cluster.spec.settings.archive):
         warn(f"cluster {cluster.name!r} no longer writes to this archive, but to {other}")
@@ -96,21 +97,6 @@ def failure_of(status: ArchiveStatus) -> str | None:
     if status.lag_seconds > PROMISED_S:
         reasons.append(f"the archive is {status.lag_text}")
     return "; ".join(filter(None, reasons)) or None
-
-
-def absence_from(histories: Sequence[History], progress: ArchiveProgress) -> str | None:
-    """Return what the archiver has reported as stored, but the archive lacks."""
-    if not progress.index:
-        return "its present history has no base yet"
-    history = next((one for one in histories if one.name == progress.history), None)
-    if history is None or not history.ranges():
-        return f"its history {progress.history} is not here, so its archiver writes to another disk or server"
-    if unusable := history.without_base():
-        return unusable
-    end = history.ranges()[-1]
-    if end.last_index < progress.index and end.last_ms < progress.complete_ms:
-        return f"its history ends here with entry {end.last_index}, but its archiver has reached {progress.index}"
-    return None
 
 
 def wait_for_archivers(moment: Moment, chosen: str | None, progress: Tell, warn: Tell) -> None:

@@ -19,6 +19,7 @@ its new name. If the data of its lost nodes turns up, it can be started there an
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import time
 from contextlib import suppress
@@ -49,7 +50,7 @@ from zcluster.storage.files import FILES, file_name
 from zcluster.storage.recover import WAL, RecoveredStore
 from zcluster.storage.wal import read_watermark
 from zcluster.storage.witness import WITNESSES, ForkedCopy, is_behind
-from zcluster.system import deployments, outsiders
+from zcluster.system import archive_control, deployments, outsiders
 from zcluster.system.mounts import is_mount_point
 from zcluster.system.process import boot_id
 from zcluster.system.shared_data import read_addresses
@@ -196,27 +197,24 @@ def force_new(
 
     Raises:
         InvalidInput: There is no such node. Nothing has changed.
-        Conflict: The cluster is running, or its directory is a mount point. Nothing has changed.
+        Conflict: The cluster is running, or the new data would not be on the old volume. Nothing has changed.
         StorageError: The node's data cannot be read. Nothing has changed.
     """
     outsiders.require_owner(cluster.directory, "recover it")
     replica_id = cluster.spec.replica_id(node)
     _refuse_running(cluster)
-    if is_mount_point(cluster.directory) and not cluster.directory.is_symlink():
-        raise Conflict(
-            f"{cluster.directory} is a mount point, so the old cluster cannot be kept under another name; copy it to "
-            f"another directory, and run: {config.program()} -c DIRECTORY recover --force-new {node}"
-        )
+    directory = cluster.directory.resolve() if cluster.directory.is_symlink() else cluster.directory
+    _refuse_volumes(directory, node)
     finding, rebuilt, _ = _examine(cluster.spec, node)
     if rebuilt is None or rebuilt.index == 0:
         raise StorageError(f"the data of {node} has nothing to recover: {finding.problem or 'it is empty'}")
     began = monotonic()
     spec = cluster.spec
-    kept = _place_aside(cluster.directory)
+    kept = _place_aside(directory)
     settings = with_fitting_quorum(msgspec.structs.replace(spec.settings, nodes=1, preferred_leader=""))
     lost: list[OwnedFile] = []
     seed_cluster(
-        cluster.directory,
+        directory,
         spec.name,
         settings,
         rebuilt.seed(file_directories(PosixDisk(), spec, node)),
@@ -226,13 +224,30 @@ def force_new(
         copying=copying,
         lost=lost.append,
         data=read_addresses(spec),
+        archive_off=archive_control.is_switched_off(directory),
     )
+    archive_control.mark_off(kept)
+    if directory != cluster.directory:
+        with suppress(OSError):  # the link only lets `ls` and -c find the old cluster
+            cluster.directory.with_name(kept.name).symlink_to(kept)
     save_spec(msgspec.structs.replace(config.load_spec(kept), name=kept.name[:64]))
     events.record(kept, "set_aside", node, kept=kept.name)
     events.record_first(cluster.directory, "recovered", node, index=rebuilt.index, kept=kept.name)
     recovered, report = lifecycle.up(str(cluster.directory), {}, wait_s, progress)
     seconds = round(monotonic() - began, 3)
     return recovered, {**report, "seconds": seconds, "lost_files": [file_name(file) for file in lost]}, kept
+
+
+def _refuse_volumes(directory: Path, node: str) -> None:
+    """Raise `Conflict` if a volume cannot pass from the old cluster to the new one."""
+    for path in (directory, directory / "data", directory / "data" / node):
+        if path.is_symlink() or is_mount_point(path):
+            kind = "a symbolic link" if path.is_symlink() else "a mount point"
+            copy = f"cp -aL {shlex.quote(str(directory))} DIRECTORY"
+            raise Conflict(
+                f"{path} is {kind}, and would stay with the old cluster. Recover a copy, at the place for the new "
+                f"cluster's data:\n  {copy}\n  {config.program()} -c DIRECTORY recover --force-new {node}"
+            )
 
 
 def _refuse_running(cluster: Cluster) -> None:

@@ -10,8 +10,8 @@ history (`node.first_revision`).
 
 The whole directory is made in a staging directory beside its place and gets its name by one rename, or by one exchange
 with the existing one, so a crash at any moment leaves no half-made cluster: at most a staging directory, which the
-next restore, `up` or `down --purge` removes. A directory that is or contains a mount point holds the staging directory
-itself (`_move_files`).
+next restore, `up` or `down --purge` removes. A directory that is a link, or is or contains a mount point, holds the
+staging directory itself (`_move_files`).
 
     <home>/.planting-<pid>-<random>/cluster/     everything, synced        --rename-->     <home>/<name>/
 
@@ -42,7 +42,7 @@ from zcluster.admin.backups.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, remove_stale_staging, staging_directory
 from zcluster.admin.operations import Progress as Steps
-from zcluster.admin.restoring.revived_tokens import Revived, revived_tokens, tokens_at_end
+from zcluster.admin.restoring.removed_tokens import TokenNames, drop_removed_tokens, tokens_at_end
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import Tell, silent
 from zcluster.archive.replay import locate, replay_to
@@ -54,18 +54,19 @@ from zcluster.errors import Conflict, DamagedBackup, Error, InvalidInput, Storag
 from zcluster.machines.kv.store import KvStore
 from zcluster.machines.snapshot import summarize
 from zcluster.machines.streams.service import Streams
+from zcluster.machines.streams.setbacks import with_pause, without_pauses
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
 from zcluster.node.memory import default_quota
 from zcluster.platform.clock import monotonic
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
-from zcluster.system import deployments, run_files
+from zcluster.system import archive_control, deployments, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.mounts import is_mount_point
 from zcluster.system.shared_data import OWN_DATA, Addresses, write_addresses
 from zcluster.text.addresses import hide_secrets
-from zcluster.text.formatting import plural, size_text
+from zcluster.text.formatting import size_text
 
 DESCRIPTORS: Final = Path(platform.DESCRIPTORS)
 
@@ -74,11 +75,16 @@ Copying = Callable[[str, int, int], None]
 
 
 class Findings(NamedTuple):
-    """The facts of a restore that its manifest lacks. `history` is None for a backup file."""
+    """The facts of a restore that its manifest lacks.
 
-    tokens: Revived
+    Attributes:
+        overdue: by stream, the offsets of the records that are past its `max_age` by today's date.
+        history: None for a backup file.
+    """
+
+    tokens: TokenNames
+    overdue: dict[str, range]
     history: str | None = None
-    ends_before_gap: bool = False
 
 
 def _silent(work: str, done: int, size: int) -> None:
@@ -95,7 +101,7 @@ def restore(
     copying: Copying = _silent,
     replaying: Tell = silent,
     warn: Tell = warnings.warn,
-    found: Callable[[Findings], None] | None = None,
+    found: Callable[[Findings], None] = lambda findings: None,
 ) -> tuple[Cluster, dict[str, Any], Manifest]:
     """Make a new cluster from a backup or an archive, and return when it is ready.
 
@@ -104,7 +110,7 @@ def restore(
         settings_given: the explicit settings; the others are those of the original cluster.
         seeded: called when all data are in place, before anything is started.
         replaying, warn: take the progress of a restore from an archive, and the warnings.
-        found: called before the cluster is made. Without it, no revived tokens are looked for.
+        found: called before the cluster is made.
 
     Returns:
         The same as `lifecycle.up`, and the backup's manifest.
@@ -149,7 +155,7 @@ def seed_from_backup(
     ephemeral: bool = False,
     copying: Copying = _silent,
     warn: Tell = warnings.warn,
-    found: Callable[[Findings], None] | None = None,
+    found: Callable[[Findings], None] = lambda findings: None,
 ) -> tuple[ClusterSpec, Manifest]:
     """Create a stopped cluster in `directory` from the backup at `path`. After an error, no file is left."""
     with open_backup(PosixDisk(), path, partial(copying, "checking")) as opened:
@@ -161,9 +167,17 @@ def seed_from_backup(
         except ValueError as error:
             raise _unusable(path, error) from None
     _warn_of_full_store(origin, settings, warn)
-    if found is not None:
-        found(Findings(revived_tokens(origin, manifest)))
-    spec = seed_cluster(directory, name, settings, origin, inactive=inactive, ephemeral=ephemeral, copying=copying)
+    found(Findings(drop_removed_tokens(origin, manifest), _pause_ageing(origin, manifest)))
+    spec = seed_cluster(
+        directory,
+        name,
+        settings,
+        origin,
+        inactive=inactive,
+        ephemeral=ephemeral,
+        copying=copying,
+        archive_off=name != manifest.cluster,
+    )
     _record(spec, "a pipe" if path.parent == DESCRIPTORS else str(path), manifest)
     return spec, manifest
 
@@ -178,7 +192,7 @@ def seed_from_archive(
     copying: Copying = _silent,
     replaying: Tell = silent,
     warn: Tell = warnings.warn,
-    found: Callable[[Findings], None] | None = None,
+    found: Callable[[Findings], None] = lambda findings: None,
 ) -> tuple[ClusterSpec, Manifest]:
     """Create a stopped cluster in `directory` from a moment in an archive. After an error, no file is left."""
     moment = moment._replace(env_file=moment.env_file or settings_given.get("archive_env_file"))
@@ -189,24 +203,35 @@ def seed_from_archive(
     ):
         settings = _settings_for(manifest, settings_given)
         inactive = redeploy.from_manifest(manifest)
-        _warn_of_aged_records(origin, warn)
         _warn_of_full_store(origin, settings, warn)
-        if found is not None:
-            tokens = revived_tokens(origin, manifest, partial(tokens_at_end, located, scratch, replaying))
-            found(Findings(tokens, located.history.name, located.ends_before_gap))
-        spec = seed_cluster(directory, name, settings, origin, inactive=inactive, ephemeral=ephemeral, copying=copying)
+        tokens = drop_removed_tokens(origin, manifest, partial(tokens_at_end, located, scratch, replaying))
+        found(Findings(tokens, _pause_ageing(origin, manifest), located.history.name))
+        spec = seed_cluster(
+            directory,
+            name,
+            settings,
+            origin,
+            inactive=inactive,
+            ephemeral=ephemeral,
+            copying=copying,
+            archive_off=name != manifest.cluster,
+        )
     _record(spec, moment.address, manifest)
     return spec, manifest
 
 
-def _warn_of_aged_records(origin: SeedState, warn: Tell) -> None:
-    """Name the streams that lose records as soon as the new cluster runs, because their age counts up to now."""
+def _pause_ageing(origin: SeedState, manifest: Manifest) -> dict[str, range]:
+    """Keep the time since the backup from counting for `max_age`. Return `Findings.overdue`."""
     (service,) = (service for service in origin.machine.services.values() if isinstance(service, Streams))
-    for name in service.ageing:
+    then_ms, now_ms = max(manifest.created_ms, origin.log_time_ms), time.time_ns() // MS
+    overdue = {}
+    for name in sorted(service.ageing):
         stream = service.streams[name]
-        aged = stream.first_to_keep(time.time_ns() // MS, service.setbacks) - stream.head.first
-        if aged > 0:
-            warn(f"the new cluster removes {plural(aged, 'record')} of stream {name!r} at once, because of its max_age")
+        if offsets := range(stream.head.first, stream.first_to_keep(now_ms, without_pauses(service.setbacks))):
+            overdue[name] = offsets
+    if service.ageing and now_ms > then_ms:
+        service.setbacks = with_pause(service.setbacks, then_ms, now_ms)
+    return overdue
 
 
 def _warn_of_full_store(origin: SeedState, settings: Settings, warn: Tell) -> None:
@@ -260,6 +285,7 @@ def seed_cluster(
     copying: Copying = _silent,
     lost: Callable[[OwnedFile], None] | None = None,
     data: Addresses = OWN_DATA,
+    archive_off: bool = False,
 ) -> ClusterSpec:
     """Make a stopped cluster. Clients' sessions in the machine end: it is another cluster, with an id of its own.
 
@@ -271,6 +297,7 @@ def seed_cluster(
         inactive: the deployments of the original cluster. They are recorded, but not started.
         lost: see `node.backup.seed_nodes`.
         data: where its clients find the data.
+        archive_off: it takes no archive from the user's settings. A copy under another name may be a drill.
 
     Raises:
         Conflict: The directory is not empty.
@@ -285,7 +312,7 @@ def seed_cluster(
         remove_stale_staging(directory)
         if not directory.is_dir() or run_files.occupied(directory) - {run_files.CREATION_LOCK}:
             raise Conflict(f"{directory} is not empty; choose another name or an empty directory")
-        has_volume = any(directory.iterdir()) or is_mount_point(directory)
+        has_volume = any(directory.iterdir()) or is_mount_point(directory) or directory.is_symlink()
     with staging_directory(directory if has_volume else directory.parent) as place:
         spec = create(name, settings, directory=place / MADE, ephemeral=ephemeral)
         spec = msgspec.structs.replace(
@@ -296,6 +323,8 @@ def seed_cluster(
         origin.machine.kv.revision = first_revision(origin.machine.kv.revision, time.time_ns() // MS)
         seed_nodes(lambda _: PosixDisk(), spec, origin, progress=partial(copying, "copying"), lost=lost)
         save_spec(spec)
+        if archive_off:
+            archive_control.mark_off(spec.path)
         if data != OWN_DATA:
             write_addresses(spec, data)
         if inactive:

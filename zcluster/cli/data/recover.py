@@ -44,6 +44,7 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
 
     Without --force-new, the command only shows what each node's data contains. With it, the command explains which
     writes may be lost and asks for confirmation. The cluster must be stopped; it is kept under another name.
+    If its directory is a symbolic link, both clusters stay where that leads.
 
     Stream segments are taken from any node that has an intact copy. The command names those that no node has.
 

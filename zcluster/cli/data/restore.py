@@ -47,7 +47,8 @@ Settings default to those of the original cluster. An existing cluster of that n
 damaged file (exit 8) or a backup from a newer zcluster (exit 6) is refused, and nothing is created.
 
 Keys keep their revisions, ttls and leases. Client sessions and the watch history are dropped, and the store's
-revision jumps above any revision that the original cluster can have issued.
+revision jumps above any revision that the original cluster can have issued. The time since the backup counts for no
+ttl and no max_age. A token stays removed if the running original, or the end of the archive, no longer has it.
 
 Deployed modules are not started. The command prints the `deploy` commands that start them.
 
@@ -62,7 +63,8 @@ written in batches, and a repeated command skips those that are right already.
 
 With -c postgresql://…, or -c etcd://… and --streams nats://…, copy the backup there instead, verify it, and name
 what changes. The target must hold no other data (exit 6). After an interruption, run the same command again.
---check changes nothing, and exits as the restore would.
+--check changes nothing, and exits as the restore would. PostgreSQL counts max_age by today's date, so records that
+are too old by now need --accept-loss.
 """
 """The part of the help that follows the options."""
 
@@ -93,6 +95,7 @@ what changes. The target must hold no other data (exit 6). After an interruption
 @setting_option("quota_bytes")
 @click.option("--streams", metavar="ADDRESS", help="With -c etcd://…: the NATS that gets the streams.")
 @click.option("--check", "only_check", is_flag=True, help="With -c ADDRESS: only say what would change or be refused.")
+@click.option("--accept-loss", is_flag=True, help="With -c postgresql://…: give up the records that are past max_age.")
 @click.option(
     "--wait",
     "wait_s",
@@ -112,6 +115,7 @@ def restore(
     prefix: str | None,
     streams: str | None,
     only_check: bool,
+    accept_loss: bool,
     only_missing: bool,
     wait_s: float,
     **flags: Any,
@@ -119,7 +123,7 @@ def restore(
     """Create a new cluster (-c NAME) from the backup in FILE (`-`: standard input), and wait until it is ready.
 
     FILE may also be an archive: a directory or s3://BUCKET/PREFIX. Without --at or --index, its latest state is
-    restored. The archive is only read.
+    restored, unless that lies after a gap (exit 8). The archive is only read.
 
     \b
       zcluster -c copy restore monday.zb
@@ -135,6 +139,8 @@ def restore(
             "--check rehearses a whole restore to an address: -c postgresql://… restore FILE --check. "
             "To check only the file: backup FILE --verify"
         )
+    if accept_loss and not is_address(app.name):
+        raise click.UsageError("--accept-loss is for a restore to an address. To stop before a gap, give --index")
     if prefix is not None:
         from zcluster.cli.data.restore_keys import restore_keys
 
@@ -150,7 +156,7 @@ def restore(
     if is_address(app.name):
         if given:
             raise click.UsageError(f"--{min(given).replace('_', '-')} is for a new cluster, not for an address")
-        (check_move if only_check else move)(app, file, streams, wait_s)
+        (check_move if only_check else move)(app, file, streams, wait_s, accept_loss)
         return
     if streams is not None:
         raise click.UsageError("--streams needs the address of etcd: -c etcd://… restore FILE --streams nats://…")
@@ -171,7 +177,8 @@ def _restore_whole(app: App, file: str, source: Path | BinaryIO | Moment, given:
     fields = notes.fields(file, source, manifest)
     if isinstance(source, Moment):
         app.explain(f"Restored the state after entry {manifest.index}, written at {fields['restored']['time']}")
-    app.emit({**report, **fields, "revived_tokens": notes.revived_tokens, "deploy_commands": commands})
+    fields |= {"removed_tokens": notes.removed_tokens, "trim_commands": notes.trim_commands}
+    app.emit({**report, **fields, "deploy_commands": commands})
     show_ending(app, cluster, report, time.monotonic() - began)
     show_inactive_deployments(app, cluster.directory)
     _show_left_out(app, manifest, cluster.spec.settings)

@@ -97,7 +97,7 @@ def _load(app: App, source: Path | BinaryIO | Moment, prefix: str, notes: Notes)
     progress = progress_lines(app)
     wait_for_archivers(source, app.cluster_given, progress, notes.warn)
     located = locate(source, progress, notes.warn)
-    notes.history, notes.ends_before_gap = located.history.name, located.ends_before_gap
+    notes.history = located.history.name
     with (
         staging_directory(config.home()) as scratch,
         replay_to(located, scratch, progress, notes.warn) as (seed, manifest),

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from zcluster.cli.data.backup import manifest_fields
-from zcluster.text.escaping import escape
+from zcluster.text.escaping import escape, shell_line
+from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,8 +22,8 @@ class Notes:
 
     def __init__(self, app: App) -> None:
         self.history: str | None = None
-        self.ends_before_gap = False
-        self.revived_tokens: list[str] = []
+        self.removed_tokens: list[str] = []
+        self.trim_commands: list[str] = []
         self._warnings: list[str] = []
         self._app = app
 
@@ -32,11 +32,15 @@ class Notes:
         self._app.warn(text)
 
     def take(self, findings: Findings) -> None:
-        self.history, self.ends_before_gap = findings.history, findings.ends_before_gap
-        self.revived_tokens = findings.tokens.removed
-        for name in findings.tokens.removed:
-            command = f"{self._app.command} tokens remove {shlex.quote(name)}"
-            self.warn(escape(f"the token {name!r} was removed later, and works again. To remove it: {command}"))
+        app = self._app
+        self.history, self.removed_tokens = findings.history, findings.tokens.removed
+        for name in self.removed_tokens:
+            app.say(escape(f"The token {name!r} was removed later, and stays removed."))
+        for name, offsets in findings.overdue.items():
+            command = f"{app.command} {shell_line('streams', 'trim', f'--before={offsets.stop}', '--', name)}"
+            self.trim_commands.append(command)
+            kept = f"Stream {name!r} keeps {plural(len(offsets), 'record')} past its max_age"
+            app.say(f"{escape(kept)}, because the time since the backup does not count. To remove them:\n  {command}")
         if unchecked := findings.tokens.unchecked:
             names = ", ".join(map(repr, unchecked))
             self.warn(f"these tokens work in the new cluster, even if they were removed later: {names}")
@@ -51,6 +55,5 @@ class Notes:
         return {
             "restored": restored,
             "history": self.history,
-            "ends_before_gap": self.ends_before_gap,
             "warnings": self._warnings,
         }

@@ -17,14 +17,16 @@ if TYPE_CHECKING:
     from zcluster.moving import Restored
 
 
-def move(app: App, file: str, streams: str | None, timeout: float) -> None:
+def move(app: App, file: str, streams: str | None, timeout: float, accept_loss: bool) -> None:
     from zcluster import moving
 
     began = time.monotonic()
     app.transient(f"   checking {file} …")
     progress = counted_progress(app)
     try:
-        restored = moving.restore(backup_source(file), app.name, streams=streams, timeout=timeout, progress=progress)
+        restored = moving.restore(
+            backup_source(file), app.name, streams=streams, timeout=timeout, progress=progress, accept_loss=accept_loss
+        )
     except KeyboardInterrupt:
         app.say("interrupted; run the same command again to go on")
         raise
@@ -40,14 +42,16 @@ def move(app: App, file: str, streams: str | None, timeout: float) -> None:
     app.say(f"  {app.program} deploy MODULE")
 
 
-def check_move(app: App, file: str, streams: str | None, timeout: float) -> None:
+def check_move(app: App, file: str, streams: str | None, timeout: float, accept_loss: bool) -> None:
     """Show what `move` would change and refuse. Exit with the code of the first refusal."""
     from zcluster import moving
 
     began = time.monotonic()
     app.transient(f"   checking {file} …")
     progress = counted_progress(app)
-    outcome, refusals = moving.check(backup_source(file), app.name, streams=streams, timeout=timeout, progress=progress)
+    outcome, refusals = moving.check(
+        backup_source(file), app.name, streams=streams, timeout=timeout, progress=progress, accept_loss=accept_loss
+    )
     reasons = [app.without_secrets(str(refusal)) for refusal in refusals]
     app.emit({**_fields(file, outcome, began), "refusals": reasons})
     app.explain(f"Nothing was changed. The backup has {_amounts(outcome)}. After the move:")

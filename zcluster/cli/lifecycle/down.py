@@ -8,12 +8,13 @@ import click
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.cli.shared.archiving import plan_stop, warn_before_purge
+from zcluster.cli.shared.archiving import plan_stop
 from zcluster.cli.shared.arguments import DURATION
 
 
 @verb("down")
 @click.option("--purge", is_flag=True, help="Also remove the cluster's data.")
+@click.option("--accept-loss", is_flag=True, help="Succeed, and purge, even if the archive lacks some of the data.")
 @click.option("--all", "every", is_flag=True, help="Stop all clusters; with --purge, also remove the stopped ones.")
 @click.option(
     "-t",
@@ -25,10 +26,11 @@ from zcluster.cli.shared.arguments import DURATION
 )
 @pass_app
 @click.pass_context
-def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float) -> None:
+def down(ctx: click.Context, app: App, purge: bool, accept_loss: bool, every: bool, timeout: float) -> None:
     """Stop a cluster and keep its data. It is not an error if the cluster is not running.
 
-    An archiver gets the same time again for the last writes. If it fails, nothing is removed, and the exit code is 4.
+    An archiver gets the same time again for the last writes. If it fails, the exit code is 4. --purge then removes
+    nothing, and neither does it if the archive of a stopped cluster is incomplete, damaged or absent.
     """
     from zcluster.admin import lifecycle
     from zcluster.config import find_directory
@@ -39,10 +41,7 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
     names = [app.name]
     if every:
         names = [c["cluster"] for c in lifecycle.clusters() if purge or c["running"]]
-    progress_lines = {name: plan_stop(app, name, timeout) for name in names}  # its warnings precede the question
     doomed = [name for name in names if purge and find_directory(name).exists()]
-    for name in doomed:
-        warn_before_purge(app, name, timeout)
     if doomed:
         data = "all data on this host" if any(map(_shares_data, doomed)) else "all data"
         app.confirm(f"Remove {', '.join(doomed)} and {data}?")
@@ -51,9 +50,9 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
     for name in names:
         existed = find_directory(name).exists()
         shared = purge and _shares_data(name)
-        app.transient(progress_lines[name])
+        app.transient(plan_stop(app, name, timeout, purge=purge))
         try:
-            ran = lifecycle.down(name, timeout, purge=purge)
+            ran = lifecycle.down(name, timeout, purge=purge, accept_loss=accept_loss)
         except Error as error:
             if not every:
                 raise

@@ -100,26 +100,8 @@ def _find_spec(name: str) -> ClusterSpec | None:
     return None
 
 
-def warn_before_purge(app: App, name: str, timeout: float) -> None:
-    """Warn if a cluster has an archive that is damaged or cannot be read."""
-    spec = _find_spec(name)
-    if spec is None or not spec.settings.archive:
-        return
-    from zcluster.admin.access import Control
-    from zcluster.admin.restoring.archive_check import doubt_before_purge
-    from zcluster.errors import Error
-    from zcluster.text.escaping import escape
-
-    app.transient(f"   looking at the archive of {name} …")
-    with suppress(Error, OSError):  # `down` reports a cluster that it cannot reach
-        if doubt := doubt_before_purge(spec, archiver_finishes=timeout > 0 and Control(spec.path).running()):
-            archive = spec.settings.archive
-            app.warn(escape(f"after a purge, cluster {name!r} may NOT be restorable from {archive}: {doubt}"))
-    app.clear_transient()
-
-
-def plan_stop(app: App, name: str, timeout: float) -> str:
-    """Return a stop's line of progress. Warn if no archiver will finish: in a kill, or in a stopped cluster."""
+def plan_stop(app: App, name: str, timeout: float, *, purge: bool = False) -> str:
+    """Return a stop's line of progress. Warn if no archiver will finish, except before a purge, which refuses."""
     from zcluster.admin.access import Control
     from zcluster.config import find_directory, load_spec
     from zcluster.errors import Error
@@ -129,6 +111,6 @@ def plan_stop(app: App, name: str, timeout: float) -> str:
         spec = load_spec(find_directory(name))
         if spec.settings.archive and timeout > 0 and Control(spec.path).running():
             work += f", and archiving its last writes for up to {timeout:g}s"
-        else:
+        elif not purge:
             warn_of_incomplete_archive(app, spec)
     return f"   {work} …"

@@ -19,7 +19,9 @@ _NEGATIVE_NUMBER: Final = re.compile(r"-(\d[\d_]*\.?\d*|\.\d+)(e[-+]?\d+)?|-inf(
 _DASHES: Final = "-\u2010\u2011\u2012\u2013\u2014\u2212"
 """Word processors and web pages turn `--` into one of these."""
 _SHOWN_MAX: Final = 40
-_DESTRUCTIVE_OPTIONS: Final = frozenset({"--purge", "--wipe", "--delete", "--force", "--force-new", "--all", "--yes"})
+_DESTRUCTIVE_OPTIONS: Final = frozenset(
+    {"--purge", "--wipe", "--delete", "--force", "--force-new", "--accept-loss", "--all", "--yes"}
+)
 
 READ_ONLY: Final = frozenset(
     {"ls", "wait", "status", "top", "inspect", "metrics", "verify", "logs", "events", "doctor", "get", "keys", "ttl"}

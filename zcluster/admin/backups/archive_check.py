@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from contextlib import closing
 from typing import Final
 
-from zcluster.admin.restoring.archive_writers import absence_from
 from zcluster.archive import place
 from zcluster.archive.format import base_name
 from zcluster.archive.history import History
@@ -24,17 +24,17 @@ READING_S: Final = 1.0
 """For this long, the logs after the latest base are read back."""
 
 
-def doubt_before_purge(spec: ClusterSpec, *, archiver_finishes: bool) -> str | None:
+def doubt_before_purge(spec: ClusterSpec, *, has_just_finished: bool) -> str | None:
     """Return why the archive may not restore what the archiver has reported, or None.
 
     Args:
-        archiver_finishes: the cluster is about to stop cleanly. The archiver then checks by itself, if its report
+        has_just_finished: the archiver has just completed the archive. It has then checked by itself, if its report
             has a `served_request`.
     """
     progress = archive_progress.read(spec.path, spec.settings.archive)
     if progress is None or not progress.index:
         return "the archiver's report is missing" if archive_control.is_complete(spec) else None
-    if archiver_finishes and progress.served_request is not None:
+    if has_just_finished and progress.served_request is not None:
         return None
     answers: list[str | None] = []
     looking = threading.Thread(target=lambda: answers.append(_find_problem(spec, progress)), daemon=True)
@@ -52,6 +52,21 @@ def _find_problem(spec: ClusterSpec, progress: ArchiveProgress) -> str | None:
         return _latest_damage(target, next(one for one in histories if one.name == progress.history))
     except (Error, OSError) as error:
         return str(error)
+
+
+def absence_from(histories: Sequence[History], progress: ArchiveProgress) -> str | None:
+    """Return what the archiver has reported as stored, but the archive lacks."""
+    if not progress.index:
+        return "its present history has no base yet"
+    history = next((one for one in histories if one.name == progress.history), None)
+    if history is None or not history.ranges():
+        return f"its history {progress.history} is not here, so its archiver writes to another disk or server"
+    if unusable := history.without_base():
+        return unusable
+    end = history.ranges()[-1]
+    if end.last_index < progress.index and end.last_ms < progress.complete_ms:
+        return f"its history ends here with entry {end.last_index}, but its archiver has reached {progress.index}"
+    return None
 
 
 def _latest_damage(target: Target, history: History) -> str | None:
