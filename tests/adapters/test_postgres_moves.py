@@ -269,7 +269,7 @@ def test_a_lost_connection_and_a_second_restore_get_clear_errors(old, backup, po
 
     with pytest.raises(zcluster.Timeout, match="Nothing was restored"):
         moving.restore(path, address, progress=disconnect)
-    with restoring._prepare(path, address, None, 60, lambda *_: None) as (_, late):
+    with restoring._prepare(path, address, None, 60, lambda *_: None, False) as (_, late):
         assert list(late.refusals()) == []
         assert moving.restore(path, address).keys == 1
         with pytest.raises(zcluster.Conflict, match="another restore"):
