@@ -77,6 +77,19 @@ def test_a_chunk_with_a_failed_call_is_drawn_as_failed_with_its_cause(bench):
     assert [tuple(cause) for cause in answer["causes"]] == [(group["id"], "KeyError(1)")]
 
 
+def test_a_function_is_known_to_run_in_chunks_from_the_first_one_on(bench):
+    client, worker = bench.client(), bench.worker()
+    client.submit(1)
+    assert timeline(bench)["chunked"] == []
+    worker.done(1)
+    client.submit(2, flags=p.CHUNK)
+    bench.wait(MS)
+    assert timeline(bench)["chunked"] == ["m:f"]
+    worker.done(2)
+    bench.wait(MS)
+    assert timeline(bench)["chunked"] == ["m:f"]
+
+
 def test_a_loaned_task_that_fails_gets_a_bar_without_a_result(bench):
     client, worker = bench.client(), bench.worker()
     timeline(bench)

@@ -22,11 +22,11 @@ import msgspec
 
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.failures import FailedRun, FailureGroup
-from zcluster.tasks.protocol import ANSWERED, DIED, ENDED, RAISED, RETURNED, RunResult, TaskId
+from zcluster.tasks.protocol import ANSWERED, CHUNK, DIED, ENDED, RAISED, RETURNED, SHARE, RunResult, TaskId
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.task import TaskRecord
 
-_kind = attrgetter("function", "context.options.name")
+_kind = attrgetter("function", "context.options.name", "flags")
 
 
 class Bar(msgspec.Struct, array_like=True, gc=False):
@@ -83,6 +83,7 @@ class Timeline:
         self._names: dict[bytes, str] = {}  # function names, kept because a client may go before its last runs end
         self._ended: dict[str, list[int]] = {}  # function -> [returned, failed, nanoseconds]
         self._unfinished: dict[str, int] = {}
+        self._chunked: set[str] = set()  # the functions that have had a task of several calls
         self._count_at: Nanoseconds = 0
         self._pending_causes: dict[TaskId, Cause] = {}  # a failure may arrive before its task's result
         self._causes: deque[Cause | None] = deque(maxlen=self.BARS_MAX)  # one for each of `_bars`
@@ -156,6 +157,8 @@ class Timeline:
         if status == DIED and task.client is None and task.cancel:  # the task was ended because its client had gone
             status = ENDED
         name = dispatcher.cache.name(task) or self._names.get(task.function)
+        if task.flags & (CHUNK | SHARE):
+            self._chunked.add(name or "")
         return Bar(worker, name, self.programs.get(client, 0), status, task.attempt, began, ended)
 
     def _add(self, bar: Bar, cause: Cause | None = None) -> None:
@@ -213,6 +216,7 @@ class Timeline:
         self._open.clear()  # a bar that has been sent must not grow
         if now >= self._count_at:
             self._count_unfinished(dispatcher, now)
+        self._chunked &= self._ended.keys() | self._unfinished.keys()
         count = min(max(0, self._number - after), len(self._bars), self.ANSWER_MAX)
         return {
             "now": now,
@@ -222,6 +226,7 @@ class Timeline:
             "causes": list(islice(reversed(self._causes), count))[::-1],
             "ended": self._ended,
             "unfinished": self._unfinished,
+            "chunked": list(self._chunked),
         }
 
     def _count_unfinished(self, dispatcher: Dispatcher, now: Nanoseconds) -> None:
@@ -230,9 +235,11 @@ class Timeline:
         total = 0
         for client in dispatcher.clients.values():
             total += len(client.tasks)
-            for (function, name), count in Counter(map(_kind, client.tasks.values())).items():
+            for (function, name, flags), count in Counter(map(_kind, client.tasks.values())).items():
                 name = name or dispatcher.accounts.name_of(function)
                 counts[name] = counts.get(name, 0) + count
+                if flags & (CHUNK | SHARE):
+                    self._chunked.add(name)
         self._unfinished, self._count_at = counts, now + total * self.COUNT_NS
 
     def is_wanted(self, now: Nanoseconds) -> bool:
