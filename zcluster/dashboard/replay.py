@@ -2,7 +2,8 @@
 
 Events record changes, not states, so the initial state is inferred from them. A node whose first event is a start was
 down, and one whose first event is a resume was paused. The first leader event names the previous leader. A node without
-events is assumed to have been as it is now.
+events is assumed to have been as it is now. No event tells a follower's term, so a follower is given that of the latest
+leader or candidate as soon as it can hear that node.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ class Past:
 
     def __init__(self, events: Sequence[Event], now: Json, engine: str) -> None:
         self._engine = engine
-        self.term: int | None = None
+        self._term = "" if any(event["event"] in ("election", "leader") for event in events) else now.get("term", "")
+        self._term_holder = _initial_leader(events, now)  # the latest leader or candidate
         self.nodes: dict[str, Json] = {}
         self._rules: dict[tuple[str, str | None], list[Rule]] = {}  # by sender and receiver; None is all peers
         self._now = 0
@@ -55,20 +57,19 @@ class Past:
                 self.nodes.pop(name, None)
             elif event["event"] in _NODE_EVENTS and name:
                 self._set_node(name, _BEFORE.get(event["event"], "follower"))
-        leader = _initial_leader(events, now)
-        if leader in self.nodes and self.nodes[leader]["condition"] == "follower":
-            self._set_node(leader, "leader")
+        if self._condition(self._term_holder) == "follower":
+            self._set_node(self._term_holder, "leader", term=self._term)
 
-    def _set_node(self, name: str, condition: str, role: str = "", term: int | None = None) -> None:
+    def _condition(self, name: str) -> str:
+        return str(self.nodes.get(name, {}).get("condition", ""))
+
+    def _set_node(self, name: str, condition: str, role: str = "", term: str = "") -> None:
         """Set a node's state. `role` defaults to the engine's word for the condition, and `term` to the last one."""
-        term_text = self.nodes.get(name, {}).get("term", "")
-        if term is not None:
-            term_text = words.term_phrase(self._engine, term)
         self.nodes[name] = {
             "name": name,
             "condition": condition,
             "role": role or words.role_word(self._engine, condition),
-            "term": term_text,
+            "term": term or self.nodes.get(name, {}).get("term", ""),
         }
 
     def apply(self, event: Event) -> None:
@@ -86,27 +87,42 @@ class Past:
             self._rules = {ends: rules for ends, rules in self._rules.items() if name not in ends}
         elif name in self.nodes:
             self._apply_to_node(kind, name, event)
+        self._spread_term()
+
+    def _spread_term(self) -> None:
+        """Give the latest term to the followers that hear its node. It is unknown to which a `drop` lets it through."""
+        if self._condition(self._term_holder) not in ("leader", "other"):
+            return
+        faults = self._network(list(self.nodes))
+        lossy = {(drop.sender, drop.receiver) for drop in faults.drops}
+        for name, node in self.nodes.items():
+            link = (self._term_holder, name)
+            if node["condition"] == "follower" and node["term"] != self._term and link not in faults.cuts:
+                node["term"] = "" if link in lossy else self._term
 
     def _apply_to_node(self, kind: str, name: str, event: Event) -> None:
-        term = event["term"] if type(event.get("term")) is int else None
+        if kind in ("election", "leader") and type(event.get("term")) is int:
+            self._term, self._term_holder = words.term_phrase(self._engine, event["term"]), name
         if kind in ("killed", "died"):
             self._set_node(name, "down", _why_down(event))
             for ends, rules in self._rules.items():
                 rules[:] = [rule for rule in rules if rule.persistent or name not in ends]
-        elif kind in ("started", "replica_started", "adopted", "resumed"):
+        elif kind in ("started", "replica_started", "resumed"):
             self._set_node(name, "follower")
+        elif kind == "adopted" and self._condition(name) == "down":
+            self._set_node(name, "follower")
+        elif kind == "stopped":
+            self._set_node(name, "down", "stopped")
         elif kind == "paused":
             self._set_node(name, "paused")
         elif kind == "election":
-            self.term = term
-            self._set_node(name, "other", words.role_word(self._engine, "candidate"), term)
+            self._set_node(name, "other", words.role_word(self._engine, "candidate"), self._term)
         elif kind == "stepped_down":
             self._set_node(name, "follower")
         elif kind == "leader":
-            self.term = term
             for other in [n["name"] for n in self.nodes.values() if n["condition"] in ("leader", "other")]:
                 self._set_node(other, "follower")
-            self._set_node(name, "leader", term=term)
+            self._set_node(name, "leader", term=self._term)
 
     def _apply_to_network(self, kind: str, event: Event) -> None:
         """Change the rules as the nodes have. Each link's rules are kept for its sender only."""
@@ -148,7 +164,7 @@ class Past:
         nodes = [self.nodes[name] for name in names]
         return {
             "leader": next((node["name"] for node in nodes if node["condition"] == "leader"), None),
-            "term": words.term_phrase(self._engine, self.term) if self.term is not None else "",
+            "term": self._term,
             "nodes": [{**node, "commit_index": None, "lag": None} for node in nodes],
             "network": describe_network(self._network(names), names),
         }
@@ -159,12 +175,12 @@ def _own(nodes: Iterable[str]) -> list[tuple[str, None]]:
     return [(node, None) for node in nodes]
 
 
-def _initial_leader(events: Sequence[Event], now: Json) -> Any:
-    """Return the name of the leader before the first event, or None."""
+def _initial_leader(events: Sequence[Event], now: Json) -> str:
+    """Return the name of the leader before the first event, or ""."""
     for event in events:
         if event["event"] == "leader" and _node(event):
-            return event.get("previous")
-    return now.get("leader")
+            return str(event.get("previous") or "")
+    return str(now.get("leader") or "")
 
 
 def _why_down(event: Event) -> str:

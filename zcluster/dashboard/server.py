@@ -181,15 +181,20 @@ class Dashboard(ThreadingHTTPServer):
             self._engine = seen["engine"]
         except Exception as error:
             seen = {"cluster": None, "problems": [self.explain(error)]}
-        newest = events.recent(self.cluster.directory)[-EVENTS:]
+        newest = self._events()[-EVENTS:]
         commands = {verb: f"{command} {action.arguments}" for verb, action in ACTIONS.items()}
         commands |= {WRITE: f"{command} {WRITE_COMMAND}", WORK: f"{command} {WORK_COMMAND}"}
         return seen | {"events": tell(newest, self._engine, self.language), "commands": commands}
 
+    def _events(self) -> list[events.Event]:
+        """Return the recent events in the order of their times. Processes may write them in another."""
+        recent = events.recent(self.cluster.directory)
+        return sorted(recent, key=lambda event: event["monotonic_ns"] if events.is_of_this_boot(event) else 0)
+
     def replay(self) -> Json:
         """Return the recent events, each with the cluster's state after it; see the module `replay`."""
         now = self.state()
-        recent = events.recent(self.cluster.directory)[-REPLAYED:]
+        recent = self._events()[-REPLAYED:]
         return {"steps": replay(recent, now, self._engine, self.language)}
 
     def explain(self, error: Exception) -> str:

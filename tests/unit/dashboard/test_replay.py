@@ -60,6 +60,29 @@ def test_a_leader_is_killed_and_another_one_follows() -> None:
     assert found[3]["term"] == "term 5"
 
 
+def test_a_follower_has_the_term_of_the_leader_that_it_hears() -> None:
+    found = steps(
+        {"event": "leader", "node": "n1", "term": 1},
+        about("n1", "killed"),
+        {"event": "leader", "node": "n2", "term": 2, "previous": "n1"},
+        about("n1", "started"),
+        {"event": "partition", "cuts": [["n1", "n2"], ["n2", "n1"], ["n3", "n2"], ["n2", "n3"]]},
+        {"event": "leader", "node": "n3", "term": 3, "previous": "n2"},
+        {"event": "heal"},
+    )
+    terms = ["".join(node["term"][-1] for node in then["nodes"]) for then in found]
+    assert terms == ["111", "111", "122", "222", "222", "323", "333"]
+
+
+def test_a_leader_keeps_its_role_and_term_under_a_new_supervisor() -> None:
+    (then,) = steps(about("n1", "adopted"), now=NOW | {"term": "term 4"})
+    assert (then["leader"], {node["term"] for node in then["nodes"]}) == ("n1", {"term 4"})
+
+
+def test_a_node_that_has_stopped_leads_no_longer() -> None:
+    assert roles(steps({"event": "stopped", "node": "n1"})[0]) == "stopped follower follower"
+
+
 def test_initial_roles_are_inferred_from_later_events() -> None:
     found = steps(about("n3", "started"), {"event": "leader", "node": "n3", "term": 7, "previous": "n2"})
     assert [roles(then) for then in found] == ["follower leader follower", "follower follower leader"]
