@@ -19,6 +19,7 @@ from zcluster.dashboard.view import ClusterControls, Language
 
 T = TypeVar("T")
 WAIT_S: Final = 60.0
+ENTER, ESCAPE, LEFT, RIGHT = "\ue007", "\ue00c", "\ue012", "\ue014"
 DRIVER: Final = shutil.which("chromedriver")
 BROWSER: Final = shutil.which("chromium")
 if "ZCLUSTER_TEST_CALLS_DENIED" in os.environ:
@@ -63,10 +64,29 @@ class Page:
 
     def click(self, name: str) -> None:
         """The button or link of that name, once it can be clicked."""
+        self.ask(f"{self._find(name)}.click()")
+
+    def double_click(self, name: str, between: Callable[[], object]) -> None:
+        """Double-click a button, or the one that takes its place. `between` waits for the first click's effect."""
+        button = self._find(name)
+        parent, place = self.ask(f"[{button}.parentElement, [...{button}.parentElement.children].indexOf({button})]")
+        click = "new MouseEvent('click', {bubbles: true, detail: arguments[2]})"
+        script = f"arguments[0].children[arguments[1]].dispatchEvent({click})"
+        self.driver.execute_script(script, parent, place, 1)
+        between()
+        self.driver.execute_script(script, parent, place, 2)
+
+    def repeat_enter(self) -> None:
+        """Send what a keyboard sends while Enter stays down."""
+        event = {"type": "keyDown", "key": "Enter", "text": "\r", "windowsVirtualKeyCode": 13, "autoRepeat": True}
+        self.driver.execute_cdp_cmd("Input.dispatchKeyEvent", event)
+
+    def _find(self, name: str) -> str:
+        """Wait until a button or link can be clicked, and return an expression for it."""
         usable = "!b.disabled && b.checkVisibility()"
         find = f"[...document.querySelectorAll('button, a')].find(b => b.textContent === {name!r} && {usable})"
         self.wait(lambda: self.ask(f"Boolean({find})"), f"button {name}")
-        self.ask(f"{find}.click()")
+        return find
 
     def see(self, selector: str, text: str) -> None:
         """Wait until an element contains a text."""

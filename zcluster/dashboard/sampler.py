@@ -3,7 +3,8 @@
     page  --GET /tasks?after=N-->  TaskSampler  --GetTimeline-->  router
     page  --GET /log----------->  LogSampler   --STATUS, LOG_QUESTION------->  replicas
 
-Polling happens only on a page's request, and pages share responses.
+Polling happens only on a page's request, and pages share responses. When a process does not answer, its last answer
+is history: nothing of it is reported as the present.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Any, Final
 from zcluster.base import wire
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, load_spec
+from zcluster.errors import Error
 from zcluster.status.plain import Json, plain
 from zcluster.status.programs import policy_text, program_name
 from zcluster.status.replies import NodeReply, RouterReply, RunningTask, Timeline
@@ -47,6 +49,7 @@ FRESH_S: Final = 0.1
 ANSWER_S: Final = 0.5
 BARS_MAX: Final = 50_000
 PAGE_BARS_MAX: Final = 20_000
+RECORDINGS_MAX: Final = 100
 KEPT_NS: Final = 300_000 * MS
 ENTRIES: Final = 500
 """Of each log, the last ones."""
@@ -64,6 +67,8 @@ OUTCOMES: Final = {
 }
 BY_ITSELF: Final = "run for a program that has borrowed the worker"
 """Of loaned tasks, which only sums are known of."""
+LAST_SEEN: Final = "was running when the recording stopped"
+SILENT: Final = "The router does not answer, so it is not known what runs."
 
 
 class TaskSampler:
@@ -82,18 +87,19 @@ class TaskSampler:
         self._number = 0  # of the next bar, for pages
         self._known = 0  # the router's number of the next bar
         self._loaned: dict[str, tuple[int, int]] = {}
-        self._loaned_at = 0.0
+        self._recorded: deque[list[float]] = deque(maxlen=RECORDINGS_MAX)  # [from, to] in ms, for each recording
         self._lent: dict[str, list[int]] = {}  # function -> [returned, failed], of loaned tasks
         self._programs: dict[int, str] = {}
-        self._seen: Json = {}
+        self._seen: Json = {"workers": [], "running": {}, "functions": []}
 
     def sample(self, after: int) -> Json:
         """Return the timeline of tasks, for a page that already has the bars numbered below `after`.
 
         Returns:
             {"next", "bars": [[worker, function, program, outcome, attempt, began ms, ended ms, count], ...], "now_ms",
-                "since_ms": of the router's clock, since when it records; "running": {worker: task}, "workers",
-                "functions": [{"name", "returned", "failed", "running", "waiting", "mean_ms"}, ...], "problem",
+                "recorded": [[from ms, to ms], ...], the times that the bars cover; "running": {worker: task},
+                "functions": [{"name", "returned", "failed", "running", "waiting", "mean_ms", "chunked"}, ...], which
+                counts the tasks of the last of those times; "workers", "problem",
                 "policy", "programs": [[name, waiting, running], ...], "shares": {worker: from 0 to 1},
                 "failures": [failures.FailureGroup, with "at" in ms, ...]}. A failed bar has two more items: the id of
                 its group of failures, and the exception.
@@ -104,20 +110,24 @@ class TaskSampler:
                 self._asked = time.monotonic()
             count = min(max(0, self._number - after), len(self._bars), PAGE_BARS_MAX)
             bars = list(islice(reversed(self._bars), count))[::-1]
-            return self._seen | {"next": self._number, "bars": bars}
+            return self._seen | {"next": self._number, "bars": bars, "recorded": list(self._recorded)}
 
     def _sample(self) -> Json:
         """Ask the router, append the new task runs to the bars, and return the rest of the page's data."""
-        spec = load_spec(self._directory)
-        answer = ask_router(partial(self._ask, spec, timeout_s=ANSWER_S), ListTasks(1), GetTimeline(self._known))
+        try:
+            spec = load_spec(self._directory)
+            answer = ask_router(partial(self._ask, spec, timeout_s=ANSWER_S), ListTasks(1), GetTimeline(self._known))
+        except (Error, OSError) as error:  # the cluster has been removed, say
+            return self._without_answer(str(error))
         if answer is None:
-            return self._seen | {"problem": "The router does not respond; it may be starting."}
+            return self._without_answer(SILENT)
         router = RouterReply.read(answer)
-        workers = [worker.name for worker in router.workers]
-        running = {name: self._describe_running(task) for name, task in router.tasks.items()}
         timeline = router.timeline
         assert timeline is not None  # it was asked for
         now_ms = timeline.now / MS
+        running = {name: self._describe_running(task, now_ms) for name, task in router.tasks.items()}
+        if not self._recorded or self._recorded[-1][0] != timeline.since / MS:
+            self._begin_recording(timeline.since / MS)
         for bar, cause in zip(timeline.bars, timeline.causes, strict=True):
             worker, function, program, status, attempt, began, ended, count = bar
             outcome = OUTCOMES.get(status, "failed")
@@ -126,13 +136,13 @@ class TaskSampler:
             name = function and escape(function)
             self._add([worker, name, self._program(program), outcome, attempt, *times, count, *failure])
         self._known = timeline.next
-        self._add_loaned(timeline.loaned, now_ms)
+        self._add_loaned(timeline.loaned, self._recorded[-1][1], now_ms)
+        self._recorded[-1] = [timeline.since / MS, now_ms]
         while self._bars and self._bars[0][6] < now_ms - KEPT_NS / MS:
             self._bars.popleft()
         return {
             "now_ms": now_ms,
-            "since_ms": timeline.since / MS,
-            "workers": workers,
+            "workers": [worker.name for worker in router.workers],
             "running": running,
             "functions": describe_functions(timeline, list(running.values()), self._lent),
             "failures": [describe_failure(group) for group in timeline.failures],
@@ -142,29 +152,48 @@ class TaskSampler:
             "problem": None,
         }
 
+    def _without_answer(self, problem: str) -> Json:
+        """Return the page's data for a router that is silent: what has ended stays, and nothing runs or waits."""
+        self._end_running()
+        ended = [each for each in self._seen["functions"] if each["returned"] + each["failed"]]
+        functions = [each | {"running": 0, "waiting": 0} for each in ended]
+        return {"workers": self._seen["workers"], "running": {}, "functions": functions, "problem": problem}
+
+    def _begin_recording(self, since_ms: float) -> None:
+        """Start again, as the router has: it is a new one, or nobody has asked it for a while."""
+        self._end_running()
+        self._recorded.append([since_ms, since_ms])
+        self._loaned.clear()
+        self._lent.clear()
+
+    def _end_running(self) -> None:
+        """Give each task that was running a bar that ends with the router's last answer."""
+        for worker, run in self._seen["running"].items():
+            times = (run["began_ms"], round(self._recorded[-1][1], 2))
+            self._add([worker, run["function"], run["program"], LAST_SEEN, run["attempt"], *times, 1])
+
     def _add(self, bar: list[Any]) -> None:
         self._bars.append(bar)
         self._number += 1
 
-    def _add_loaned(self, loaned: dict[str, tuple[str, int, int]], now_ms: float) -> None:
+    def _add_loaned(self, loaned: dict[str, tuple[str, int, int]], before_ms: float, now_ms: float) -> None:
         """Add the tasks that programs ran on loaned workers since the last look. Only their number is known."""
         for worker, (function, ended, failed) in loaned.items():
             before = self._loaned.get(worker)
-            if before is not None and ended > before[0] and self._loaned_at:
-                times = (round(self._loaned_at, 2), round(now_ms, 2))
+            if before is not None and ended > before[0]:
+                times = (round(before_ms, 2), round(now_ms, 2))
                 self._add([worker, escape(function) or None, "", BY_ITSELF, 1, *times, ended - before[0]])
                 sums = self._lent.setdefault(function, [0, 0])
                 sums[0] += ended - before[0] - (failed - before[1])
                 sums[1] += failed - before[1]
             self._loaned[worker] = (ended, failed)
-        self._loaned_at = now_ms
 
-    def _describe_running(self, task: RunningTask) -> Json:
+    def _describe_running(self, task: RunningTask, now_ms: float) -> Json:
         return {
             "function": task.function and escape(task.function),
             "program": self._program(task.client_pid or 0),
             "attempt": task.attempt,
-            "seconds": task.seconds,
+            "began_ms": round(now_ms - 1000 * task.seconds, 2),
         }
 
     def _program(self, pid: int) -> str:
@@ -196,7 +225,7 @@ def describe_functions(timeline: Timeline, running: Sequence[Json], lent: Mappin
     found = []
     for name in {**timeline.unfinished, **timeline.ended, **lent}:
         returned, failed, took_ns = timeline.ended.get(name, (0, 0, 0))
-        mean_ms = round(took_ns / MS / max(1, returned + failed), 3)
+        mean_ms = round(took_ns / MS / (returned + failed), 3) if returned + failed else None  # loaned tasks have none
         returned, failed = (sum(pair) for pair in zip((returned, failed), lent.get(name, (0, 0)), strict=True))
         runs = now.count(escape(name))
         found.append(
@@ -207,6 +236,7 @@ def describe_functions(timeline: Timeline, running: Sequence[Json], lent: Mappin
                 "running": runs,
                 "waiting": max(0, timeline.unfinished.get(name, 0) - runs),
                 "mean_ms": mean_ms,
+                "chunked": name in timeline.chunked,
             }
         )
     return sorted(found, key=lambda each: (not each["running"] + each["waiting"], -each["returned"] - each["failed"]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import permutations, product
 from pathlib import Path
@@ -20,6 +21,10 @@ from zcluster.text.formatting import age_text, shorten
 
 ACTORS_LISTED: Final = 50
 ACTOR_CHARACTERS_MAX: Final = 200
+_MARK: Final = "\0"
+"""Stands for the zcluster command in the manual step of a fix."""
+_MARKED_COMMAND: Final = re.compile(rf"(?<!`)({_MARK}[^,)]*)")
+"""A command to run. One in backticks is only mentioned."""
 
 
 class ClusterControls(Protocol):
@@ -164,8 +169,15 @@ def _describe_node(node: NodeStatus, engine: str) -> Json:
 
 
 def _describe_fix(fix: Fix, command: str) -> Json:
-    """Describe a fix. If a button can apply it without a manual step, `verb` and `selector` name that button."""
-    found: Json = {"text": escape(text(fix, command)), "verb": None, "selector": ""}
+    """Describe a fix. Its `parts` are prose and commands by turns, so that each command can be copied alone.
+
+    If a button can apply it without a manual step, `verb` and `selector` name that button.
+    """
+    step = text(Fix("", (), fix.first, fix.facts), _MARK)
+    parts = [part.replace(_MARK, command) for part in _MARKED_COMMAND.split(step)]
+    if fix.verb:
+        parts.append(text(Fix(fix.verb, fix.args), command))
+    found: Json = {"parts": [escape(part) for part in parts], "verb": None, "selector": ""}
     if not fix.first and fix.verb in ("start", "resume", "heal") and not any(arg.startswith("-") for arg in fix.args):
         found |= {"verb": fix.verb, "selector": ",".join(fix.args)}
         if fix.verb == "start" and not fix.args:

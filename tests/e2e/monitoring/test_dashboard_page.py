@@ -163,7 +163,7 @@ def test_partition_is_one_cut_and_ends_what_was_never_committed(page: Page, clus
 LAGGING_LOGS = """(() => {
   const node = (name, last) => ({name, log: {first: 1, last, runs: [[1, last, 1]], durable: last, committed: last,
     applied: last, checkpoint: last - 3}});
-  const nodes = [node("n1", 1234567), node("n2", 1234566), node("n3", 47), {name: "n4", log: null, older: true}];
+  const nodes = [node("n1", 1234567), node("n2", 1234566), node("n3", 47), {name: "n4", log: null}];
   log.samples.push({at_ms: present(), terms: {1: "term 1"}, nodes});
   log.edge = null;
   const context = $("log").getContext("2d"), drawn = {texts: [], cells: []};
@@ -288,7 +288,7 @@ def test_equal_failures_are_grouped_and_a_job_has_an_address(page: Page, cluster
         assert "\\n" not in page.text("#failures")
 
         page.click("Application")
-        page.see("#queues [data-state=failed]", "6")  # the page may have chosen its first search before any failure
+        page.see("#queues [data-state=failed]", "6")
         page.ask("document.querySelector('#queues [data-state=failed]').click()")
         page.see("#job-failures", "failed in attempt 3: LookupError: no entry for tea")
         groups = "[...$('job-failures').children]"
@@ -331,7 +331,7 @@ def test_jobs_and_streams(page: Page, server: Dashboard, cluster: zcluster.Local
         page.wait(lambda: page.text("[role=tab][aria-selected=true]") == "Application", "the application's tab")
 
         page.wait(lambda: f"ValueError: {MARKUP}" in page.text("#job-list"), "the failed job")
-        page.ask("document.querySelector('#job-list summary').click()")
+        page.ask("document.querySelector('#job-list .failed summary').click()")
         page.wait(lambda: "raise ValueError(note)" in page.text("#job-list pre"), "its traceback")
         page.wait(lambda: "30 2 1 1 * Europe/Berlin" in page.text("#schedules"), "the schedule")
         page.wait(lambda: page.text("#stream-table .group td:last-child") == "2", "the group's lag")

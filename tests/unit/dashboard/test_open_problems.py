@@ -95,7 +95,7 @@ def test_every_view_names_a_problem_that_leaves_the_released_fields_alone(code: 
     assert lines[2].endswith(told)
     assert [line.removeprefix("Fix: ") for line in lines if line.startswith("Fix: ")] == status.open_fix
     page = describe(status, Language("zcluster", sentence))
-    assert (page["problems"], [fix["text"] for fix in page["fix"]]) == ([told], status.open_fix)
+    assert (page["problems"], ["".join(fix["parts"]) for fix in page["fix"]]) == ([told], status.open_fix)
     assert told in status_form(status)
 
 
@@ -142,7 +142,7 @@ def test_names_stay_text_and_operands() -> None:
     status = judged(groups=[group(group="-\x1b[2J\n<b>", compacted=True)])
     assert status.open_fix_details[0].args[:2] == ("skip-lost", "--")
     page = describe(status, Language("zcluster", sentence))
-    for shown in (status_text(status), status_form(status), page["problems"][0], page["fix"][0]["text"]):
+    for shown in (status_text(status), status_form(status), page["problems"][0], page["fix"][0]["parts"][1]):
         assert "\x1b" not in shown and r"\x1b[2J\n" in shown
 
 

@@ -95,10 +95,11 @@ def test_loaned_tasks_are_shown_as_sums(directory: Path) -> None:
 
 def test_progress_tells_what_is_unfinished_first(directory: Path) -> None:
     ended = {"m:f": [8, 2, 1000 * MS], "m:done": [50, 0, 50 * MS]}
-    found = timeline(ended=ended, unfinished={"m:f": 4}) | {
+    found = timeline(ended=ended, unfinished={"m:f": 4}, chunked=["m:done"]) | {
         "tasks": {"n1.w1": {"id": 1, "function": "m:f", "client_pid": 0, "attempt": 1, "seconds": 0.5}}
     }
     first, second = TaskSampler(directory, Answering(router=found)).sample(0)["functions"]
+    assert (first.pop("chunked"), second["chunked"]) == (False, True)
     assert first == {"name": "m:f", "returned": 8, "failed": 2, "running": 1, "waiting": 3, "mean_ms": 100.0}
     assert (second["name"], second["waiting"]) == ("m:done", 0)
 
@@ -110,6 +111,36 @@ def test_router_that_restarts_takes_nothing_away(directory: Path) -> None:
     del router.answers["router"]
     found = tasks.sample(0)
     assert found["problem"] and len(found["bars"]) == 1 and found["workers"] == ["n1.w1"]
+
+
+@pytest.mark.parametrize("fate", ["silent", "removed", "replaced"])
+def test_nothing_of_a_routers_last_answer_runs_on(directory: Path, fate: str) -> None:
+    task = {"id": 1, "function": "m:f", "client_pid": 0, "attempt": 1, "seconds": 0.5}
+    router = Answering(router=timeline(ended={"m:f": [1, 0, MS]}, unfinished={"m:f": 4}) | {"tasks": {"n1.w1": task}})
+    tasks = TaskSampler(directory, router)
+    tasks.sample(0)
+    if fate == "silent":
+        del router.answers["router"]
+    elif fate == "removed":
+        (directory / "cluster.json").unlink()
+    else:
+        router.answers["router"] = timeline(since=8_000 * MS, now=9_000 * MS)
+    tasks.sample(0)
+    found = tasks.sample(0)
+    assert found["running"] == {} and not any(each["running"] + each["waiting"] for each in found["functions"])
+    assert found["bars"] == [["n1.w1", "m:f", "", sampler.LAST_SEEN, 1, 4500.0, 5000.0, 1]]
+    assert found["recorded"][0] == [1000.0, 5000.0] and found.get("now_ms") != 5000.0
+
+
+def test_loaned_tasks_of_an_unrecorded_time_are_not_counted(directory: Path) -> None:
+    router = Answering()
+    tasks = TaskSampler(directory, router)
+    for since_s, now_s, ended in ((1, 1, 0), (1, 2, 10), (60, 60, 500), (60, 61, 507)):
+        loaned = {"n1.w1": ["m:f", ended, 0]}
+        router.answers["router"] = timeline(since=since_s * 1000 * MS, now=now_s * 1000 * MS, loaned=loaned)
+        found = tasks.sample(0)
+    assert [bar[5:] for bar in found["bars"]] == [[1000.0, 2000.0, 10], [60_000.0, 61_000.0, 7]]
+    assert [(each["returned"], each["mean_ms"]) for each in found["functions"]] == [(7, None)]
 
 
 def test_logs_of_answering_and_of_silent_replicas(directory: Path) -> None:

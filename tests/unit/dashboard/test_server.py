@@ -13,7 +13,7 @@ import pytest
 
 from tests.unit.dashboard.serving import FakeCluster, ask
 from zcluster import events
-from zcluster.base.problems import Fix
+from zcluster.base.problems import FIRST, Fix
 from zcluster.dashboard.records import JOB_ACTIONS, QUEUE_ACTIONS
 from zcluster.dashboard.server import WORK, WRITE, Dashboard
 from zcluster.dashboard.view import ACTIONS, Language
@@ -106,7 +106,16 @@ def test_the_page_gets_what_it_draws(server: Dashboard, cluster: FakeCluster) ->
     assert [(event["who"], event["text"]) for event in state["events"]] == [("n1", "leader (raft)")]
     assert state["commands"]["isolate"] == "zcluster -c mine partition --isolate {}"
     assert state["problems"] == ["n2 is down"]
-    assert state["fix"] == [{"text": "zcluster -c mine start n2", "verb": "start", "selector": "n2"}]
+    assert state["fix"] == [{"parts": ["", "zcluster -c mine start n2"], "verb": "start", "selector": "n2"}]
+
+
+def test_events_are_in_the_order_of_their_times(server: Dashboard, cluster: FakeCluster) -> None:
+    for kind in ("killed", "died"):
+        events.record(cluster.directory, kind, "n1")
+    file = cluster.directory / "logs" / "events.jsonl"
+    file.write_text("".join(reversed(file.read_text().splitlines(keepends=True))))
+    for path, field in (("/state", "events"), ("/replay", "steps")):
+        assert [event["event"] for event in json.loads(ask(server, path)[1])[field]] == ["killed", "died"]
 
 
 def test_advice_that_needs_thought_has_no_button(server: Dashboard, cluster: FakeCluster) -> None:
@@ -117,6 +126,15 @@ def test_advice_that_needs_thought_has_no_button(server: Dashboard, cluster: Fak
         Fix("heal"),
     ]
     assert [fix["verb"] for fix in json.loads(ask(server, "/state")[1])["fix"]] == [None, None, None, "heal"]
+
+
+def test_each_command_of_a_fix_stands_apart_from_its_prose(server: Dashboard, cluster: FakeCluster) -> None:
+    facts = {"directory": "/c", "nodes": ["n2", "n3"]}
+    cluster.found.open_fix_details = [Fix("start", ("a b",), first, facts) for first in FIRST]
+    fixes = [fix["parts"] for fix in json.loads(ask(server, "/state")[1])["fix"]]
+    assert [prose for parts in fixes for prose in parts[::2] if " zcluster -c mine" in prose] == []
+    commands = {command.removeprefix("zcluster -c mine ") for parts in fixes for command in parts[1::2]}
+    assert commands == {"start 'a b'", "down", "logs router", "logs n2 n3"}
 
 
 def test_scripts_run_only_if_they_came_with_the_page(server: Dashboard) -> None:

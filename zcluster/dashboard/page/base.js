@@ -6,6 +6,7 @@
 const TOKEN = new URLSearchParams(location.search).get("token");
 const SVG = new Set(["svg", "g", "circle", "line", "text", "rect", "path"]);
 const COLOURS = 10;
+const ENDED = "The dashboard has stopped. Start it again with zcluster dashboard, and open the address that it prints.";
 const $ = id => document.getElementById(id);
 const clamp = (number, low, high) => Math.min(high, Math.max(low, number));
 const calm = matchMedia("(prefers-reduced-motion: reduce)");
@@ -28,30 +29,33 @@ function stackedRow(table, ...cells) {
   return make("tr", {}, ...cells);
 }
 
-/** Poll the server, with `interval()` ms between an answer and the next request. A `path()` of null skips a turn. */
-async function repeat(path, interval, use, fail = () => {}) {
+/**
+ * Poll the server, with `interval()` ms between an answer and the next request. A `path()` of null skips a turn.
+ * If there is no answer, `fail` gets a sentence that says why.
+ */
+async function repeat(path, interval, use, fail = problem => use({problem})) {
   for (;;) {
-    try {
-      const answer = path() === null ? null : await ask(path());
-      if (answer && !answer.ok) throw new Error(await answer.text());
-      if (answer) use(await answer.json());
-    } catch (error) {
-      if (error.message !== "Failed to fetch") console.error(error);  // a bug of the page, or an answer that says why
-      fail(error);
-    }
+    if (path() !== null) await load(path()).then(use, error => fail(error.message)).catch(console.error);
     await new Promise(resolve => setTimeout(resolve, interval()));
   }
 }
 
+async function load(path) {
+  const answer = await ask(path).catch(() => { throw new Error(ENDED); });
+  if (!answer.ok) throw new Error(await answer.text());
+  return answer.json();
+}
+
 // -- numbers ----------------------------------------------------------------------------------------------------------
 const count = number => number.toLocaleString("en-US");
+const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 
 function duration(ms) {
   if (ms < 1) return `${Math.round(1000 * ms)} µs`;
   if (ms < 1000) return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
   if (ms < 60000) return `${(ms / 1000).toFixed(ms < 10000 ? 1 : 0)} s`;
   if (ms >= 3600000) return `${Math.floor(ms / 3600000)} h ${Math.floor(ms % 3600000 / 60000)} min`;
-  return `${Math.floor(ms / 60000)} min ${Math.round(ms % 60000 / 1000)} s`;
+  return `${Math.floor(ms / 60000)} min ${Math.floor(ms % 60000 / 1000)} s`;
 }
 
 function size(bytes) {

@@ -12,7 +12,7 @@ const NETWORK = [
 ];
 const REST = [["start_all", "Start all"], ["heal", "Heal the network"], ["write", "Send writes"], ["work", "Send tasks"]];
 const FAULT_VERBS = ["kill", "pause", "transfer", ...NETWORK.map(([verb]) => verb)];
-const controls = {chosen: ["leader"], verb: "kill"};
+const controls = {chosen: ["leader"], verb: "kill", pending: new Set()};
 
 const isChosen = name => controls.chosen.includes(name);
 
@@ -49,7 +49,7 @@ function commandElement(text, run = null) {
   });
   const parts = [code, copy];
   if (run) {
-    const button = make("button", {type: "button", class: "small", "aria-label": `Run: ${text}`}, "Run");
+    const button = make("button", {type: "button", class: "small acts", "aria-label": `Run: ${text}`}, "Run");
     button.addEventListener("click", run);
     parts.push(button);
   }
@@ -79,11 +79,14 @@ function drawButtons() {
       const button = make("button", {type: "button", "data-name": name}, name === "leader" ? state.leader_word || name : name);
       button.addEventListener("click", event => choose(name, $("several").checked || event.shiftKey || event.ctrlKey || event.metaKey));
       return button;
-    }), ...nodes.length > 2 ? [$("several").parentElement] : []);
+    }), $("several").parentElement);
   }
+  $("several").parentElement.hidden = nodes.length < 3;
+  $("several").checked &&= nodes.length > 2;
   for (const button of $("who").querySelectorAll("button")) button.setAttribute("aria-pressed", isChosen(button.dataset.name));
+  for (const each of $("who").elements) each.disabled = Boolean(replay.step);
   const about = nodes.filter(node => isChosen(node.name) || isChosen("leader") && node.name === state.leader);
-  const runs = Boolean(state.cluster && state.state !== "stopped");
+  const runs = Boolean(state.cluster && state.state !== "stopped" && !replay.step);
   for (const [verb, , fits] of [...BUTTONS, ...NETWORK]) {
     const alone = NETWORK.some(([each]) => each === verb) && (nodes.length < 2 || verb === "split" && about.length === nodes.length);
     $("do-" + verb).disabled = !runs || alone || !about.some(fits) || verb === "transfer" && about.length > 1;
@@ -94,7 +97,11 @@ function drawButtons() {
   show(controls.verb);
 }
 
+/** An action that has not been answered yet is not sent again. */
 async function act(verb, label, about = selector(), tell = report) {
+  const key = `${verb} ${about}`;
+  if (controls.pending.has(key)) return;
+  controls.pending.add(key);
   tell(`${label} …`);
   try {
     const answer = await ask("act", {method: "POST", body: JSON.stringify({verb, selector: about})});
@@ -103,6 +110,15 @@ async function act(verb, label, about = selector(), tell = report) {
   } catch (error) {
     tell("The dashboard does not answer.", true);
   }
+  controls.pending.delete(key);
+}
+
+/** A double click or a held key presses a button once, unless the button steps through something. */
+function ignoreRepeats(event) {
+  const isRepeat = event.detail > 1 || event.repeat && event.key === "Enter";
+  if (!isRepeat || !event.target.closest("button:not([data-steps])")) return;
+  event.preventDefault();
+  event.stopPropagation();
 }
 
 function report(text, wrong = false, place = $("outcome")) {
@@ -119,6 +135,7 @@ function isConfirmed(verb) {
 }
 
 function startControls() {
+  for (const type of ["click", "keydown"]) addEventListener(type, ignoreRepeats, {capture: true});
   for (const [place, buttons] of [["what", BUTTONS], ["network", NETWORK], ["rest", REST]]) {
     for (const [verb, label] of buttons) {
       const button = make("button", {type: "button", id: "do-" + verb, disabled: ""}, label);

@@ -9,7 +9,7 @@ const JOB_MS = 2000;
 /** A button that changes jobs, after which the list is loaded again. A read-only page has none. */
 function jobButton(verb, label, subject, about) {
   if (state.read_only) return "";
-  const button = make("button", {type: "button", class: "small", "aria-label": `${label} ${subject}`}, label);
+  const button = make("button", {type: "button", class: "small acts", "aria-label": `${label} ${subject}`}, label);
   button.addEventListener("click", () => changeJobs(verb, `${label} ${subject}`, about, button.closest("#linked-job") ? reportLinked : reportJob));
   return button;
 }

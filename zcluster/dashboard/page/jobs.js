@@ -6,7 +6,7 @@ const TYPED_FIELDS = ["argument", "error", "id"], CHOSEN_FIELDS = ["function", "
 const ANY_JOB = Object.fromEntries([...TYPED_FIELDS, ...CHOSEN_FIELDS].map(field => [field, ""]));
 // search: a text for each field, empty for any. listed: the search and the counts that the list was loaded for.
 // cursors: one for each page after the first, up to the one that is shown. page: the server's answer for that one.
-const jobs = {search: null, cursors: [], page: null, listed: "", listedAt: 0, loading: false, nextLoad: 0, rows: new Map(), typing: 0};
+const jobs = {search: ANY_JOB, cursors: [], page: null, listed: "", listedAt: 0, loading: false, nextLoad: 0, rows: new Map(), typing: 0};
 
 const query = fields => new URLSearchParams(fields).toString();
 const dateAndTime = seconds => `${new Date(1000 * seconds).toLocaleDateString("sv")} ${clock(1000 * seconds, 0)}`;
@@ -19,23 +19,17 @@ function timeUntil(seconds) {
 
 function drawJobs() {
   const queues = state.job_queues, runners = state.job_runners || [];
-  if (!state.cluster || !queues) {  // the last counts stay, marked as old
-    $("jobs").classList.add("stale");
-    return;
-  }
-  $("jobs").classList.remove("stale");
+  if (!queues) return;
   $("jobs").hidden = !queues.length && !runners.length;
   $("jobs-runners").textContent = runners.length ? runners.map(runner => `${runner.module || runner.name}: ${runner.state}`).join(" · ") : "No module is deployed";
   $("job-part").hidden = !queues.length;
-  if (!queues.length) return;
-  jobs.search ??= {...ANY_JOB, state: queues.some(queue => queue.counts.failed) ? "failed" : ""};
   drawQueues(queues);
   drawJobFunctions(state.job_functions);
   drawSchedules(queues.flatMap(queue => queue.schedules));
   drawChoices("function", state.job_functions.map(each => each.function));
   drawChoices("state", JOB_STATES);
   drawChoices("queue", queues.map(queue => queue.name));
-  loadJobs(queues);
+  if (queues.length) loadJobs(queues);
 }
 
 function drawQueues(queues) {
@@ -46,7 +40,7 @@ function drawQueues(queues) {
     if (control.dataset.paused === String(paused)) return;
     control.dataset.paused = paused;
     const [verb, label] = paused ? ["resume_queue", "Resume queue"] : ["pause_queue", "Pause queue"];
-    const button = make("button", {type: "button", class: "small", "aria-label": `${label} ${name}`}, paused ? "Resume" : "Pause");
+    const button = make("button", {type: "button", class: "small acts", "aria-label": `${label} ${name}`}, paused ? "Resume" : "Pause");
     button.addEventListener("click", () => act(verb, `${label} ${name}`, name, reportJob));
     control.replaceChildren(make("span", {class: paused ? "wrong" : ""}, paused ? "paused " : "active "), state.read_only ? "" : button);
   });
@@ -169,9 +163,7 @@ function startJobs() {
 
 async function retryAll() {
   if (!confirm(`${searchTitle(jobs.search)}\n\nRetry all ${count(jobs.page.total)}?`)) return;
-  $("retry-all").disabled = true;
   await changeJobs("retry_all", "Retrying", query(jobs.search));
-  $("retry-all").disabled = false;
 }
 
 async function changeJobs(verb, label, about, tell = reportJob) {
@@ -186,18 +178,26 @@ async function loadJobs(queues) {
   const key = JSON.stringify([search, queues.map(queue => [queue.counts, queue.recent_failures])]);
   if (key === jobs.listed && began - jobs.listedAt < RELIST_MS) return;
   jobs.loading = true;
-  $("job-list").classList.toggle("stale", jobs.nextLoad === 0);
+  if (jobs.nextLoad === 0) $("job-list").classList.add("stale");
   try {
     const answer = await (await ask(`jobs?${query({...search, cursor})}`)).json();
     if (search !== jobs.search) return;
-    if (answer.problem) reportJob(answer.problem, true);
+    if (answer.problem) dropJobList(answer.problem);
     else drawJobList(search, answer);
     Object.assign(jobs, {listed: key, listedAt: began, nextLoad: began + Math.max(LIST_MS, 10 * (performance.now() - began))});
   } catch (error) {
-    reportJob("The dashboard does not answer.", true);
+    dropJobList("the dashboard does not answer");
   } finally {
     jobs.loading = false;
   }
+}
+
+/** The jobs of an earlier answer stay faded, and a later answer takes the problem away. */
+function dropJobList(problem) {
+  jobs.page = null;
+  $("job-title").textContent = `${searchTitle(jobs.search)}: ${problem}`;
+  $("job-list").classList.add("stale");
+  drawListButtons();
 }
 
 function searchTitle(search) {
@@ -232,7 +232,7 @@ function drawEqualFailures({failures, failures_left_out: leftOut}) {
   if (list.dataset.key === key) return;
   list.dataset.key = key;
   list.replaceChildren(...failures.map(group => {
-    const times = `${count(group.count)} ${group.count === 1 ? "job" : "jobs"}`;
+    const times = counted(group.count, "job");
     const button = make("button", {type: "button", class: "small", "aria-label": `Find ${times} with ${group.error}`}, times);
     button.addEventListener("click", () => searchJobs(group.search));
     return make("div", {}, button, make("span", {}, make("b", {}, group.function), " ", make("bdi", {class: "wrong"}, group.error)));

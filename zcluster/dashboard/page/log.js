@@ -1,18 +1,19 @@
 // The end of each node's log, one cell an entry, a colour a term: how entries spread, are cut off, and become a checkpoint.
 
-const LOG_MS = 200, SAMPLES_KEPT = 1500, GHOST_MS = 2500, STORY_KEPT_MS = 30000, INSET_CELLS = 12;
+const LOG_MS = 200, SAMPLES_KEPT = 1500, GHOST_MS = 2500, STORY_KEPT_MS = 30000, GAP_MS = 3000, INSET_CELLS = 12;
 const log = {samples: [], edge: null, colours: new Colours(), ghosts: [], lost: new Map(), drawn: 0, problem: null, told: 0};
 
 function takeLog(found) {
   log.problem = found.problem || null;
-  if (!found.nodes) return;
-  hearTime(found.at_ms);
+  found = {at_ms: present(), terms: {}, nodes: log.samples.at(-1)?.nodes.map(({name}) => ({name, log: null})) || [], ...found};
+  if (!log.problem) hearTime(found.at_ms);
   const before = log.samples.at(-1);
   for (const term of Object.keys(found.terms).sort((a, b) => a - b)) log.colours.of(term);
   for (const node of found.nodes) {
     const last = before?.nodes.find(each => each.name === node.name);
     if (node.log === null && last?.log) Object.assign(node, {log: last.log, silent: true});
     else if (node.log && last?.log) noteCutOff(node, last.log);
+    if (node.silent) for (const [, , term] of node.log.runs) found.terms[term] = before.terms[term];
   }
   if (state?.engine === "raft") found.nodes.forEach(node => noteLost(node, found.nodes));
   if (before?.at_ms !== found.at_ms) log.samples.push(found);
@@ -71,7 +72,7 @@ function tellLogStory(text) {
 /** The sample that is shown: the newest one, or what was so at the moment of the replay. */
 function shownSample() {
   if (moment.at === null) return log.samples.at(-1);
-  return log.samples.findLast(sample => sample.at_ms <= moment.at) || null;
+  return log.samples.findLast(sample => sample.at_ms <= moment.at && moment.at - sample.at_ms < GAP_MS) || null;
 }
 
 function logShape(nodes) {
@@ -102,11 +103,10 @@ function drawLog() {
   if (openTab !== "cluster") return;
   const sample = shownSample(), {unit, colours} = readTheme(), nodes = sample?.nodes || [];
   const {context, width} = openCanvas($("log"), 20 * unit + Math.max(1, nodes.length) * logShape(nodes).height);
-  $("log-note").hidden = nodes.length > 0;
-  if (log.problem || !nodes.length) {
-    $("log-note").textContent = log.problem || (moment.at === null ? "No node has reported its log yet." : "This page was not open then, so there is no record of the logs.");
-    return;
-  }
+  const missing = moment.at === null ? "No node has reported its log yet." : "The logs were not recorded then.";
+  $("log-note").textContent = log.problem || (nodes.length ? "" : missing);
+  $("log-note").hidden = !$("log-note").textContent;
+  if (!nodes.length) return;
   const newest = Math.max(...nodes.map(node => node.log?.last || 0)), target = newest + 3;
   const far = log.edge === null || moment.at !== null || calm.matches || Math.abs(target - log.edge) > 400;
   log.edge = far ? target : Math.max(log.edge + (target - log.edge) * .2, target - 1.5);  // the newest ones stay in sight
@@ -127,9 +127,19 @@ function drawLog() {
       : range === shared ? [] : [range.last ? `◀ ends at ${count(range.last)},` : "empty,", `${count(newest - range.last)} behind`];
     const room = width - shared.left, lines = context.measureText(notes.join(" ")).width > room ? notes : [notes.join(" ")];
     lines.forEach((line, k) => context.fillText(line, shared.left, y + cell / 2 + 14 * unit * k, room));
+    if (node.silent) labelSilent(context, layout.names, y + cell / 2);
   });
   if (moment.at === null) drawGhosts(context, nodes, layout);
   log.drawn = performance.now();
+}
+
+/** The cells of a node that does not answer are those of its last answer. */
+function labelSilent(context, x, y) {
+  const text = "no answer; as last seen", {unit, colours} = theme;
+  context.fillStyle = colours.panel;
+  context.fillRect(x, y - 12 * unit, context.measureText(text).width + 8 * unit, 22 * unit);
+  context.fillStyle = colours.fault;
+  context.fillText(text, x, y);
 }
 
 /** The numbers above the shared range, where they fit whole; and the break between it and the inset. */
@@ -224,11 +234,11 @@ function drawGhosts(context, nodes, {cell, top, height, shared, inset}) {
 }
 
 /** The same as a table, for those who do not see the cells; and which colour is which term. */
-function tellLog(sample) {
-  if (!sample) return;
+function tellLog(shownLogs) {
+  const sample = shownLogs || {nodes: [], terms: {}};
   log.told = performance.now();
   $("log-table").tBodies[0].replaceChildren(...sample.nodes.map(node => make("tr", {}, make("th", {scope: "row"}, node.name),
-    ...["last", "durable", "committed", "applied", "checkpoint"].map(name => make("td", {}, node.log ? count(node.log[name]) : "no answer")))));
+    ...["last", "durable", "committed", "applied", "checkpoint"].map(name => make("td", {}, node.log && !node.silent ? count(node.log[name]) : "no answer")))));
   const recent = Object.entries(sample.terms).sort((a, b) => a[0] - b[0]).slice(-6);
   const key = JSON.stringify(recent);
   if (key === tellLog.last) return;
@@ -249,7 +259,7 @@ function pointAtEntry(event) {
   if (term === null) return showTip(null);
   const {committed, durable, applied} = node.log;
   const so = index <= applied ? "committed and applied" : index <= committed ? "committed" : index <= durable ? "on disk here, not committed" : "not on disk yet";
-  return showTip([`Entry ${count(index)}`, `${sample.terms[term]} · ${so}`, `on ${node.name}`], event.clientX, event.clientY);
+  return showTip([`Entry ${count(index)}`, `${sample.terms[term]} · ${so}`, `on ${node.name}${node.silent ? ", when it last answered" : ""}`], event.clientX, event.clientY);
 }
 
 function startLog() {

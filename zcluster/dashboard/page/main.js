@@ -7,7 +7,7 @@ function drawHead() {
   const {cluster, problems, fix = []} = state, stopped = state.state === "stopped";
   $("all").className = !cluster ? "bad" : stopped ? "off" : state.state === "healthy" ? "" : "bad";
   $("state").textContent = cluster ? STATES[state.state] : "No status";
-  const open = cluster && problems.length ? `${count(problems.length)} open problem${problems.length > 1 ? "s" : ""}` : "";
+  const open = cluster && problems.length ? counted(problems.length, "open problem") : "";
   if ($("open").textContent !== open) $("open").textContent = open;  // a screen reader announces each assignment
   $("facts").textContent = "";
   if (cluster) {
@@ -26,8 +26,12 @@ function drawHead() {
   const key = JSON.stringify([fix, isList]);
   if (key === drawHead.last) return;  // who is about to click, or has the focus there, is not disturbed
   drawHead.last = key;
-  $("fixes").replaceChildren(...fix.flatMap(each => [isList ? "\nFix: " : " Fix: ",
-    commandElement(each.text, each.verb && state.faults && (() => act(each.verb, each.text, each.selector)))]));
+  $("fixes").replaceChildren(...fix.flatMap(each => [isList ? "\nFix: " : " Fix: ", ...fixElements(each)]));
+}
+
+/** The parts of a fix are prose and commands by turns. */
+function fixElements({parts, verb, selector: about}) {
+  return parts.map((text, i) => i % 2 ? commandElement(text, verb && state.faults && (() => act(verb, text, about))) : text);
 }
 
 function drawChart(id, samples, field, unit) {
@@ -49,11 +53,10 @@ function drawNumbers() {
   const last = state.pulse.at(-1) || {ms: null, writes_per_s: null};
   const value = (number, unit) => number === null ? ["no answer"] : [number, make("small", {}, ` ${unit}`)];
   const writes = last.writes_per_s;
-  $("writes").replaceChildren(...value(last.ms === null ? null : count(Math.round(writes || 0)), "per second"));
+  $("writes").replaceChildren(...value(last.ms === null ? null : writes === null ? "–" : count(Math.round(writes)), "per second"));
   $("answer").replaceChildren(...value(last.ms === null ? null : last.ms.toFixed(1), "ms"));
   drawChart("writes", state.pulse, "writes_per_s", "/s");
   drawChart("answer", state.pulse, "ms_max", " ms");
-  $("tasks-rate").textContent = state.cluster ? `${count(state.queued)} queued · ${count(Math.round(state.tasks_per_s))} done per second` : "";
 }
 
 function drawNodes() {
@@ -66,6 +69,16 @@ function drawNodes() {
   $("nodes").tBodies[0].replaceChildren(...rows);
 }
 
+/** Without an answer from the store, its last figures are faded and offer no action. A stopped cluster shows none. */
+function drawUnanswered() {
+  const stopped = state.state === "stopped", silent = !state.job_queues;
+  $("application-panel").classList.toggle("unanswered", silent);
+  $("application-panel").classList.toggle("stopped", stopped);
+  const note = stopped ? "The cluster is stopped." : silent ? "The store does not answer. What is faded is from its last answer." : "";
+  $("unanswered").hidden = !note;
+  if ($("unanswered").textContent !== note) $("unanswered").textContent = note;
+}
+
 function draw() {
   drawHead();
   drawLinkedJob();
@@ -76,6 +89,7 @@ function draw() {
     drawEvents(state.events);
     drawButtons();
   } else {
+    drawUnanswered();
     $("no-application").hidden = !state.cluster || !state.job_queues || hasApplication();
     drawApps();
     drawJobs();
@@ -94,13 +108,13 @@ function useState(found) {
   follow(state.events);
 }
 
-function loseState(error) {
-  const ended = "The dashboard has stopped. Start it again with zcluster dashboard, and open the address that it prints.";
+function loseState(problem) {
   document.body.classList.add("lost");
   $("all").className = "bad";
   $("state").textContent = "Not connected";
-  $("open").textContent = "";
-  $("problems").textContent = error instanceof TypeError ? ended : error.message;
+  $("open").textContent = $("facts").textContent = "";
+  document.title = "Not connected";
+  $("problems").textContent = problem;
   $("fixes").replaceChildren();
   drawHead.last = null;
 }

@@ -3,7 +3,7 @@
 const PLAY_MS = 900;
 const replay = {steps: [], at: -1, step: null, playing: null};
 
-const sameEvent = (a, b) => a.monotonic_ns === b.monotonic_ns && a.event === b.event && a.who === b.who;
+const sameEvent = (a, b) => a.monotonic_ns === b.monotonic_ns && a.time_ms === b.time_ms && a.event === b.event && a.who === b.who;
 
 /** Begin with that event, or with the last one. */
 async function openReplay(event = null) {
@@ -14,6 +14,7 @@ async function openReplay(event = null) {
   } catch (error) {
     replay.steps = [];
   }
+  if (openTab !== "cluster") return;
   const place = event ? replay.steps.findIndex(step => sameEvent(step, event)) : replay.steps.length - 1;
   if (!replay.steps.length) report("There are no events to replay yet.");
   else goTo(place < 0 ? replay.steps.length - 1 : place);
@@ -22,7 +23,7 @@ async function openReplay(event = null) {
 function goTo(at) {
   replay.at = clamp(at, 0, replay.steps.length - 1);
   const step = replay.step = replay.steps[replay.at];
-  moment.at = step.monotonic_ns ? Number(BigInt(step.monotonic_ns) / 1000n) / 1000 + .001 : null;
+  moment.at = step.monotonic_ns ? Number(BigInt(step.monotonic_ns) / 1000n) / 1000 + .001 : step.time_ms - wallClock(0);
   const before = replay.steps[replay.at - 1];
   const since = before?.monotonic_ns && step.monotonic_ns ? Number((stamp(step) - stamp(before)) / 1000n) / 1000 : 0;
   const slider = $("replay-slider");
@@ -44,14 +45,16 @@ function leaveReplay() {
 }
 
 function drawReplay() {
-  const on = replay.step !== null;
+  const on = replay.step !== null, focused = document.activeElement;
   document.body.classList.toggle("replaying", on);
   $("replay-open").hidden = on;
   $("replay-bar").hidden = !on;
   if (on) {
     $("replay-back").disabled = replay.at === 0;
     $("replay-on").disabled = replay.at === replay.steps.length - 1;
+    if (focused.disabled) $("replay-slider").focus();
   }
+  drawButtons();
   drawRing();
   markEvent();
   drawTimeline();
@@ -90,17 +93,26 @@ function startReplay() {
     $("replay-open").focus();
   });
   $("replay-slider").addEventListener("input", event => step(Number(event.target.value) - replay.at));
-  $("replay-bar").addEventListener("keydown", event => {
-    if (event.key === "Escape") $("replay-leave").click();
-  });
+  addEventListener("keydown", steerReplay);
+}
+
+/** The keys of a replay work wherever the focus is, unless that element has used them. */
+function steerReplay(event) {
+  if (!replay.step || event.defaultPrevented || event.altKey || event.ctrlKey || event.metaKey) return;
+  const by = {ArrowLeft: -1, ArrowRight: 1}[event.key];
+  if (by) step(by);
+  else if (event.key === "Escape" && $("replay-bar").contains(event.target)) $("replay-leave").click();
+  else if (event.key === "Escape") leaveReplay();
+  else return;
+  event.preventDefault();
 }
 
 // -- what happened, as a list: to choose one is to go back to it ------------------------------------------------------
-const FAULTS = new Set(["killed", "signalled", "paused", "partition", "drop", "slow", "flaky", "chaos_fault", "diverged"]);
+const FAULTS = new Set(["killed", "signalled", "paused", "partition", "drop", "slow", "flaky", "power_cut", "chaos_fault", "diverged"]);
 const list = {events: [], active: null};
 
 function drawEvents(events) {
-  const key = events.length ? events.at(-1).monotonic_ns + events.length : "";
+  const key = events.length ? [events[0].time_ms, events.at(-1).monotonic_ns, events.length].join() : "";
   if (key === list.key) return;
   Object.assign(list, {key, events: events.toReversed()});
   $("events").replaceChildren(...list.events.map((event, i) => {
@@ -131,8 +143,7 @@ function markEvent() {
 /** The list shows the newest event first: down is back in time. */
 function walkEvents(event) {
   const by = {ArrowDown: -1, ArrowUp: 1}[event.key];
-  if (event.key === "Escape" && replay.step) leaveReplay();
-  else if (by && replay.step) step(by);
+  if (by && replay.step) step(by);
   else if (by || event.key === "Enter") openReplay();
   else return;
   event.preventDefault();

@@ -1,10 +1,10 @@
 // The nodes and the network between them; and what has just happened there, in slow motion.
 
-const BURST_NS = 2000000000n, STORY_MS = 1000, STORY_MAX = 10, MOVE_MS = 400;
+const BURST_NS = 2000000000n, STORY_MS = 1000, STORY_MAX = 10, STORY_STAYS_MS = 10000, MOVE_MS = 400;
 const NODE = 48;  // radius of a node
 const SQUARES_MAX = 6;  // workers that fit into a node as a square each
 const TOLD = new Set(["killed", "paused", "resumed", "peer_exited", "election", "leader", "stepped_down", "hands_over",
-  "transfer", "partition", "drop", "allow", "heal"]);
+  "transfer", "partition", "drop", "allow", "slow", "flaky", "heal", "power_cut", "down"]);
 
 /** What the ring shows: the present, or a step of the replay. */
 const shown = () => replay.step ? {...state, ...replay.step.then, workers: [], pulse: []} : state;
@@ -18,17 +18,23 @@ function circle(names, centre, radius, wide = 1) {
   });
 }
 
-/** The sides of a partition stand apart, with room for the cut between them. Who is in touch with all stands in the gap,
-    who is down below them. Returns: {at: name -> place, gaps: [x of each cut], high: half the height of the sides}. */
+/** The sides of a partition, if straight lines can show it. A node that is in touch with all would stand on such a line. */
+function sidesApart({nodes, network: {sides}}) {
+  const hasBridge = nodes.some(node => node.condition !== "down" && !sides.flat().includes(node.name));
+  return sides.length > 3 || hasBridge ? [] : sides;
+}
+
+/** The sides stand apart, with room for the cut between them, and the other nodes, which are down, below them.
+    Returns: {at: name -> place, gaps: [x of each cut], high: half the height of the sides}. */
 function places(nodes, sides) {
   const names = nodes.map(node => node.name);
-  if (sides.length < 2 || sides.length > 3) {
-    const radius = names.length === 1 ? 0 : names.length < 6 ? 120 : 165;
+  if (!sides.length) {
+    const clear = (NODE + 14) / (1 - Math.cos(2 * Math.PI / names.length));  // no link passes under a third node
+    const radius = names.length === 1 ? 0 : Math.max(names.length < 6 ? 120 : 165, clear);
     return {at: new Map(circle(names, 0, radius, 1.3)), gaps: [], high: 0};
   }
-  const others = nodes.filter(node => !sides.flat().includes(node.name));
-  const down = others.filter(node => node.condition === "down"), between = others.filter(node => node.condition !== "down");
-  const gap = between.length ? 230 : 120, found = [], gaps = [];
+  const down = nodes.filter(node => !sides.flat().includes(node.name));
+  const gap = 120, found = [], gaps = [];
   let left = 0, high = 0;
   sides.forEach((side, i) => {
     const radius = side.length === 1 ? 0 : (side.length < 5 ? 78 : 64) / Math.sin(Math.PI / side.length);
@@ -41,7 +47,6 @@ function places(nodes, sides) {
     left += 2 * (radius + NODE);
     high = Math.max(high, ...placed.map(([, {y}]) => Math.abs(y) + NODE));
   });
-  between.forEach((node, i) => found.push([node.name, {x: gaps[0], y: 130 * (i - (between.length - 1) / 2)}]));
   down.forEach((node, i) => found.push([node.name, {x: left / 2 + 130 * (i - (down.length - 1) / 2), y: high + 80}]));
   return {at: new Map(found), gaps, high};
 }
@@ -50,10 +55,10 @@ const moving = {from: new Map(), to: new Map(), gaps: [], high: 0, key: "", bega
 
 /** Where nodes are at this moment, on their way to where they belong. */
 function currentPlaces(seen) {
-  const split = seen.network.sides.length > 1;
-  const key = JSON.stringify([seen.nodes.map(node => [node.name, split && node.condition === "down"]), seen.network.sides]);
+  const sides = sidesApart(seen);
+  const key = JSON.stringify([seen.nodes.map(node => [node.name, sides.length && node.condition === "down"]), sides]);
   if (key !== moving.key) {
-    const {at, gaps, high} = places(seen.nodes, seen.network.sides);
+    const {at, gaps, high} = places(seen.nodes, sides);
     const first = moving.key === "";
     moving.from = first ? at : new Map([...at].map(([name, place]) => [name, moving.now?.get(name) || place]));
     Object.assign(moving, {to: at, gaps, high, key, began: first || calm.matches ? -MOVE_MS : performance.now()});
@@ -81,7 +86,8 @@ function drawLink(seen, a, b, at, grouped) {
   if (there || back) {
     if (grouped) return [];  // one line says it for all links
     // One way only: the cross is next to the one who does not hear.
-    const share = there && back ? .5 : there ? .68 : .32;
+    const near = Math.min(.5, (NODE + 20) / Math.hypot(to.x - from.x, to.y - from.y));
+    const share = there && back ? .5 : there ? 1 - near : near;
     return [between(from, to, "link cut"), ...cross(from.x + (to.x - from.x) * share, from.y + (to.y - from.y) * share)];
   }
   const partly = seen.network.drops.some(drop => drop.includes(a.name) && drop.includes(b.name));
@@ -128,7 +134,8 @@ function drawNode(seen, node, {x, y}) {
   }
   const [text, kind] = below(seen, node);
   group.append(make("text", {class: kind, y: y < -20 ? -58 : 68}, text));
-  if (isChosen(node.name) || isChosen("leader") && node.condition === "leader") group.append(make("circle", {class: "chosen", r: NODE + 5}));
+  const isTarget = isChosen(node.name) || isChosen("leader") && node.condition === "leader";
+  if (isTarget && !replay.step) group.append(make("circle", {class: "chosen", r: NODE + 5}));
   return group;
 }
 
@@ -136,7 +143,7 @@ function drawNode(seen, node, {x, y}) {
 function startRing() {
   $("ring").addEventListener("pointerdown", event => {
     const name = event.target.closest(".node")?.dataset.name;
-    if (name) choose(name, event.shiftKey || event.ctrlKey || event.metaKey);
+    if (name && !replay.step) choose(name, event.shiftKey || event.ctrlKey || event.metaKey);
   });
 }
 
@@ -149,7 +156,7 @@ function drawRing() {
     return;
   }
   const {at, gaps, high} = currentPlaces(seen), parts = [], sides = seen.network.sides;
-  const grouped = sides.length > 1 && sides.length < 4;
+  const grouped = sidesApart(seen).length > 0;
   seen.nodes.forEach((a, i) => seen.nodes.slice(i + 1).forEach(b => parts.push(...drawLink(seen, a, b, at, grouped))));
   const all = [...at.values()], [xs, ys] = [all.map(place => place.x), all.map(place => place.y)];
   const [left, top] = [Math.min(...xs) - 76, Math.min(...ys) - 76], bottom = Math.max(...ys) + (seen.network.held ? 100 : 76);
@@ -174,7 +181,7 @@ function drawRing() {
 }
 
 // -- what has just happened, in slow motion ---------------------------------------------------------------------------
-const story = {now: null, queue: [], began: null, last: null, told: null};
+const story = {now: null, queue: [], began: null, last: null, told: null, fading: 0};
 const stamp = event => BigInt(event.monotonic_ns || 0);
 
 function follow(events) {
@@ -191,8 +198,10 @@ const brief = text => text.replace("fault: ", "").replace(/, (which exited|incar
 
 function tellNext() {
   story.now = replay.step ? null : story.queue.shift() || null;
+  clearTimeout(story.fading);
   if (story.now === null) {
     story.began = null;
+    story.fading = setTimeout(() => replay.step || $("story").replaceChildren(), STORY_STAYS_MS);
   } else {
     const now = stamp(story.now);
     if (story.began === null || now - story.last > BURST_NS) story.began = now;  // what follows soon belongs together

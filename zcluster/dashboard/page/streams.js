@@ -26,7 +26,7 @@ function drawStreamTable(described) {
   if (key === streams.shown) return;  // a selection stays while nothing changes
   streams.shown = key;
   const total = field => described.reduce((sum, stream) => sum + stream[field], 0);
-  $("streams-sum").textContent = `${count(total("records"))} records · ${size(total("size_bytes"))}`;
+  $("streams-sum").textContent = `${counted(total("records"), "record")} · ${size(total("size_bytes"))}`;
   $("stream-table").tBodies[0].replaceChildren(...described.flatMap(stream => [
     make("tr", {}, make("th", {scope: "row"}, stream.name),
       make("td", {}, stream.records ? `${count(stream.first)} to ${count(stream.end - 1)}` : "empty"),
@@ -37,7 +37,7 @@ function drawStreamTable(described) {
 
 /** One sentence for blocked records with equal errors. */
 function blockedText([first, ...others]) {
-  const attempts = `${first.attempts} failed ${first.attempts === 1 ? "attempt" : "attempts"}`;
+  const attempts = counted(first.attempts, "failed attempt");
   const more = others.length ? `, and at ${count(others.length)} more with the same error` : "";
   return `Blocked at offset ${count(first.offset)} after ${attempts}${more}: ${first.error}`;
 }
@@ -49,7 +49,7 @@ function groupRows(stream, group) {
     return element;
   };
   const bar = make("div", {class: "progress", "aria-hidden": "true"}, part(Math.max(0, stream.records - group.lag), "done"), part(group.lag, "waiting"));
-  const members = `${group.members.length} ${group.members.length === 1 ? "member" : "members"}`;
+  const members = counted(group.members.length, "member");
   const problems = [...new Set(group.blocked.map(record => record.error))].map(error => blockedText(group.blocked.filter(record => record.error === error)));
   if (group.compacted) problems.push("Retention has removed records that this group has not read. It waits for skip_lost() or a seek.");
   return [

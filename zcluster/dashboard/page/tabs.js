@@ -6,6 +6,7 @@ let openTab = null;  // null until the first answer has shown whether there is a
 const hasApplication = () => Boolean(state.job_runners?.length || state.services?.length || state.job_queues?.length || state.streams || state.actors?.total);
 
 function showTab(name) {
+  if (name !== "cluster" && replay.step) leaveReplay();
   openTab = name;
   for (const each of TABS) {
     $(`${each}-panel`).hidden = each !== name;

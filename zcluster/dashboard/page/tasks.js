@@ -3,29 +3,26 @@
 const TASKS_MS = 400, KEPT_MS = 300000, FRAME_MS = 50, DELAY_MS = 700;
 const NAMED_WORKERS_MAX = 12;
 const RETURNED = "returned", BY_ITSELF = "run for a program that has borrowed the worker";
+const LAST_SEEN = "was running when the recording stopped";
 const inOrder = new Intl.Collator("en", {numeric: true});
 const KILLED = /^(killed|lost)/;
 const tasks = {
-  next: 0, bars: new Map(), running: {}, workers: [], functions: [], since: null, before: -Infinity, problem: null,
+  next: 0, bars: new Map(), running: {}, workers: [], functions: [], recorded: [], since: null, problem: null,
   span: 30000, held: null, chosen: null, colours: new Colours(), drawn: 0, pause: FRAME_MS,
 };
 
 function takeTasks(found) {
   tasks.problem = found.problem || null;
-  if (found.workers) Object.assign(tasks, {workers: found.workers, running: found.running, functions: found.functions});
-  if (found.now_ms) {
-    hearTime(found.now_ms);
-    if (tasks.since !== found.since_ms) {  // what was recorded before that, this page or another one has seen
-      tasks.since = found.since_ms;
-      const earlier = [...tasks.bars.values(), found.bars.map(bar => ({ended: bar[6]}))].flat().map(bar => bar.ended);
-      tasks.before = Math.max(-Infinity, ...earlier.filter(ended => ended < found.since_ms));
-    }
-  }
-  tasks.heard = present();
+  tasks.running = found.running || {};
+  if (found.workers) Object.assign(tasks, {workers: found.workers, functions: found.functions, recorded: found.recorded});
+  tasks.since = tasks.recorded.at(-1)?.[0] ?? null;
+  if (found.now_ms) hearTime(found.now_ms);
   for (const [worker, name, program, outcome, attempt, began, ended, runs, failure, exception] of found.bars || []) {
     if (!tasks.bars.has(worker)) tasks.bars.set(worker, []);
+    dropLastSeen(worker, began);
     tasks.bars.get(worker).push({worker, name, program, outcome, attempt, began, ended, runs, failure, exception});
   }
+  for (const [worker, run] of Object.entries(tasks.running)) dropLastSeen(worker, run.began_ms);
   if (found.next !== undefined) tasks.next = found.next;
   for (const [worker, bars] of tasks.bars) {
     const old = bars.findIndex(bar => bar.ended > present() - KEPT_MS);
@@ -36,6 +33,12 @@ function takeTasks(found) {
   drawRouter(found);
   drawFunctions();
   drawTimeline();
+}
+
+/** A run that has outlasted the router's silence replaces the bar of its first part. */
+function dropLastSeen(worker, began) {
+  const last = tasks.bars.get(worker)?.at(-1);
+  if (last?.outcome === LAST_SEEN && began < last.ended) tasks.bars.get(worker).pop();
 }
 
 function drawRouter({policy, programs = [], shares = {}, problem}) {
@@ -66,7 +69,7 @@ function functionName(text) {
 // -- progress ---------------------------------------------------------------------------------------------------------
 function drawFunctions() {
   const rows = tasks.functions.map(each => {
-    const done = each.returned + each.failed, all = done + each.running + each.waiting;
+    const all = each.returned + each.failed + each.running + each.waiting;
     const part = (number, kind) => {
       const element = make("i", {class: kind});
       element.style.flexGrow = number / all;
@@ -77,18 +80,20 @@ function drawFunctions() {
     const bar = make("div", {class: "progress", "aria-hidden": "true"}, part(each.returned, "done"), part(each.failed, "failed"),
       part(each.running, "running"), part(each.waiting, "waiting"));
     bar.style.setProperty("--colour", colour);
-    const facts = [`${count(each.returned)} done`];
+    const unit = each.chunked ? "chunk" : "task", facts = [`${counted(each.returned, unit)} done`];
     if (each.failed) facts.push(`${count(each.failed)} failed`);
     if (each.running) facts.push(`${count(each.running)} running`);
     if (each.waiting) facts.push(`${count(each.waiting)} waiting`);
     return make("tr", {}, make("th", {scope: "row"}, sign, ...functionName(each.name)), make("td", {}, bar),
-      make("td", {}, facts.join(" · ")), make("td", {}, done ? duration(each.mean_ms) : "–"));
+      make("td", {}, facts.join(" · ")), make("td", {}, each.mean_ms === null ? "–" : duration(each.mean_ms)));
   });
+  const since = clock(wallClock(tasks.since), 0);
   $("functions").hidden = !rows.length;
+  $("functions-since").textContent = `Since ${since}`;
   $("functions").tBodies[0].replaceChildren(...rows);
   const example = !tasks.problem && !rows.length && state?.cluster ? state.commands.work : "";
   const stopped = state?.state === "stopped" ? "The cluster is stopped." : "";
-  const note = stopped || tasks.problem || (rows.length ? "" : "Nothing has run since this page was opened.");
+  const note = stopped || tasks.problem || (rows.length ? "" : `No task has finished since ${since}.`);
   $("tasks-note").hidden = !note;
   if ($("tasks-note").dataset.shown === note + example) return;
   $("tasks-note").dataset.shown = note + example;
@@ -147,7 +152,7 @@ function timelineShape() {
 function runningBar(worker) {
   const run = tasks.running[worker];
   if (!run) return [];
-  const began = tasks.heard - 1000 * run.seconds;
+  const began = run.began_ms;
   return [{worker, name: run.function, program: run.program, outcome: null, attempt: run.attempt, began, ended: Math.max(began, present()), runs: 1}];
 }
 
@@ -190,11 +195,30 @@ function drawTimeline() {
   });
   tasks.drawn = performance.now();
   tasks.pause = Math.max(FRAME_MS, 10 * (tasks.drawn - started));
-  const busy = Object.keys(tasks.running).length;
-  const sum = moment.at !== null ? `as it was at ${clock(wallClock(moment.at), 0)}` : `${busy} of ${rows.length} workers busy`;
+  const sum = describeLoad();
   if (sum === drawTimeline.sum) return;  // what changes nothing costs no layout
   drawTimeline.sum = $("tasks-sum").textContent = sum;
-  $("timeline").setAttribute("aria-label", `Task timeline, ${sum}. Arrow keys go from task to task.`);
+  $("timeline").setAttribute("aria-label", `Task timeline. ${sum && `${sum}. `}Arrow keys go from task to task.`);
+}
+
+function describeLoad() {
+  if (moment.at !== null) return `as it was at ${clock(wallClock(moment.at), 0)}`;
+  if (tasks.problem || tasks.since === null || !state?.cluster) return "";
+  const busy = `${Object.keys(tasks.running).length} of ${counted(tasks.workers.length, "worker")} busy`;
+  return `${busy} · ${counted(state.queued, "task")} queued · ${counted(Math.round(state.tasks_per_s), "task")} done per second`;
+}
+
+/** The parts of a time of which there is no record: the router was not asked or did not answer, or it is too long ago. */
+function gaps(from, to) {
+  const found = [];
+  for (const recording of tasks.recorded) {
+    const goesOn = recording === tasks.recorded.at(-1) && !tasks.problem;
+    const begins = Math.max(recording[0], present() - KEPT_MS), ends = goesOn ? Infinity : recording[1];
+    if (ends <= begins) continue;
+    found.push([from, Math.min(to, begins)]);
+    from = Math.max(from, ends);
+  }
+  return [...found, [from, to]].filter(([begins, ends]) => begins < ends);
 }
 
 function drawAxis(context, {rows, height, top, left, unit}, x, right) {
@@ -212,8 +236,8 @@ function drawAxis(context, {rows, height, top, left, unit}, x, right) {
     const time = clock(at + offset, 0);
     if (x(at) + context.measureText(time).width / 2 <= $("timeline").clientWidth) context.fillText(time, x(at), 3 * unit);
   }
-  const begin = Math.max(left, x(tasks.before)), edge = Math.min(x(tasks.since ?? -Infinity), x(right));
-  if (edge > begin) {  // the dashboard was not sampling then
+  for (const gap of gaps(right - tasks.span, right)) {
+    const [begin, edge] = gap.map(x);
     hatch(context, begin, top, edge - begin, bottom - top, theme.colours.line, 8 * unit);
     const text = "not recorded";
     context.textBaseline = "middle";
@@ -247,7 +271,7 @@ function hatch(context, left, top, width, height, colour, step) {
 /** Failed: a line below, and a cross where it ended; killed: the same, and torn off; run again: its number. */
 function drawBar(context, bar, x, y, height, unit) {
   const left = x(bar.began), width = Math.max(1.5, x(bar.ended) - left - (bar.outcome === null ? 0 : .5));
-  const failed = bar.outcome !== null && bar.outcome !== RETURNED && bar.outcome !== BY_ITSELF;
+  const failed = ![null, RETURNED, BY_ITSELF, LAST_SEEN].includes(bar.outcome);
   if (bar.outcome === BY_ITSELF) {
     hatch(context, left, y, width, height, theme.colours[tasks.colours.of(bar.name || "")], 4 * unit);
   } else {
@@ -335,9 +359,10 @@ function walk(event) {
     return openFailure();
   }
   if (!(event.key in steps) && !["ArrowUp", "ArrowDown"].includes(event.key)) return undefined;
+  const visible = worker => barsOf(worker).filter(bar => bar.ended >= rightEdge() - tasks.span && bar.began <= rightEdge());
+  if (!rows.some(worker => visible(worker).length)) return undefined;
   event.preventDefault();
   tasks.held ??= present() - DELAY_MS;
-  const visible = worker => barsOf(worker).filter(bar => bar.ended >= rightEdge() - tasks.span && bar.began <= rightEdge());
   let row = tasks.chosen ? rows.indexOf(tasks.chosen.worker) : rows.findIndex(worker => visible(worker).length);
   if (event.key in steps || !tasks.chosen) {
     const bars = visible(rows[row] || "");
@@ -386,5 +411,5 @@ function startTasks() {
     requestAnimationFrame(animate);
   };
   requestAnimationFrame(animate);
-  repeat(() => openTab === "cluster" ? `tasks?after=${tasks.next}` : null, () => TASKS_MS, takeTasks);
+  repeat(() => `tasks?after=${tasks.next}`, () => TASKS_MS, takeTasks);
 }
