@@ -107,9 +107,7 @@ class Past:
             self._set_node(name, "down", _why_down(event))
             for ends, rules in self._rules.items():
                 rules[:] = [rule for rule in rules if rule.persistent or name not in ends]
-        elif kind in ("started", "replica_started", "resumed"):
-            self._set_node(name, "follower")
-        elif kind == "adopted" and self._condition(name) == "down":
+        elif kind in ("started", "replica_started", "resumed") or (kind, self._condition(name)) == ("adopted", "down"):
             self._set_node(name, "follower")
         elif kind == "stopped":
             self._set_node(name, "down", "stopped")

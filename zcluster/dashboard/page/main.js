@@ -71,7 +71,7 @@ function drawNodes() {
 
 /** Without an answer from the store, its last figures are faded and offer no action. A stopped cluster shows none. */
 function drawUnanswered() {
-  const stopped = state.state === "stopped", silent = !state.job_queues;
+  const silent = !state.job_queues, stopped = silent && state.state === "stopped";
   $("application-panel").classList.toggle("unanswered", silent);
   $("application-panel").classList.toggle("stopped", stopped);
   const note = stopped ? "The cluster is stopped." : silent ? "The store does not answer. What is faded is from its last answer." : "";

@@ -177,7 +177,7 @@ function drawRing() {
   const from = Math.min(left, drawn.x - 2), to = Math.max(Math.max(...xs) + 76, drawn.x + drawn.width + 2);
   $("ring").setAttribute("viewBox", `${from} ${top} ${to - from} ${bottom - top}`);
   const cut = sides.length > 1 ? `; cut between ${sides.map(side => side.join(" ")).join(" and ")}` : "";
-  $("ring").setAttribute("aria-label", seen.nodes.map(n => `${n.name}: ${n.role}, ${below(seen, n)[0]}`).join("; ") + cut);
+  $("ring").setAttribute("aria-label", seen.nodes.map(n => [`${n.name}: ${n.role}`, below(seen, n)[0]].filter(Boolean).join(", ")).join("; ") + cut);
 }
 
 // -- what has just happened, in slow motion ---------------------------------------------------------------------------
