@@ -47,4 +47,7 @@ def check_preferred(settings: config.Settings, nodes: tuple[config.NodeSpec, ...
     """Raise `InvalidInput` if the preferred leader is not one of the nodes."""
     names = [node.name for node in nodes]
     if settings.preferred_leader and settings.preferred_leader not in names:
-        raise InvalidInput(f"preferred_leader is {settings.preferred_leader}, but the nodes are {', '.join(names)}")
+        raise InvalidInput(
+            f"preferred_leader is {settings.preferred_leader}, but the nodes are {', '.join(names)}; "
+            "choose one of them, or '' for none"
+        )
