@@ -95,7 +95,7 @@ class Fields:
 
 SLOW_FIELDS: Final = {
     "demo": set(Fields().known["demo"]),
-    "bench kv": {"engines", "failover", "power_cut", "rounds", "variants"},
+    "bench kv": {"engines", "failover", "power_cut", "restart_ms", "rounds", "variants"},
     "bench streams": {"checkpoints"},
     "bench sweep": {"curves"},
     "bench tasks": {"policies", "policy_error", "round_trip"},

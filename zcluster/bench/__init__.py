@@ -13,20 +13,22 @@
     comparison    measurements side by side: ratios, and whether one is worse
     failover      the outage after a fault of the leader, timed by a probe
     power_cut     the acknowledged writes that a power cut loses
+    restart       the time from a killed cluster's start to its first write
     function      a user's own function as the task, compared with a plain loop
     quota         whether a load fits the capacity that a cluster has left
     variants      a *variant*: a temporary cluster with a load of any kind
     rounds        variants measured alternately
     intervals     the ratio of two figures, with its confidence interval
-    verdicts      variants side by side; `engines` has the JSON of `--engine both`
+    verdicts      the scores and the conclusion of variants, for every output; `engines` has the JSON of `--engine both`
     tables        tables that fit a terminal
     caveats       the conditions that distort a result
     relevance     the compared settings on which a load does not depend
     spreadsheet   rounds and steps as CSV
     series        the requests of a run over time; `timeline` adds the cluster's events
     sweep         a throughput-latency curve, step by step, and its saturation
+    rate_search   the highest rate that meets latency objectives
     plot          sweeps as SVG, or in characters
-    pictures      variants and timelines as SVG
+    pictures      variants, latency by percentile and timelines as SVG
 
 Not here: the other systems that zcluster is compared with, and the scenarios (benchmarks/).
 

@@ -22,6 +22,8 @@ FAULTS: Final = {
     "setting_changed": "a setting was changed",
     "membership": "the members changed",
 }
+GENERATOR_LIMIT: Final = "the load generator was the limit, so the cluster may do more"
+OVERLOAD: Final = "the cluster completed fewer than"
 SHORTFALL: Final = 0.02
 """An open loop has kept up if it lacks no more than this share of its requests."""
 GENERATOR_FULL: Final = 0.9
@@ -108,16 +110,15 @@ def has_kept_up(result: Result) -> bool:
 def limit_of(result: Result) -> str | None:
     """Say what has kept an open loop from its rate, or that the generator has limited a closed one."""
     rate = result.settings.get("rate")
-    generator = "the load generator was the limit, so the cluster may do more"
     if rate is None:
         is_full = result.generator_cpu >= GENERATOR_FULL and result.callers > 1 and "processes" not in result.settings
-        return f"{generator}: one process used a whole core" if is_full else None
+        return f"{GENERATOR_LIMIT}: one process used a whole core" if is_full else None
     if not result.operations or has_kept_up(result):
         return None
     if result.generator_cpu >= GENERATOR_BUSY and result.throughput_per_s / result.generator_cpu < rate:
-        return f"{generator}: one process cannot send {rate:,.10g} requests per second"
+        return f"{GENERATOR_LIMIT}: one process cannot send {rate:,.10g} requests per second"
     if result.held_at and "under_way_max" not in result.settings:
         return f"the limit of {result.callers:,} requests under way held the load back; raise --callers, or omit it"
     if result.service is not None and result.service.mean < result.latency.mean / 2 and not result.held_at:
-        return f"{generator}: it fell behind its schedule"
-    return f"the cluster completed fewer than the {rate:,.10g} requests per second that were offered"
+        return f"{GENERATOR_LIMIT}: it fell behind its schedule"
+    return f"{OVERLOAD} the {rate:,.10g} requests per second that were offered"

@@ -10,6 +10,7 @@ The module `engines` uses the same functions for the engines that it has just me
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
@@ -37,6 +38,7 @@ CLUSTER_SETTINGS: Final = ("engine", "nodes", "durability", "transport", "balanc
 OF_TASKS_ONLY: Final = frozenset(("balance", "workers"))
 THROUGHPUT: Final = "throughput_per_s"
 RECOVERY: Final = "recovery_ms"
+RESTART: Final = "restart_ms"
 FIGURES: Final = (THROUGHPUT, *PERCENTILES)
 JUDGED: Final = (THROUGHPUT, "p50", "p99")
 """The figures that decide whether B is worse. The rarer percentiles are mostly noise, unless the run was long."""
@@ -92,6 +94,8 @@ class Run(msgspec.Struct, frozen=True):
     rounds: list[Run] = []
     failover: Failover = Failover()
     power_cut: PowerCuts | None = None
+    restart_ms: float | None = None
+    offered_per_s: float | None = None
 
     @property
     def engine(self) -> str:
@@ -104,11 +108,13 @@ class Run(msgspec.Struct, frozen=True):
         return tuple(str(conditions.get(name)) for name in CLUSTER_SETTINGS)
 
     def figure(self, name: str) -> float:
-        """Return one of FIGURES, or RECOVERY: the throughput per second, or a time in microseconds."""
+        """Return one of FIGURES, RECOVERY or RESTART: the throughput per second, or a time in microseconds."""
         if name == THROUGHPUT:
             return self.throughput_per_s
         if name == RECOVERY:
             return median(self.samples(name) or [0])
+        if name == RESTART:
+            return (self.restart_ms or 0) * 1000
         return float(getattr(self.latency_us, name))
 
     def samples(self, name: str) -> list[float]:
@@ -128,13 +134,16 @@ class Run(msgspec.Struct, frozen=True):
 
 
 class _Curve(msgspec.Struct, frozen=True):
-    """A sweep. Its steps share its settings."""
+    """A sweep. Its steps share its settings, except for the rate."""
 
     settings: dict[str, Any]
     steps: list[Run]
+    rate_max: float | None = None
 
     def runs(self) -> list[Run]:
-        return [msgspec.structs.replace(step, settings=self.settings) for step in self.steps]
+        return [
+            msgspec.structs.replace(step, settings=self.settings | {"rate": step.offered_per_s}) for step in self.steps
+        ]
 
 
 class _File(msgspec.Struct, frozen=True):
@@ -151,15 +160,20 @@ class _File(msgspec.Struct, frozen=True):
     stalls: list[str] = []
     caveats: list[str] = []
     variants: list[Run] = []
+    rate_max: float | None = None
 
 
 class Saved(NamedTuple):
-    """The content of a result file: at least one run, and why the measurement was incomplete, or ""."""
+    """The content of a result file: at least one run, and why the measurement was incomplete, or "".
+
+    `rates_max` has the result of each search for a rate by its curve's label, with 0 if no rate met the objectives.
+    """
 
     runs: list[Run]
     error: str
     machine_busy: bool = False
     warnings: Sequence[str] = ()
+    rates_max: Mapping[str, float] = {}
 
 
 class Pair(NamedTuple):
@@ -204,15 +218,17 @@ def read_saved(path: Path) -> Saved:
             raise InvalidInput(
                 f"{path} has format version {found.version}, but this zcluster reads {VERSION}; measure again"
             )
-        curves = list(found.curves.values()) or [_Curve(found.settings, found.steps)]
+        curves = found.curves or {"": _Curve(found.settings, found.steps, found.rate_max)}
         runs = []
-        for curve in curves:
+        for curve in curves.values():
             runs += curve.runs()
         if not runs:
             runs = found.variants or [*found.engines.values(), *found.policies.values()]
         if not runs:
             runs = [msgspec.json.decode(data, type=Run)]
-        return Saved(runs, found.error.get("message", ""), found.machine_busy, found.stalls + found.caveats)
+        warnings = found.stalls + found.caveats
+        rates_max = {label: curve.rate_max or 0 for label, curve in curves.items() if "slo" in curve.settings}
+        return Saved(runs, found.error.get("message", ""), found.machine_busy, warnings, rates_max)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(
             f"{path} is not a benchmark result ({error}); create one: {program()} bench kv -o FILE"
@@ -229,10 +245,10 @@ def pair_runs(a: Sequence[Run], b: Sequence[Run]) -> list[Pair]:
     """
     varying = [*_varying(a), *_varying(b)]
     likenesses: tuple[Callable[[Run], object], ...] = (
-        lambda run: (run.cluster, run.callers),
+        lambda run: (run.cluster, run.callers, run.offered_per_s),
         lambda run: str(sorted(item for item in run.conditions().items() if item[0] not in MAY_DIFFER)),
-        lambda run: (_values(run, varying), run.callers),
-        lambda run: run.callers,
+        lambda run: (_values(run, varying), run.callers, run.offered_per_s),
+        lambda run: (run.callers, run.offered_per_s),
         lambda run: _values(run, varying),
         lambda run: run.engine,
         lambda run: run.label,
@@ -374,10 +390,11 @@ def doubts(pairs: Sequence[Pair], tolerance: float | None, *, established: bool)
         found.append("--callers has limited only one of the open loops; give both the same --callers")
     if tolerance is not None and any(pair.b.power_cut and pair.b.power_cut.lost for pair in pairs):
         found.append("B lost acknowledged writes in a power cut, which the exit code does not judge")
-    if tolerance is not None and not established and _can_judge_recovery(pairs):
-        for label, alike in group_pairs(pairs).items():
-            if (factor := ratio(alike, RECOVERY)) and factor > 1 + tolerance:
-                found.append(f"{label}: B's failover takes {factor:.2f} times as long; only --established judges that")
+    if tolerance is not None and not established:
+        events = {RESTART: "restart", RECOVERY: "failover"} if _can_judge_recovery(pairs) else {RESTART: "restart"}
+        for (label, alike), (name, event) in product(group_pairs(pairs).items(), events.items()):
+            if (factor := ratio(alike, name)) and factor > 1 + tolerance:
+                found.append(f"{label}: B's {event} takes {factor:.2f} times as long; only --established judges that")
     return found
 
 
@@ -385,7 +402,7 @@ def find_worse(pairs: Sequence[Pair], tolerance: float, *, established: bool = F
     """Return a sentence for each judged figure in which B is worse than A by more than `tolerance` (0.1 is 10 %).
 
     Of several pairs of one cluster the median counts, because the single steps of a sweep are short and noisy.
-    With `established`, the whole interval must be worse, and the recovery time is judged too.
+    With `established`, the whole interval must be worse, and the restart and recovery times are judged too.
 
     Raises:
         InvalidInput: The settings differ too much for a judgement, or no request succeeded in A.
@@ -400,7 +417,10 @@ def find_worse(pairs: Sequence[Pair], tolerance: float, *, established: bool = F
     for label, alike in group_pairs(pairs).items():
         if ratio(alike, THROUGHPUT) is None:
             raise InvalidInput("cannot compare: no request succeeded in A; measure it again")
-        for name in (*JUDGED, RECOVERY) if established and _can_judge_recovery(alike) else JUDGED:
+        names = list(JUDGED)
+        if established:
+            names += [RESTART, RECOVERY] if _can_judge_recovery(alike) else [RESTART]
+        for name in names:
             found = ratio(alike, name)
             if found is None:
                 continue
@@ -446,19 +466,21 @@ def comparison_table(pairs: Sequence[Pair]) -> list[list[str]]:
             callers = plural(a.callers, "caller").upper()
         return [[callers, "A", "B", "B/A"], *rows, ["errors", f"{a.errors:,}", f"{b.errors:,}", ""]]
     groups = group_pairs(pairs)
+    by_rate = all(pair.a.offered_per_s for pair in pairs)
     rows = []
     for label, alike in groups.items():
         for pair in alike:
             cells = []
             for name in JUDGED:
                 cells += _cells(pair, name)
-            rows.append([label, f"{pair.a.callers:,}", *cells, f"{pair.a.errors:,}", f"{pair.b.errors:,}"])
+            load = f"{pair.a.offered_per_s:,.10g}" if by_rate else f"{pair.a.callers:,}"
+            rows.append([label, load, *cells, f"{pair.a.errors:,}", f"{pair.b.errors:,}"])
         if len(alike) > 1:
             medians = []
             for name in JUDGED:
                 medians += ["", "", _ratio_text(ratio(alike, name))]
             rows.append([label, "median", *medians, "", ""])
-    header = ["CLUSTER", "CALLERS"]
+    header = ["CLUSTER", "RATE" if by_rate else "CALLERS"]
     for name in JUDGED:
         header += [f"{figure_title(name).upper()}: A", "B", "B/A"]
     table = [[*header, "ERRORS: A", "B"], *rows]
@@ -468,11 +490,11 @@ def comparison_table(pairs: Sequence[Pair]) -> list[list[str]]:
 
 
 def interval_table(pairs: Sequence[Pair]) -> list[list[str]]:
-    """Return the rows, header first, of the figures that have an interval, and of the recovery times."""
+    """Return the rows, header first, of the figures that have an interval, and of restarts and recoveries."""
     rows = [["CLUSTER", "FIGURE", "A", "B", "B/A", f"{CONFIDENCE:.0%} INTERVAL", "B IS"]]
     for label, alike in group_pairs(pairs).items():
-        for name in (*JUDGED, RECOVERY):
-            if _interval(alike, name) or (name == RECOVERY and any(run.figure(name) for run in alike[0])):
+        for name in (*JUDGED, RESTART, RECOVERY):
+            if _interval(alike, name) or (name not in JUDGED and any(run.figure(name) for run in alike[0])):
                 found = estimate(alike, name)
                 judged = "-" if forbidding(differences(alike)) else verdict(found, is_time=name != THROUGHPUT)
                 if name == RECOVERY and alike[0].has_two_definitions:
@@ -508,9 +530,18 @@ def loss_lines(pairs: Sequence[Pair]) -> list[str]:
     return lines
 
 
+def rate_max_lines(a: Saved, b: Saved, tolerance: float | None = None) -> list[str]:
+    """Compare the searches for a rate that both files have. With `tolerance`, only those in which B is worse."""
+    return [
+        f"{label} rate_max: {rate_text(b.rates_max[label])}/s, against {rate_text(rate)}/s of A".lstrip()
+        for label, rate in a.rates_max.items()
+        if label in b.rates_max and (tolerance is None or b.rates_max[label] < (1 - tolerance) * rate)
+    ]
+
+
 def figure_title(name: str) -> str:
-    if name == RECOVERY:
-        return "recovery ms"
+    if name in (RECOVERY, RESTART):
+        return name.replace("_", " ")
     if name == THROUGHPUT:
         return "operations/s"
     return f"{TITLES.get(name, name)} ms"
@@ -550,7 +581,10 @@ def comparison_to_json(pairs: Sequence[Pair]) -> dict[str, Any]:
 
 def _pair_to_json(pair: Pair) -> dict[str, Any]:
     is_judged = not forbidding(differences([pair]))
-    verdicts = {name: verdict(estimate([pair], name), is_time=name != THROUGHPUT) for name in (*JUDGED, RECOVERY)}
+    names = [*JUDGED, RECOVERY]
+    if any(run.restart_ms for run in pair):
+        names.append(RESTART)
+    verdicts = {name: verdict(estimate([pair], name), is_time=name != THROUGHPUT) for name in names}
     if pair.has_two_definitions:
         verdicts[RECOVERY] = verdict(None)
     return {
@@ -558,7 +592,7 @@ def _pair_to_json(pair: Pair) -> dict[str, Any]:
         "b": _run_to_json(pair.b),
         "ratio": ratios([pair]),
         "recovery_ratio": ratio([pair], RECOVERY),
-        "intervals": {name: _interval([pair], name) for name in (*JUDGED, RECOVERY)},
+        "intervals": {name: _interval([pair], name) for name in names},
         "verdict": verdicts[THROUGHPUT] if is_judged else None,
         "verdicts": verdicts if is_judged else None,
     }

@@ -7,7 +7,7 @@ from statistics import median
 from typing import Any
 
 from zcluster.bench.comparison import Pair, ratios, run_of
-from zcluster.bench.failover import FAULT_WORDS, KILL
+from zcluster.bench.failover import KILL, fault_words
 from zcluster.bench.report import PROMISED, to_json
 from zcluster.bench.rounds import Measured, Plan, to_json_of
 from zcluster.config import ENGINES
@@ -49,6 +49,6 @@ def rounds_line(plan: Plan, measured: Mapping[str, Measured]) -> str:
     else:
         done = [f"{each.complete_rounds} of {engine}" for engine, each in measured.items()]
         rounds = f"complete rounds of {length}: {', '.join(done)}"
-    if plan.kills and plan.fault != KILL:
-        rounds += f"; leaders are {FAULT_WORDS[plan.fault]}"
+    if plan.kills and any(variant.fault != KILL for variant in plan.variants):
+        rounds += f"; leaders are {fault_words(variant.fault for variant in plan.variants)}"
     return f"{rounds}; temporary clusters, taking turns; geometric means"

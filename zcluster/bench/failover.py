@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -50,6 +50,11 @@ AFTER_TIMEOUTS: Final = 2
 """The load goes on for AFTER_S after a kill, and for this many election timeouts more after another fault."""
 RESUME_MS: Final = 100
 """The load may take this much longer than the probe to be served again, beside two of its own round trips."""
+
+
+def fault_words(faults: Iterable[str]) -> str:
+    """Say what is done to the leaders, as in "killed or paused"."""
+    return " or ".join(dict.fromkeys(FAULT_WORDS[fault] for fault in faults))
 
 
 class Outage(NamedTuple):

@@ -10,8 +10,8 @@ import os
 import reprlib
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stdout
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, redirect_stdout
 from typing import Any, Final, NamedTuple
 
 import cloudpickle
@@ -70,11 +70,16 @@ def _dropping_output() -> Iterator[None]:
         os.close(kept)
 
 
-@contextmanager
-def connecting_to(directory: str) -> Iterator[None]:
+def connecting_to(directory: str) -> AbstractContextManager[None]:
     """Make a plain `zcluster.connect()` in this process reach the cluster in `directory`, as it does in its tasks."""
-    before = {name: os.environ.get(name) for name in (DIRECTORY_VARIABLE, NAME_VARIABLE)}
-    os.environ.update(dict.fromkeys(before, directory))
+    return with_variables({DIRECTORY_VARIABLE: directory, NAME_VARIABLE: directory})
+
+
+@contextmanager
+def with_variables(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables during the block."""
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
     try:
         yield
     finally:

@@ -23,11 +23,13 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import signal
 import time
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from types import FrameType
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -100,6 +102,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         tasks_by_worker: How many of the operations each worker ran, if they are tasks.
         direct_tasks: How many of them went direct to a lent worker; None unless they are tasks.
         first_error: The type and message of the first exception of a user's function, or "".
+        checkpoints: Those of all nodes during the run, or None if they were not counted.
+        restart_ms: The time of the cluster's restart after the run, or 0 if it had none.
     """
 
     kind: str
@@ -124,6 +128,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     rates: dict[str, float] = {}
     histogram: dict[int, int] = {}
     slices: tuple[Slice, ...] = ()
+    checkpoints: int | None = None
+    restart_ms: float = 0.0
 
     @property
     def throughput_per_s(self) -> float:
@@ -151,6 +157,15 @@ class Interrupted(KeyboardInterrupt):
     def __init__(self, result: Result) -> None:
         super().__init__()
         self.result = result
+
+
+def interrupt(number: int, frame: FrameType | None) -> None:
+    """Handle a signal as Ctrl-C, also if SIGINT is ignored. An event loop is interrupted between two of its steps."""
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        raise KeyboardInterrupt from None
+    loop.call_soon_threadsafe(signal.default_int_handler, number, None)
 
 
 def result_so_far(error: BaseException | None) -> Result | None:
@@ -332,6 +347,7 @@ class RunState:
     def result(self, kind: str, settings: dict[str, Any], now: int) -> Result:
         """Build the result of a run that has ended at `now`. Call it once: it records unsent requests and a gap."""
         processor_s = time.process_time() - self.processor_s
+        self.end = min(self.end, now)  # the later requests of an interrupted run were never due
         operations = len(self.latency)
         unsent = self._count_unsent(now)
         self.record_gap(self.last_success, now)  # not over yet: this is a lower bound
@@ -631,8 +647,19 @@ def run_load(
     answers: Answers | None = None,
 ) -> Result:
     """Do what `drive` does, in a new event loop. Ctrl-C raises `Interrupted`."""
+
+    def send(run: RunState, on_progress: OnProgress | None = None) -> None:
+        sending = runner.get_loop().create_task(_send_all(run, operation, on_progress))
+        try:
+            runner.run(sending)
+        except KeyboardInterrupt:
+            if sending.cancel():  # the runner cancels it only for SIGINT
+                with suppress(asyncio.CancelledError):
+                    runner.run(sending)
+            raise
+
     with asyncio.Runner(loop_factory=_event_loop if load.rate is not None else None) as runner:
-        run = start_run(load, answers, lambda warmup: runner.run(_send_all(warmup, operation, None)))
+        run = start_run(load, answers, send)
         with keeping_result(lambda: run.result(kind, settings, time.perf_counter_ns())):
-            runner.run(_send_all(run, operation, on_progress))
+            send(run, on_progress)
         return run.result(kind, settings, time.perf_counter_ns())

@@ -1,17 +1,33 @@
-"""The pictures of rounds: variants as bars, and timelines. `plot` draws sweeps."""
+"""The pictures of rounds: variants as bars, latency by percentile, and timelines. `plot` draws sweeps."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import chain, pairwise
-from typing import Final
+from collections.abc import Mapping, Sequence
+from itertools import batched, chain, pairwise
+from typing import Final, NamedTuple
 
+from zcluster.bench.comparison import RECOVERY, RESTART, THROUGHPUT
+from zcluster.bench.failover import fault_words
 from zcluster.bench.power_cut import loss_text, total_of
-from zcluster.bench.report import ms_text, rate_text
-from zcluster.bench.rounds import Measured
+from zcluster.bench.recorder import share_of
+from zcluster.bench.report import TITLES, ms_text
+from zcluster.bench.rounds import Average, Measured, median_result
 from zcluster.bench.timeline import LASTING, Mark, Point, Timeline, widened
-from zcluster.bench.verdicts import mean_result, mean_throughput, sentences, throughputs, unit_of
-from zcluster.text.svg import FONTS, LEFT, LINE_HEIGHT, MARGIN, RIGHT, WIDTH, Picture, Place, Scale, linear_ticks
+from zcluster.bench.verdicts import Score, average_of, conclusion, ratio_text, scores, unit_of
+from zcluster.text.formatting import plural
+from zcluster.text.svg import (
+    FONTS,
+    LEFT,
+    LINE_HEIGHT,
+    MARGIN,
+    MARKERS,
+    RIGHT,
+    WIDTH,
+    Picture,
+    Place,
+    Scale,
+    linear_ticks,
+)
 
 COLOURS: Final = {
     **dict.fromkeys(("kill", "signal", "exit", "pause", "partition"), 4),
@@ -22,32 +38,119 @@ COLOURS: Final = {
 }
 GREY: Final = 5
 LABEL_ROWS: Final = 6
+BAR_HEIGHT: Final = 16
+TAIL_HEIGHT: Final = 200
+TAIL_TICKS: Final = ("p50", "p90", "p99", "p999", "p99.99", "p99.999")
+MAX_BEYOND: Final = 3
+"""The maximum is drawn at so many times the last percentile's place."""
+
+
+class Bar(NamedTuple):
+    text: str
+    value: float
+    samples: Sequence[float] = ()
 
 
 def variants_svg(measured: Sequence[Measured], conditions: str, warnings: Sequence[str]) -> str:
-    picture = Picture(f"Throughput: zcluster {measured[0].results[0].kind}", conditions)
-    for sentence in sentences(measured):
-        picture.write(sentence, "name", GREY)
+    """Draw the conclusion, the figures that the run is about, and then the throughput and latency of its load."""
+    picture = Picture(conclusion(measured, is_brief=True), conditions)
     picture.warn(warnings)
-    marked = linear_ticks(max(max(throughputs(each)) for each in measured))
+    found = scores(measured)
+    average = "the median" if len(measured) == 1 else "the geometric mean"
+    if any(each.losses for each in measured):
+        totals = [total_of(each.losses) for each in measured]
+        bars = [Bar(f"{each.label}: {loss_text(of)}", of["lost"]) for each, of in zip(measured, totals, strict=True)]
+        _draw_bars(picture, "lost writes, in all power cuts together", bars)
+    if RECOVERY in found:
+        faults = fault_words(outage.fault for each in measured for outage in each.outages)
+        notes = [f"{each.unrecovered} never ended" if each.unrecovered else "" for each in measured]
+        bars = [_bar(score, " ms", note) for score, note in zip(found[RECOVERY], notes, strict=True)]
+        _draw_bars(picture, f"outage when the leader is {faults}, ms · bar: {average} · marks: the faults", bars)
+    if RESTART in found:
+        counts = [plural(each.result().checkpoints or 0, "checkpoint") for each in measured]
+        bars = [_bar(score, " ms", count) for score, count in zip(found[RESTART], counts, strict=True)]
+        _draw_bars(picture, f"restart until the first write, ms · bar: {average} · marks: the rounds", bars)
+    if RECOVERY in found and _differ_only_in_fault(measured):  # a difference in their loads would be noise
+        return picture.finish("from the fault to the first acknowledged write")
+    load = " without faults" if RECOVERY in found else ""
+    if len(measured) > 1 or len(measured[0].results) > 1 or load or RESTART in found or measured[0].losses:
+        bars = [_bar(score, "/s") for score in found[THROUGHPUT]]
+        _draw_bars(picture, f"throughput{load}, {unit_of(measured[0])} · bar: {average} · marks: the rounds", bars)
+    _draw_tails(picture, f"latency by percentile{load}, ms", measured)
+    return picture.finish("both axes are logarithmic · a curve ends where a round had too few requests")
+
+
+def _differ_only_in_fault(measured: Sequence[Measured]) -> bool:
+    names = {name for each in measured for name, value in each.values.items() if value != measured[0].values[name]}
+    return names == {"fault"}
+
+
+def _bar(score: Score, unit: str, *notes: str) -> Bar:
+    figure = score.text + unit * bool(score.samples)
+    judged = ": ".join(filter(None, [score.verdict, ratio_text(score) or score.obstacle]))
+    return Bar(" · ".join(filter(None, [_named(score.label, figure), *notes, judged])), score.value, score.samples)
+
+
+def _named(label: str, text: str) -> str:
+    return f"{label}: {text}" if label else text
+
+
+def _draw_bars(picture: Picture, heading: str, bars: Sequence[Bar]) -> None:
+    picture.baseline += 8
+    picture.write(heading, "name", GREY)
+    marked = linear_ticks(max(max([bar.value, *bar.samples]) for bar in bars))
     x = Scale(0, marked[-1], MARGIN, RIGHT)
-    for number, each in enumerate(measured):
-        rates = throughputs(each)
-        mean = mean_throughput(each)
-        latency = mean_result(each).latency
-        figures = f"{rate_text(mean)}/s, p50 {ms_text(latency.p50)} ms, p99 {ms_text(latency.p99)} ms"
-        if errors := each.result().errors:
-            figures += f", failed requests: {errors:,}"
-        picture.baseline += 14
-        picture.write(": ".join(filter(None, [each.label, figures])), "name", number)
-        _write_losses(picture, each, number)
-        top = picture.baseline - 12
-        picture.band(number, (x(0), top), (x(mean), top + 24))
-        for index, rate in enumerate(rates, start=1):
-            picture.marker(number, (x(rate), top + 12), f"round {index}: {rate_text(rate)}/s")
-        picture.baseline += 20
+    for number, bar in enumerate(bars):
+        picture.baseline += 2
+        picture.write(bar.text, "tinted", number)
+        top = picture.baseline - 13
+        if bar.value:
+            picture.band(number, (x(0), top), (x(bar.value), top + BAR_HEIGHT))
+        for sample in bar.samples:
+            picture.marker(number, (x(sample), top + BAR_HEIGHT / 2), f"{sample:,.2f}")
+        picture.baseline += BAR_HEIGHT + 2
+    picture.baseline -= 10
     picture.axis(x, marked)
-    return picture.finish(f"{unit_of(measured[0])} · bar: the geometric mean · marks: the rounds")
+
+
+def _draw_tails(picture: Picture, heading: str, measured: Sequence[Measured]) -> None:
+    """Draw a curve for each variant. Variants that would share a colour get further panels with the same scales."""
+    average = average_of(measured)
+    tails = [each.tail_us(average) for each in measured]
+    waits_ms = [us / 1000 for tail in tails for us in tail.values()]
+    # A percentile's place is the number of requests of which one is slower.
+    places = {name: 1 / (1 - share_of(name)) for name in chain(["p50"], *tails) if name != "max"}
+    places["max"] = MAX_BEYOND * max(places.values())
+    names = {places[name]: TITLES.get(name, name) for name in (*TAIL_TICKS, "max") if name in places}
+    x = Scale(places["p50"] / 1.1, places["max"] * 1.1, LEFT, RIGHT)
+    for numbers in batched(range(len(measured)), len(MARKERS), strict=False):
+        picture.baseline += 8
+        picture.write(heading, "name", GREY)
+        for number in numbers:
+            picture.legend(number, _tail_text(measured[number], average), "tinted")
+        y = picture.panel("", waits_ms or [1], x, list(names), is_linear=False, height=TAIL_HEIGHT, x_names=names)
+        for number in numbers:
+            points = {name: (x(places[name]), y(us / 1000)) for name, us in tails[number].items()}
+            _draw_tail(picture, number, tails[number], points)
+
+
+def _tail_text(measured: Measured, average: Average) -> str:
+    result = median_result(measured.results, average)
+    if not result.operations:
+        return _named(measured.label, "no result")
+    text = ", ".join(f"{name} {ms_text(getattr(result.latency, name))} ms" for name in ("p50", "p99", "max"))
+    if result.errors:
+        text += f", failed requests: {result.errors:,}"
+    return _named(measured.label, text)
+
+
+def _draw_tail(picture: Picture, number: int, tail: Mapping[str, float], points: Mapping[str, Place]) -> None:
+    line = list(points.values())
+    picture.polyline(number, line[:-1], "tail")
+    picture.polyline(number, line[-2:], "thin dashed")
+    for name, place in points.items():
+        if name in (*TAIL_TICKS, "max"):
+            picture.marker(number, place, f"{TITLES.get(name, name)}: {ms_text(tail[name])} ms")
 
 
 def timeline_svg(measured: Sequence[Measured], conditions: str, warnings: Sequence[str]) -> str:

@@ -1,6 +1,6 @@
 """Draw sweeps: as SVG, or in characters for a terminal. Steps that completed nothing are not drawn.
 
-The SVG has a panel for each figure, over the number of callers. Over throughput, curves would fold back and tangle.
+The SVG has a panel for each figure, over the callers or the offered rate. Over throughput, curves would fold back.
 """
 
 from __future__ import annotations
@@ -8,14 +8,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from zcluster.bench import rate_search
+from zcluster.bench.caveats import has_kept_up
 from zcluster.bench.loops import Result
 from zcluster.bench.placement import ROUTED, steps_path
-from zcluster.bench.sweep import Curve, find_saturation, saturation_text, successful
-from zcluster.text.svg import LEFT, LEGEND_LEFT, RIGHT, Picture, Scale, ticks
+from zcluster.bench.report import TITLES
+from zcluster.bench.sweep import Curve, find_saturation, intensity, intensity_text, saturation_text, successful
+from zcluster.text.svg import LEFT, LEGEND_LEFT, RIGHT, Picture, Scale, linear_ticks, ticks
 
 PANELS: Final = {"throughput": "throughput, operations/s", "p50": "median latency, ms", "p99": "p99 latency, ms"}
 ROOM_BELOW: Final = 0.8
 SPREAD_WIDTH: Final = 6
+OBJECTIVE_HEIGHT: Final = 200
+GREY: Final = 5
 COLUMNS: Final = 64
 KEY_COLUMNS: Final = 80
 LINES: Final = 12
@@ -38,7 +43,7 @@ def _ticks_of(curves: Sequence[Curve]) -> Ticks:
 
 
 def _milliseconds(step: Result, percentile: str) -> float:
-    return float(getattr(step.latency, percentile)) / 1000
+    return step.latency.percentiles()[percentile] / 1000
 
 
 def to_svg(curves: Sequence[Curve], title: str, conditions: str, warnings: Sequence[str] = ()) -> str:
@@ -51,30 +56,61 @@ def to_svg(curves: Sequence[Curve], title: str, conditions: str, warnings: Seque
     picture.warn(warnings)
     steps = [step for curve in curves for step in successful(curve.steps)]
     rounds = [each for curve in curves for several in _spreads(curve) for each in several]
-    callers = sorted({step.callers for step in steps})
-    x = Scale(callers[0] / 1.2, callers[-1] * 1.2, LEFT, RIGHT)
-    for name, heading in PANELS.items():
+    limits_ms = {objective.percentile: objective.limit_us / 1000 for objective in curves[0].objectives}
+    marked: Sequence[float] = sorted(set(map(intensity, steps)))
+    x = Scale(marked[0] / 1.2, marked[-1] * 1.2, LEFT, RIGHT)
+    panels, key, ring = PANELS, "callers", "beyond it, only latency grows"
+    if limits_ms:
+        marked = linear_ticks(marked[-1])
+        x = Scale(0, marked[-1], LEFT, RIGHT)
+        panels = {
+            name: f"{TITLES.get(name, name)} latency, ms · dashed: the objective of {ms:,g} ms"
+            for name, ms in limits_ms.items()
+        }
+        panels.setdefault("p50", PANELS["p50"])
+        if not all(map(has_kept_up, steps)):  # otherwise it is the offered rate
+            panels["throughput"] = PANELS["throughput"]
+        key, ring = "offered rate, operations/s", "rate_max"
+    for name, heading in panels.items():
         values = [_figure(each, name) for each in steps + rounds]
-        y = picture.panel(heading, values, x, callers, is_linear=name == "throughput")
-        for number, curve in enumerate(curves):
-            for several in _spreads(curve):
-                left = x(several[0].callers) + SPREAD_WIDTH * (number - len(curves) / 2)  # side by side
-                heights = [y(_figure(each, name)) for each in several]
-                picture.band(number, (left, min(heights)), (left + SPREAD_WIDTH, max(heights)))
-            places = {step.callers: (x(step.callers), y(_figure(step, name))) for step in successful(curve.steps)}
-            picture.polyline(number, list(places.values()), name)
-            for step in successful(curve.steps):
-                picture.marker(number, places[step.callers], f"{step.callers:,} callers: {_figure(step, name):,.2f}")
-            if (saturation := find_saturation(curve.steps)) is not None:
-                picture.ring(number, places[saturation.callers])
-    has_ring = any(find_saturation(curve.steps) for curve in curves)
-    key = "callers" + " · ring: beyond it, only latency grows" * has_ring
+        if limit_ms := limits_ms.get(name):
+            y = picture.panel(heading, [*values, limit_ms], x, marked, is_linear=False, height=OBJECTIVE_HEIGHT)
+            picture.polyline(GREY, [(LEFT, y(limit_ms)), (RIGHT, y(limit_ms))], "thin dashed")
+        else:
+            y = picture.panel(heading, values, x, marked, is_linear=name == "throughput")
+        _draw_curves(picture, curves, name, x, y)
+    key += f" · ring: {ring}" * any(map(_ringed, curves))
     return picture.finish(key + " · mark: median · bar: lowest to highest round" * bool(rounds))
+
+
+def _draw_curves(picture: Picture, curves: Sequence[Curve], name: str, x: Scale, y: Scale) -> None:
+    for number, curve in enumerate(curves):
+        for several in _spreads(curve):
+            left = x(intensity(several[0])) + SPREAD_WIDTH * (number - len(curves) / 2)  # side by side
+            heights = [y(_figure(each, name)) for each in several]
+            picture.band(number, (left, min(heights)), (left + SPREAD_WIDTH, max(heights)))
+        steps = successful(curve.steps)
+        places = [(x(intensity(step)), y(_figure(step, name))) for step in steps]
+        picture.polyline(number, places, name)
+        for step, place in zip(steps, places, strict=True):
+            picture.marker(number, place, f"{intensity_text(step)}: {_figure(step, name):,.2f}")
+        if (ringed := _ringed(curve)) is not None:
+            picture.ring(number, places[steps.index(ringed)])
+
+
+def answer_of(curve: Curve) -> str:
+    """Return a curve's conclusion, for every output."""
+    return rate_search.answer_text(curve) if curve.objectives else saturation_text(curve)
+
+
+def _ringed(curve: Curve) -> Result | None:
+    """Return the step that the conclusion names."""
+    return rate_search.best_step(curve) if curve.objectives else find_saturation(curve.steps)
 
 
 def _spreads(curve: Curve) -> list[Sequence[Result]]:
     """Return the rounds of each successful step that has several."""
-    of_steps = [curve.rounds.get(step.callers, ()) for step in successful(curve.steps)]
+    of_steps = [curve.rounds.get(intensity(step), ()) for step in successful(curve.steps)]
     return [rounds for rounds in of_steps if len(rounds) > 1]
 
 
@@ -85,14 +121,9 @@ def _figure(step: Result, name: str) -> float:
 def _legend_text(curve: Curve) -> str:
     """Name a curve, with all that its lines alone would hide."""
     steps = successful(curve.steps)
-    facts = []
-    if not steps:
-        facts.append("no result")
-    else:
-        facts.append(f"at most {max(step.throughput_per_s for step in steps):,.0f}/s")
-        facts.append(saturation_text(curve))
-        if steps_path(steps) == ROUTED:
-            facts.append(ROUTED)
+    facts = [answer_of(curve)]
+    if steps and steps_path(steps) == ROUTED:
+        facts.append(ROUTED)
     errors = sum(step.errors for step in curve.steps)
     if errors:
         facts.append(f"failed requests: {errors:,}")
@@ -132,11 +163,11 @@ def to_text(curves: Sequence[Curve]) -> list[str]:
 def _mark_one(area: list[list[str]], curve: Curve, x: Scale, y: Scale) -> str:
     """Mark one curve in the area, and return the line that explains the marks."""
     key = "     ms   ○ p99   ● p50"
-    saturation = find_saturation(curve.steps)
-    if saturation is not None:
-        key += "   ┊ saturation"
+    ringed = _ringed(curve)
+    if ringed is not None:
+        key += "   ┊ rate_max" if curve.objectives else "   ┊ saturation"
         for line in area:
-            line[round(x(saturation.throughput_per_s))] = "┊"
+            line[round(x(ringed.throughput_per_s))] = "┊"
     for percentile, mark in (("p99", "○"), ("p50", "●")):
         for step in successful(curve.steps):
             place = _place(step, percentile, x, y)

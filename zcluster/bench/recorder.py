@@ -21,6 +21,8 @@ from typing import Final
 import msgspec
 
 PERCENTILES: Final = ("p50", "p90", "p99", "p999", "max")
+TAIL: Final = ("p75", "p95", "p98", "p99.5", "p99.8", "p99.95", "p99.98", "p99.99", "p99.995", "p99.998", "p99.999")
+"""With PERCENTILES, the points of a curve of latency by percentile."""
 EXACT_MAX: Final = 4_000_000
 SLICE: Final = 8192
 _BITS: Final = 7
@@ -33,6 +35,7 @@ class Summary(msgspec.Struct, frozen=True):
     """Percentiles of one recorder, in microseconds; all zero where nothing was recorded.
 
     `others` has the further percentiles that were asked for, each with a name such as "p95" or "p99.5".
+    `tail` has those of TAIL.
     """
 
     count: int = 0
@@ -43,6 +46,7 @@ class Summary(msgspec.Struct, frozen=True):
     p999: float = 0.0
     max: float = 0.0
     others: tuple[tuple[str, float], ...] = ()
+    tail: tuple[tuple[str, float], ...] = ()
 
     def percentiles(self) -> dict[str, float]:
         """Return all percentiles by their names, in rising order."""
@@ -169,9 +173,11 @@ class Recorder:
     def summary(self, others: Sequence[str] = ()) -> Summary:
         """Summarize the samples. `others` names percentiles beside the usual ones."""
         count = len(self)
-        names = sorted({*PERCENTILES, *others}, key=share_of)
+        names = sorted({*PERCENTILES, *TAIL, *others}, key=share_of)
         ranked_ns = self.percentiles_ns(tuple(map(share_of, names)))
         found = {name: ns / 1000 for name, ns in zip(names, ranked_ns, strict=True)}
-        usual = {name: found.pop(name) for name in PERCENTILES}
+        usual = {name: found[name] for name in PERCENTILES}
+        asked = tuple((name, us) for name, us in found.items() if name in others and name not in usual)
         mean = (self._sum + sum(self.samples)) / max(1, count) / 1000
-        return Summary(count, mean, others=tuple(found.items()), **usual)
+        tail = tuple((name, found[name]) for name in TAIL)
+        return Summary(count, mean, others=asked, tail=tail, **usual)

@@ -96,6 +96,19 @@ def check_objectives(result: Result, objectives: list[Objective]) -> list[str]:
     return missed
 
 
+def too_few_requests(objectives: Sequence[Objective], count: int) -> list[str]:
+    """Return a warning for each objective that was met with fewer requests than its percentile needs."""
+    warnings = []
+    for objective in objectives:
+        share = share_of(objective.percentile)
+        if share < 1 and count < (needed := round(1 / (1 - share))):
+            warnings.append(
+                f"{objective.text} was met, but that percentile needs {needed:,} requests, and a run had only "
+                f"{count:,}; measure for longer"
+            )
+    return warnings
+
+
 def stall_warning(result: Result) -> str | None:
     """Return a warning if all requests, or a few, have stalled. The percentiles of a closed loop show neither."""
     longest = f"the longest wait was {ms_text(result.latency.max)} ms"
@@ -144,13 +157,11 @@ def _formatted(value: float | str, form: str) -> str:
     return format(value, form)
 
 
-def subject(known: Mapping[str, Any], engine: str = "") -> str:
-    """Describe the measured cluster and workload. The arguments are those of `header`."""
+def subject(known: Mapping[str, Any]) -> str:
+    """Describe the measured cluster and workload. See `header` for the argument."""
     parts = []
     if "engine" in known:
-        parts.append(
-            f"{engine or known['engine']} n={known['nodes']} · durability {known['durability']} · {known['transport']}"
-        )
+        parts.append(f"{known['engine']} n={known['nodes']} · durability {known['durability']} · {known['transport']}")
     if known.get("delay_ms"):
         parts.append(f"delay {_formatted(known['delay_ms'], 'g')} ms")
     if "value_size" in known:
@@ -175,16 +186,17 @@ def subject(known: Mapping[str, Any], engine: str = "") -> str:
     return " · ".join(parts)
 
 
-def header(callers: int | str, known: Mapping[str, Any], engine: str = "") -> str:
+def header(callers: int | str, known: Mapping[str, Any], loop: str = "") -> str:
     """Return one line with every setting that a reader needs to judge the figures.
 
     Args:
         callers: their number; as text where there are several.
         known: the settings of a run, as they are part of its result and known before it.
-        engine: in place of the one among them.
+        loop: in place of the kind of loop and its rate.
     """
     rate = known.get("rate")
-    loop = "CLOSED loop" if rate is None else f"OPEN loop at {_formatted(rate, ',.10g')}/s"
+    if not loop:
+        loop = "CLOSED loop" if rate is None else f"OPEN loop at {_formatted(rate, ',.10g')}/s"
     if "under_way_max" not in known:
         loop += f", {callers} caller{'s' if callers != 1 else ''}"
     if "processes" in known:
@@ -193,7 +205,7 @@ def header(callers: int | str, known: Mapping[str, Any], engine: str = "") -> st
         loop += f" · {_formatted(known['requests'], ',')} request{'s' * (known['requests'] != 1)}"
     return " · ".join(
         (
-            subject(known, engine),
+            subject(known),
             loop,
             f"warm-up {_formatted(known['warmup_s'], 'g')}s excluded",
             f"{known['cores']} cores · Python {known['python']} · libzmq {known['libzmq']}",
@@ -277,6 +289,10 @@ def to_json(result: Result) -> dict[str, Any]:
     if result.direct_tasks is not None:
         encoded["tasks_by_worker"] = result.tasks_by_worker
         encoded["direct_tasks"] = result.direct_tasks
+    if result.checkpoints is not None:
+        encoded["checkpoints"] = result.checkpoints
+    if result.restart_ms:
+        encoded["restart_ms"] = round(result.restart_ms, 3)
     return encoded | result.rates
 
 

@@ -22,13 +22,14 @@ import msgspec
 
 from zcluster.bench import balancing, variants
 from zcluster.bench.caveats import caveats_of
-from zcluster.bench.failover import DEFINITIONS, KILL, Outage, fail_leader
+from zcluster.bench.failover import DEFINITIONS, Outage, fail_leader
 from zcluster.bench.function import FunctionWork, kept_clients, prepare
-from zcluster.bench.loops import Load, OnProgress, Result, result_so_far
+from zcluster.bench.loops import Load, OnProgress, Progress, Result, result_so_far
 from zcluster.bench.power_cut import Loss, cut_under_load, total_of
-from zcluster.bench.recorder import Summary
+from zcluster.bench.recorder import Summary, share_of
 from zcluster.bench.relevance import Matters, compared_settings
 from zcluster.bench.report import to_json
+from zcluster.bench.restart import RESTART_S_MAX, time_restart
 from zcluster.bench.scratch import PRIVATE_PREFIX
 from zcluster.bench.timeline import Timeline, await_checkpoints, events_during, read_events, timeline_of
 from zcluster.bench.variants import Variant, Work
@@ -43,10 +44,7 @@ NODES_TO_LOSE_ONE: Final = 3
 
 
 class Plan(NamedTuple):
-    """After its load, a round has `kills` failovers and a `power_cut`, or `round_trips` of no-op tasks.
-
-    Each failover is caused by the leader's `fault`.
-    """
+    """After its load, a round has a `restart`, `kills` failovers and a `power_cut`, or `round_trips` of no-op tasks."""
 
     variants: Sequence[Variant]
     rounds: int = 1
@@ -54,7 +52,7 @@ class Plan(NamedTuple):
     round_trips: bool = False
     draws_timeline: bool = False
     power_cut: bool = False
-    fault: str = KILL
+    restart: bool = False
 
     @property
     def compares_checkpoints(self) -> bool:
@@ -80,6 +78,8 @@ class Plan(NamedTuple):
                 raise InvalidInput(
                     "a load of only reads has no writes to lose; use --power-cut with a lower --read-ratio"
                 )
+        if self.restart and any(variant.delay_ms for variant in self.variants):
+            raise InvalidInput("a restart ends the delay, so it would not show in the time; leave out one of the two")
         return self
 
 
@@ -89,7 +89,6 @@ class Measured:
 
     Attributes:
         timeline: That of the first round.
-        checkpoints: Those of all nodes during the measured loads, or None unless their settings are compared.
         policy_error: The last error of the balancing policy, if the fallback has placed any task.
     """
 
@@ -103,7 +102,7 @@ class Measured:
     timeline: Timeline = field(default_factory=Timeline)
     policy_error: str | None = None
     is_cut_short: bool = False
-    checkpoints: int | None = None
+    counts_checkpoints: bool = False
 
     @property
     def complete_rounds(self) -> int:
@@ -112,6 +111,18 @@ class Measured:
     def result(self) -> Result:
         """Merge all rounds into one result. There must be at least one."""
         return median_result(self.results)
+
+    def tail_us(self, average: Average = median) -> dict[str, float]:
+        """Return the latency at each percentile for which every round had enough requests, and the maximum."""
+        latency = median_result(self.results, average).latency
+        fewest = min((result.latency.count for result in self.results if result.operations), default=0)
+        known = latency.percentiles() | dict(latency.tail)
+        names = [name for name in known if name == "max" or round(fewest * (1 - share_of(name)), 6) >= 1]
+        return {name: round(known[name], 3) for name in sorted(names, key=share_of) if known[name]}
+
+    @property
+    def restart_ms(self) -> list[float]:
+        return [result.restart_ms for result in self.results if result.restart_ms]
 
     @property
     def recovery_ms(self) -> list[float]:
@@ -137,8 +148,9 @@ class Measured:
             logged = read_events(directory)
             for result in self.results[earlier:]:
                 self.caveats += caveats_of(result, directory, logged)
-                if self.checkpoints is not None:
-                    self.checkpoints += sum(event["event"] == "checkpoint" for event in events_during([result], logged))
+                if self.counts_checkpoints:
+                    count = sum(event["event"] == "checkpoint" for event in events_during([result], logged))
+                    self.results[-1] = msgspec.structs.replace(result, checkpoints=count)
             if not earlier:
                 self.timeline = timeline_of([*self.results, *(outage.result for outage in self.outages)], logged)
 
@@ -146,9 +158,9 @@ class Measured:
 def median_result(results: Sequence[Result], average: Average = median) -> Result:
     """Merge several runs of the same load into one result.
 
-    Operations, errors, seconds and unsent requests are added up; `max` and the stall are the longest of all runs.
-    Throughput, each percentile and the generator's processor share are medians over the runs that completed a request.
-    Another `average` replaces the median, except for the processor share.
+    Operations, errors, seconds, unsent requests and checkpoints are added up; `max` and the stall are the longest.
+    Throughput, each percentile and the generator's processor share are medians over the runs that completed a request,
+    and the restart over those that had one. Another `average` replaces the median, except for the processor share.
     """
     assert results
     if len(results) == 1:
@@ -156,6 +168,7 @@ def median_result(results: Sequence[Result], average: Average = median) -> Resul
     measured = [result for result in results if result.operations] or results
     services = [result.service for result in measured if result.service is not None]
     direct = [result.direct_tasks for result in results if result.direct_tasks is not None]
+    checkpoints = [result.checkpoints for result in results if result.checkpoints is not None]
     parts: dict[str, list[Summary]] = {}
     for result in results:
         for name, summary in result.parts.items():
@@ -180,15 +193,21 @@ def median_result(results: Sequence[Result], average: Average = median) -> Resul
         slices=(),
         stall_s=max(result.stall_s for result in results),
         per_s=average([result.throughput_per_s for result in measured]),
+        checkpoints=sum(checkpoints) if checkpoints else None,
+        restart_ms=average([result.restart_ms for result in results if result.restart_ms] or [0]),
     )
 
 
 def _merged_summary(summaries: Sequence[Summary], average: Average) -> Summary:
     names = ("mean", "p50", "p90", "p99", "p999")
     values = {name: average([getattr(each, name) for each in summaries]) for name in names}
-    others = tuple((name, average([dict(each.others)[name] for each in summaries])) for name, _ in summaries[0].others)
+    further = [dict(each.others + each.tail) for each in summaries]
+    others, tail = (
+        tuple((name, average([each[name] for each in further])) for name, _ in pairs)
+        for pairs in (summaries[0].others, summaries[0].tail)
+    )
     count, longest = sum(each.count for each in summaries), max(each.max for each in summaries)
-    return Summary(count=count, max=longest, others=others, **values)
+    return Summary(count=count, max=longest, others=others, tail=tail, **values)
 
 
 def _added[K](counts: Sequence[Mapping[K, int]]) -> dict[K, int]:
@@ -206,6 +225,8 @@ class Watcher(Protocol):
 
     def measured(self, result: Result) -> None: ...
 
+    def restarted(self, ms: float) -> None: ...
+
     def killed(self, kill: int, outage: Outage) -> None: ...
 
     def cut(self, loss: Loss) -> None: ...
@@ -219,7 +240,7 @@ def run_rounds(plan: Plan, measured: list[Measured], watcher: Watcher) -> None:
     """
     measured.extend(Measured(variant.label, variant.values, caveats=list(variant.caveats)) for variant in plan.variants)
     for each in measured:
-        each.checkpoints = 0 if plan.compares_checkpoints else None
+        each.counts_checkpoints = plan.compares_checkpoints or plan.restart
     works = {variant.label: variant.work for variant in plan.variants}
     turns = list(zip(plan.variants, measured, strict=True))
     for number in range(1, plan.rounds + 1):
@@ -248,9 +269,14 @@ def _run_round(
             result = variants.run_work(client, load, work, on_progress)
         into.results.append(msgspec.structs.replace(result, settings=variant.chosen_settings() | result.settings))
         watcher.measured(result)
+        if plan.restart:
+            on_progress(Progress(preparing="restarting …"))
+            into.results[-1] = msgspec.structs.replace(into.results[-1], restart_ms=time_restart(cluster))
+            watcher.restarted(into.results[-1].restart_ms)
+            cluster.up(RESTART_S_MAX)
         for kill in range(1, plan.kills + 1):
             assert isinstance(work, KvWork)
-            into.outages.append(fail_leader(cluster, client, load, work, variant.delay_ms, plan.fault))
+            into.outages.append(fail_leader(cluster, client, load, work, variant.delay_ms, variant.fault))
             watcher.killed(kill, into.outages[-1])
         if plan.compares_checkpoints or (plan.draws_timeline and len(into.results) == 1):
             await_checkpoints(cluster)
@@ -275,11 +301,12 @@ def _prepare_functions(client: Any, load: Load, works: dict[str, Work]) -> None:
 
 
 def to_json_of(measured: Measured) -> dict[str, Any]:
-    """Return the merged result's JSON, with `rounds`, `histogram`, `timeline`, and any `failover` or `power_cut`."""
+    """Return the merged result's JSON, with its rounds, distribution, timeline, failovers and power cuts."""
     result = measured.result()
     encoded = to_json(result) | {
         "rounds": [to_json(each) for each in measured.results],
         "histogram": [{"up_to_us": top / 1000, "count": count} for top, count in sorted(result.histogram.items())],
+        "tail_us": measured.tail_us(),
         "timeline": msgspec.to_builtins(measured.timeline),
     }
     if measured.outages:
@@ -291,8 +318,6 @@ def to_json_of(measured: Measured) -> dict[str, Any]:
             "each_ms": [round(ms, 3) for ms in measured.recovery_ms],
             "errors": sum(outage.result.errors for outage in measured.outages),
         }
-    if measured.checkpoints is not None:
-        encoded["checkpoints"] = measured.checkpoints
     if measured.losses:
         encoded["power_cut"] = total_of(measured.losses)
     return encoded

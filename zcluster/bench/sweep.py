@@ -7,6 +7,8 @@ run. The drawback is that a stall delays one request of each caller, not all req
 The *knee* is the step with the most throughput per latency (Kleinrock's "power"). Up to there, doubling the callers
 raises throughput by a larger factor than latency. A curve whose last step still gained throughput has no knee.
 
+With objectives, `rate_search` measures open loops instead, and its steps are rates.
+
 Throughput can still double beyond the knee. So `plot` marks the *saturation*: the step beyond which only latency grows.
 
 Noise must not end a sweep. A step that is fast by chance hides the growth of the next ones, so the best step is
@@ -17,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -29,7 +31,8 @@ from zcluster.bench import balancing, variants
 from zcluster.bench.caveats import caveats_of
 from zcluster.bench.loops import Load, OnProgress, Result
 from zcluster.bench.placement import path_of
-from zcluster.bench.report import PROMISED, ms_text, stall_warning, to_json
+from zcluster.bench.recorder import share_of
+from zcluster.bench.report import PROMISED, TITLES, Objective, ms_text, stall_warning, to_json
 from zcluster.bench.rounds import median_result
 from zcluster.bench.timeline import read_events
 from zcluster.bench.variants import OwnTasks, Variant, Work
@@ -46,7 +49,16 @@ SATURATED: Final = 0.9
 """The share of the peak throughput that a saturated step has."""
 
 Measure = Callable[[int], Result]
-"""Runs one load with this number of callers."""
+"""Runs one load with this number of callers, or at this rate."""
+
+
+def intensity(step: Result) -> int:
+    """Return what a sweep raises from step to step: the rate of an open loop, or else the callers."""
+    return int(step.settings.get("rate") or step.callers)
+
+
+def intensity_text(step: Result) -> str:
+    return f"{intensity(step):,}/s" if step.mode == "open" else plural(step.callers, "caller")
 
 
 @dataclass(slots=True)
@@ -55,11 +67,13 @@ class Curve:
 
     Attributes:
         label: the settings in which its cluster differs from those that it is compared with; empty if it is alone.
-        steps: one for each number of callers, in rising order. A step of several rounds has their medians.
+        steps: one for each `intensity`, in rising order. A step of several rounds has their medians.
         policy_error: the last error of its cluster's balancing policy, if that has failed.
-        rounds: the measurements of each step, by its callers.
-        repeated: the callers of the steps that were the best, and have been measured again.
+        rounds: the measurements of each step, by its intensity.
+        repeated: the intensities that have been measured again.
         skipped: the callers of a repeat, or of a step taken only for another curve, whose requests all outlasted it.
+        objectives: those of a search for a rate.
+        misses: for each rate of a search, why each try has missed the objectives, or "" if it has met them.
     """
 
     label: str
@@ -69,15 +83,21 @@ class Curve:
     rounds: dict[int, Sequence[Result]] = field(default_factory=dict)
     repeated: set[int] = field(default_factory=set)
     skipped: set[int] = field(default_factory=set)
+    objectives: Sequence[Objective] = ()
+    misses: dict[int, list[str]] = field(default_factory=dict)
 
     def put(self, rounds: Sequence[Result]) -> Result:
-        """Make a step of these rounds, and return it. It replaces an earlier step with the same callers."""
-        step = _step_of(rounds)
-        if step.callers in self.rounds:
-            self.repeated.add(step.callers)
-        self.rounds[step.callers] = rounds
-        self.steps = list(({each.callers: each for each in self.steps} | {step.callers: step}).values())
+        """Make a step of these rounds, and return it. It replaces an earlier step of the same intensity."""
+        step = step_of(rounds)
+        if intensity(step) in self.rounds:
+            self.repeated.add(intensity(step))
+        self.rounds[intensity(step)] = rounds
+        self.steps = sorted({intensity(each): each for each in (*self.steps, step)}.values(), key=intensity)
         return step
+
+    def why_missed(self, step: Result) -> str:
+        """Say why a step of a search has missed the objectives, or return "" if it has met them."""
+        return self.misses.get(intensity(step), ["it was cut short"])[-1]
 
     @property
     def next_callers(self) -> int:
@@ -85,11 +105,13 @@ class Curve:
 
     @property
     def failed_step(self) -> Result | None:
-        """The step that has completed no request, and so has ended the curve."""
+        """The step that has completed no request, and so has ended the curve. A search goes on below such a step."""
+        if self.objectives:
+            return None
         return next((step for step in self.steps if not step.operations), None)
 
 
-def _step_of(rounds: Sequence[Result]) -> Result:
+def step_of(rounds: Sequence[Result]) -> Result:
     """Merge the rounds of a step. If one has completed nothing, the step has failed."""
     return median_result([each for each in rounds if not each.operations] or rounds)
 
@@ -97,12 +119,12 @@ def _step_of(rounds: Sequence[Result]) -> Result:
 def measurer(
     curve: Curve, directory: Path, client: Any, load: Load, work: Work, on_progress: OnProgress | None = None
 ) -> Measure:
-    """Return the function that runs `load` with any number of callers. It adds each run's caveats to the curve."""
+    """Return the function that runs `load` at any intensity. It adds each run's caveats to the curve."""
 
-    def measure(callers: int) -> Result:
-        step = msgspec.structs.replace(load, callers=callers)
+    def measure(amount: int) -> Result:
+        step = msgspec.structs.replace(load, **{"callers" if load.rate is None else "rate": amount})
         if work is OwnTasks.NOOP:  # one caller must use the same calls as many
-            result = run_async_tasks(client, step, task_settings(client, load), on_progress)
+            result = run_async_tasks(client, step, task_settings(client, step), on_progress)
         else:
             result = variants.run_work(client, step, work, on_progress)
         curve.caveats += caveats_of(result, directory, read_events(directory))
@@ -113,24 +135,21 @@ def measurer(
     return measure
 
 
-def run_variants(
-    chosen: Sequence[Variant], rounds: int, curves: list[Curve], progress_of: Callable[[Curve], OnProgress]
-) -> Iterator[tuple[Curve, Result]]:
-    """Do `run_steps` on a temporary cluster for each variant. All clusters run from the first step to the last.
+@contextmanager
+def temporary_turns(
+    chosen: Sequence[Variant], curves: Sequence[Curve], progress_of: Callable[[Curve], OnProgress]
+) -> Iterator[list[tuple[Curve, Measure]]]:
+    """Run a temporary cluster for each variant, and provide its curve with the function that measures it.
 
-    Args:
-        chosen: the callers of their loads are the most that a step may have.
-        curves: gets a curve for each variant, and each step at once, so that an interruption loses none.
-        progress_of: called before a curve's cluster starts; returns the function that gets its load's progress.
+    `progress_of` is called before a curve's cluster starts, and returns the function that gets its load's progress.
     """
 
-    def measure_variant(variant: Variant, curve: Curve, cluster: Any, measure: Measure, callers: int) -> Result:
-        result = measure(callers)
+    def measure_variant(variant: Variant, curve: Curve, cluster: Any, measure: Measure, amount: int) -> Result:
+        result = measure(amount)
         if variant.work is OwnTasks.MIXED:
             curve.policy_error = balancing.policy_error(cluster)
         return msgspec.structs.replace(result, settings=variant.chosen_settings() | result.settings)
 
-    curves.extend(Curve(variant.label if len(chosen) > 1 else "", caveats=list(variant.caveats)) for variant in chosen)
     with ExitStack() as opened:
         turns: list[tuple[Curve, Measure]] = []
         for variant, curve in zip(chosen, curves, strict=True):
@@ -139,7 +158,7 @@ def run_variants(
             client = opened.enter_context(cluster.connect())
             measure = measurer(curve, cluster.directory, client, variant.load, variant.work, on_progress)
             turns.append((curve, partial(measure_variant, variant, curve, cluster, measure)))
-        yield from run_steps(turns, chosen[0].load.callers, rounds)
+        yield turns
 
 
 def run_steps(
@@ -159,7 +178,7 @@ def run_steps(
                     measured[number].append(measure(loads[number]))
                 if len(measured[number]) < rounds:
                     continue
-                step = _step_of(measured[number])
+                step = step_of(measured[number])
                 is_extra = step.callers in curve.rounds or not _is_growing(curve.steps)
                 if is_extra and not step.operations and not step.errors:
                     curve.skipped.add(step.callers)
@@ -201,11 +220,11 @@ def _is_overloaded(curve: Curve) -> bool:
 
 def _retried(curve: Curve, rounds: list[Result], measure: Measure) -> list[Result]:
     """Return the rounds of a step. If a new step ends its curve's growth, the first retry that grows replaces them."""
-    step = _step_of(rounds)
+    step = step_of(rounds)
     if step.operations and step.callers == curve.next_callers and _is_growing(curve.steps):
         for _ in range(0 if _is_growing([*curve.steps, step]) else RETRIES):
             again = [measure(step.callers) for _ in rounds]
-            if _is_growing([*curve.steps, _step_of(again)]):
+            if _is_growing([*curve.steps, step_of(again)]):
                 return again
     return rounds
 
@@ -241,13 +260,15 @@ def find_saturation(steps: Sequence[Result]) -> Result | None:
 
 
 def saturation_text(curve: Curve) -> str:
-    """Name the saturation. A fall is named only if all rounds of the last step have it."""
+    """Say how much load the cluster takes. A fall is named only if all rounds of the last step have it."""
     steps = successful(curve.steps)
+    if not steps:
+        return "no result"
     step = find_saturation(steps)
-    if step is None:
-        return f"saturation not reached by {plural(steps[-1].callers, 'caller')}"
-    text = f"beyond {plural(step.callers, 'caller')}, only latency grows"
     peak_per_s = find_peak(steps).throughput_per_s
+    if step is None:
+        return f"at least {peak_per_s:,.0f}/s: saturation not reached by {plural(steps[-1].callers, 'caller')}"
+    text = f"about {step.throughput_per_s:,.0f}/s: beyond {plural(step.callers, 'caller')}, only latency grows"
     if find_peak(curve.rounds.get(steps[-1].callers, steps[-1:])).throughput_per_s >= COLLAPSED * peak_per_s:
         return text
     return f"{text}, and throughput falls to {steps[-1].throughput_per_s / peak_per_s:.0%}"
@@ -268,10 +289,14 @@ def curve_to_json(steps: Sequence[Result], rounds: Mapping[int, Sequence[Result]
         encoded["knee"] = {"callers": knee.callers}
     saturation = find_saturation(steps)
     encoded["saturation"] = None if saturation is None else {"callers": saturation.callers}
-    encoded["steps"] = list(map(_without_settings, steps))
-    for step in encoded["steps"]:
-        if len(several := rounds.get(step["callers"], ())) > 1:
-            step["rounds"] = list(map(_without_settings, several))
+    return encoded | {"steps": steps_to_json(steps, rounds)}
+
+
+def steps_to_json(steps: Sequence[Result], rounds: Mapping[int, Sequence[Result]]) -> list[dict[str, Any]]:
+    encoded = list(map(_without_settings, steps))
+    for step, fields in zip(steps, encoded, strict=True):
+        if len(several := rounds.get(intensity(step), ())) > 1:
+            fields["rounds"] = list(map(_without_settings, several))
     return encoded
 
 
@@ -279,41 +304,40 @@ def _without_settings(result: Result) -> dict[str, Any]:
     return {key: value for key, value in to_json(result).items() if key != "settings"}
 
 
-def curves_to_json(curves: Sequence[Curve]) -> dict[str, Any]:
-    """Return the first curve's JSON. If the curves were compared, all of them are under `curves`, by their labels."""
-    by_label = {
-        curve.label: curve_to_json(curve.steps, curve.rounds) | {"policy_error": curve.policy_error} for curve in curves
-    }
-    first = by_label[curves[0].label]
-    if not curves[0].label:
-        return first
-    return first | {"curves": by_label}
+def _percentiles_shown(objectives: Sequence[Objective]) -> list[str]:
+    return sorted({"p50", "p99", "max", *(objective.percentile for objective in objectives)}, key=share_of)
 
 
-STEP_TITLES: Final = f"{'callers':>7} {'operations/s':>13} {'p50 ms':>8} {'p99 ms':>8} {'max ms':>8} {'errors':>7}"
+def step_titles(objectives: Sequence[Objective] = ()) -> str:
+    waits = "".join(f" {f'{TITLES.get(name, name)} ms':>8}" for name in _percentiles_shown(objectives))
+    return f"{'rate' if objectives else 'callers':>7} {'operations/s':>13}{waits} {'errors':>7}"
 
 
 def step_line(curve: Curve, step: Result, columns: int = 0) -> str:
-    """Format a step as a row of the table whose header is STEP_TITLES. Notes such as its curve's label follow."""
-    lines = [_step_cells(step)]
-    rates = [each.throughput_per_s for each in curve.rounds[step.callers]]
-    spread = f"rounds: {min(rates):,.0f} to {max(rates):,.0f}/s" if len(rates) > 1 else ""
-    repeat = "replaces the earlier row" if step.callers in curve.repeated else ""
-    for note in filter(None, [curve.label, path_of(step), spread, repeat]):
+    """Format a step as a row below `step_titles`. Notes such as its curve's label follow."""
+    lines = [_step_cells(step, _percentiles_shown(curve.objectives))]
+    rates = [each.throughput_per_s for each in curve.rounds[intensity(step)]]
+    notes = [curve.label, path_of(step)]
+    if curve.objectives:
+        notes.insert(0, "missed" if curve.why_missed(step) else "met   ")
+    if len(rates) > 1:
+        notes.append(f"rounds: {min(rates):,.0f} to {max(rates):,.0f}/s")
+    if intensity(step) in curve.repeated:
+        notes.append("replaces the earlier row")
+    for note in filter(None, notes):
         if columns and width(f"{lines[-1]}   {note}") > columns:
             lines.append(" " * len("callers"))
         lines[-1] += f"   {note}"
-    return "\n".join(lines)
+    return "\n".join(line.rstrip() for line in lines)
 
 
-def _step_cells(step: Result) -> str:
-    if not step.operations:
-        return f"{step.callers:7,} {'no result':>13} {'-':>8} {'-':>8} {'-':>8} {step.errors:7,}"
-    latency = step.latency
-    return (
-        f"{step.callers:7,} {step.throughput_per_s:13,.0f} {ms_text(latency.p50):>8} {ms_text(latency.p99):>8}"
-        f" {ms_text(latency.max):>8} {step.errors:7,}"
-    )
+def _step_cells(step: Result, percentiles: Sequence[str]) -> str:
+    rate = "no result"
+    waits = ["-"] * len(percentiles)
+    if step.operations:
+        rate = f"{step.throughput_per_s:,.0f}"
+        waits = [ms_text(step.latency.percentiles()[name]) for name in percentiles]
+    return f"{intensity(step):7,} {rate:>13}{''.join(f' {wait:>8}' for wait in waits)} {step.errors:7,}"
 
 
 def stall_warnings(curves: Sequence[Curve]) -> list[str]:
@@ -322,7 +346,7 @@ def stall_warnings(curves: Sequence[Curve]) -> list[str]:
     for curve in curves:
         for step in curve.steps:
             if warning := stall_warning(step):
-                name = ", ".join(filter(None, [curve.label, plural(step.callers, "caller")]))
+                name = ", ".join(filter(None, [curve.label, intensity_text(step)]))
                 warnings.append(f"{name}: {warning}")
     return warnings
 
@@ -343,12 +367,13 @@ def _knee_lines(curve: Curve) -> list[str]:
     steps = curve.steps
     knee = find_knee(steps)
     peak = find_peak(steps)
+    answer = saturation_text(curve)
     if not peak.operations:
-        return ["no result"]
-    limit = "--requests" if 0 < peak.settings.get("requests", 0) < 2 * steps[-1].callers else "--callers-max"
-    answer = f"at least {peak.throughput_per_s:,.0f}/s: {saturation_text(curve)}; raise {limit}"
-    if saturation := find_saturation(steps):
-        answer = f"about {saturation.throughput_per_s:,.0f}/s: {saturation_text(curve)}"
+        return [answer]
+    saturation = find_saturation(steps)
+    if saturation is None:
+        limit = "--requests" if 0 < peak.settings.get("requests", 0) < 2 * steps[-1].callers else "--callers-max"
+        answer += f"; raise {limit}"
     if knee is None:
         return [answer, f"last  {_figures(peak)} (no knee: throughput was still rising)"]
     if saturation is None:

@@ -11,12 +11,12 @@ import msgspec
 
 from zcluster.admin.faults import NetworkFaults
 from zcluster.bench import balancing, workload
-from zcluster.bench.function import FunctionWork, function_settings, run_function
+from zcluster.bench.function import FunctionWork, function_settings, run_function, with_variables
 from zcluster.bench.loops import Load, OnProgress, Result
 from zcluster.bench.scratch import scratch_archive
 from zcluster.bench.streams import StreamWork, run_streams, stream_settings
 from zcluster.bench.workload import KvWork
-from zcluster.config import Settings
+from zcluster.config import Settings, home
 from zcluster.system.ports import free_port
 
 
@@ -31,7 +31,10 @@ Work = KvWork | StreamWork | FunctionWork | OwnTasks
 
 
 class Variant(NamedTuple):
-    """`values` are the chosen settings and options. `label` names those in which it differs from the others."""
+    """`values` are the chosen settings and options. `label` names those in which it differs from the others.
+
+    `fault` is what a failover does to its leader.
+    """
 
     label: str
     values: Mapping[str, Any]
@@ -40,6 +43,7 @@ class Variant(NamedTuple):
     work: Work
     delay_ms: float = 0
     caveats: Sequence[str] = ()
+    fault: str = "kill"
 
     def chosen_settings(self) -> dict[str, Any]:
         """Return the settings that are not the defaults, and any delay."""
@@ -50,7 +54,10 @@ class Variant(NamedTuple):
 
 @contextmanager
 def start_private(settings: Settings, *, keeps_port: bool = False) -> Iterator[Any]:
-    """Provide a temporary cluster with these settings. It gets its own archive and, by default, its own port."""
+    """Provide a temporary cluster with these settings. It gets its own archive and, by default, its own port.
+
+    Its files are beside those of real clusters, because the temporary directory may be in memory or on another disk.
+    """
     from zcluster.admin.local import LocalCluster
 
     values = msgspec.structs.asdict(settings)
@@ -59,7 +66,9 @@ def start_private(settings: Settings, *, keeps_port: bool = False) -> Iterator[A
     with ExitStack() as opened:
         if settings.archive:
             values["archive"] = opened.enter_context(scratch_archive(settings.archive, settings.archive_env_file))
-        yield opened.enter_context(LocalCluster(**values))
+        with with_variables({"ZCLUSTER_HOME": str(home())}):
+            cluster = opened.enter_context(LocalCluster(**values))
+        yield cluster
 
 
 def delay_messages(cluster: Any, ms: float) -> None:

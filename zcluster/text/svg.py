@@ -6,7 +6,7 @@ Each curve has a colour and a marker of its own. Long text is wrapped, and a tic
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from html import escape as escape_markup
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -145,11 +145,11 @@ class Picture:
             self.text(left, self.baseline, line, name, number)
             self.baseline += LINE_HEIGHT
 
-    def legend(self, number: int, text: str) -> None:
+    def legend(self, number: int, text: str, name: str = "name") -> None:
         middle = self.baseline - 4
         self.polyline(number, [(MARGIN, middle), (48, middle)])
         self.marker(number, (32, middle))
-        self.write(text, "name", number, LEGEND_LEFT)
+        self.write(text, name, number, LEGEND_LEFT)
 
     def warn(self, warnings: Sequence[str]) -> None:
         if not warnings:
@@ -163,28 +163,38 @@ class Picture:
         self.baseline += 10
 
     def panel(
-        self, heading: str, values: Sequence[float], x: Scale, x_ticks: Sequence[float], *, is_linear: bool
+        self,
+        heading: str,
+        values: Sequence[float],
+        x: Scale,
+        x_ticks: Sequence[float],
+        *,
+        is_linear: bool,
+        height: float = PANEL_HEIGHT,
+        x_names: Mapping[float, str] = {},
     ) -> Scale:
-        """Add empty axes with room for `values`, and return the vertical scale."""
+        """Add empty axes with room for `values`, and return the vertical scale. `x_names` replace numbers of ticks."""
         self.baseline += 4
-        self.write(heading)
+        if heading:
+            self.write(heading)
         top = self.baseline - 4
-        self.baseline = top + PANEL_HEIGHT
+        self.baseline = top + height
         marked = linear_ticks(max(values)) if is_linear else ticks(min(values), max(values))
         y = Scale(marked[0], marked[-1], self.baseline, top)
         for value in _labelled(marked, y, FONTS[""].size + 2):
             self._add("line", "grid", None, x1=LEFT, y1=y(value), x2=RIGHT, y2=y(value))
             self.text(LEFT - 8, y(value) + 4, f"{value:,.10g}", anchor="end")
-        self.axis(x, x_ticks)
+        self.axis(x, x_ticks, x_names)
         return y
 
-    def axis(self, x: Scale, marked: Sequence[float]) -> None:
+    def axis(self, x: Scale, marked: Sequence[float], names: Mapping[float, str] = {}) -> None:
         level = self.baseline
+        labels = {value: names.get(value, f"{value:,.10g}") for value in marked}
         self._add("line", "axis", None, x1=x.begin, y1=level, x2=x.end, y2=level)
-        widest = max(FONTS[""].width(f"{value:,.10g}") for value in marked)
+        widest = max(map(FONTS[""].width, labels.values()))
         for value in _labelled(marked, x, widest + TICK_GAP):
             self._add("line", "axis", None, x1=x(value), y1=level, x2=x(value), y2=level + 5)
-            self.text(x(value), level + 20, f"{value:,.10g}", anchor="middle")
+            self.text(x(value), level + 20, labels[value], anchor="middle")
         self.baseline += 40
 
     def polyline(self, number: int, places: Sequence[Place], name: str = "") -> None:

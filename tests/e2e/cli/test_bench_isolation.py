@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -72,6 +74,23 @@ def test_temporary_cluster_leaves_an_archive_and_a_port_alone(tmp_path: Path) ->
         with start_private(settings):
             until(lambda: list(archive.glob("zcluster-bench-*/*/*")))
     assert list(archive.iterdir()) == []
+
+
+def test_temporary_cluster_lives_beside_the_real_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("ZCLUSTER_HOME")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with start_private(Settings(nodes=1, workers=0)) as cluster:
+        assert cluster.directory.parent == tmp_path / "zcluster" and "ZCLUSTER_HOME" not in os.environ
+    assert not cluster.directory.exists()
+
+
+def test_restarted_cluster_takes_no_archive_from_the_settings(tmp_path: Path) -> None:
+    (tmp_path / "zcluster.toml").write_text('archive = "archive"\nnodes = 1')
+    words = "bench kv --engine raft --restart --requests 16 --warmup 0 --json"
+    done = subprocess.run([*COMMAND, *words.split()], cwd=tmp_path, capture_output=True, check=True)
+    printed = json.loads(done.stdout)
+    assert printed["restart_ms"] > 0 and printed["settings"]["nodes"] == 1
+    assert not (tmp_path / "archive").exists()
 
 
 def test_gateway_takes_the_port_that_vary_names() -> None:

@@ -176,13 +176,13 @@ def test_bench_counts_real_checkpoints(private_home: Path) -> None:
 
 def test_bench_both_engines(private_home: Path) -> None:
     rounds = deep(1)
-    faults = ["--failover", "1", "--power-cut"]
+    faults = ["--restart", "--failover", "1", "--power-cut"]
     done = z_json("bench", "kv", "--engine", "both", "--rounds", f"{rounds}", *BRIEFLY, *faults)
     assert {name: len(each["rounds"]) for name, each in done["engines"].items()} == {"raft": rounds, "paxos": rounds}
     for engine, each in done["engines"].items():
         assert (each["settings"]["engine"], each["errors"]) == (engine, 0)
         assert each["failover"]["kills"] == each["power_cut"]["cuts"] == rounds
-        assert each["power_cut"]["lost"] == 0
+        assert each["power_cut"]["lost"] == 0 < each["restart_ms"]
         assert 0 < each["failover"]["recovery_ms"] < 10_000
     assert done["ratio"]["throughput_per_s"] > 0
     assert_documented("bench kv", done)

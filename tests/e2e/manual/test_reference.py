@@ -91,6 +91,7 @@ bench kv --duration 500ms --warmup 0s -o a.json --read-ratio 0.5 --keys 9
 bench tasks --duration 200ms --warmup 0s --function os:getpid
 bench tasks --duration 200ms --warmup 0s --rate 10 --slo max=600s
 bench sweep --duration 200ms --warmup 0s --callers-max 2
+bench sweep --duration 100ms --warmup 0s --slo max=1us
 bench compare a.json a.json
 chaos --dry-run
 chaos --every 1s --for 1s --rate 100 -o h.jsonl

@@ -193,6 +193,9 @@ class Temporary:
     def start(self) -> None:
         self._world.story.append(f"{self.settings.engine} started again")
 
+    def up(self, timeout: float) -> None:
+        self._world.story.append("up")
+
     def heal(self) -> None:
         self._world.story.append("healed")
 

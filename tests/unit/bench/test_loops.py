@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import signal
 from collections.abc import Awaitable
 from concurrent.futures import Future
 
@@ -16,6 +17,7 @@ from zcluster.bench.caveats import limit_of
 from zcluster.bench.loops import Interrupted, Load, Progress, Result, drive, run_blocking, run_load
 from zcluster.bench.report import table, to_json
 from zcluster.bench.workload import KvWork, run_kv, run_tasks
+from zcluster.cli.shared.signals import on_termination
 from zcluster.errors import InvalidInput
 
 pytestmark = pytest.mark.medium
@@ -197,6 +199,26 @@ def test_limit_of_an_open_loop_is_named(
     result = run_load("kv", load, request, workload.run_settings(None, load))
     assert result.throughput_per_s == pytest.approx(per_s, rel=0.1)
     assert said in str(limit_of(result))
+
+
+@pytest.mark.parametrize("of_sigint", [signal.SIG_IGN, signal.default_int_handler], ids=["background", "foreground"])
+@pytest.mark.parametrize("length", [{"duration_s": 600}, {"requests": 12_000}], ids=["duration", "requests"])
+def test_sigterm_ends_an_open_loop_as_ctrl_c_does(of_sigint: signal.Handlers, length: dict[str, int]) -> None:
+    sent = itertools.count(1)
+
+    async def request() -> None:
+        if next(sent) == 40:
+            signal.raise_signal(signal.SIGTERM)
+        await asyncio.sleep(0.12)
+
+    before = signal.signal(signal.SIGINT, of_sigint)
+    try:
+        with on_termination(loops.interrupt), pytest.raises(Interrupted) as caught:
+            run_load("kv", Load(rate=20, warmup_s=0, **length), request, {})
+    finally:
+        signal.signal(signal.SIGINT, before)
+    result = caught.value.result
+    assert (result.operations, result.unsent, result.errors) == (40, 0, 0), "those under way are awaited"
 
 
 @pytest.mark.parametrize(("warmup_s", "raised"), [(0, Interrupted), (5, KeyboardInterrupt)])

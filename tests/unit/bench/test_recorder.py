@@ -7,6 +7,7 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from zcluster.bench.recorder import Recorder, Summary, bucket_of, bucket_top
 
@@ -82,13 +83,14 @@ def test_bound_folds_in_slices() -> None:
 
 
 def test_an_empty_recorder_summarises_to_zero() -> None:
-    assert Recorder().summary() == Summary()
+    assert replace(Recorder().summary(), tail=()) == Summary()
     assert Recorder().percentiles_ns(SHARES) == [0] * 5
 
 
 def test_summary_is_in_microseconds() -> None:
     summary = filled([1_000, 2_000, 3_000], 10).summary()
-    assert summary == Summary(count=3, mean=2.0, p50=2.0, p90=3.0, p99=3.0, p999=3.0, max=3.0)
+    assert set(dict(summary.tail).values()) == {3.0}
+    assert replace(summary, tail=()) == Summary(count=3, mean=2.0, p50=2.0, p90=3.0, p99=3.0, p999=3.0, max=3.0)
     assert len({summary, filled([1_000, 2_000, 3_000], 10).summary(["p95"])}) == 2, "summaries are hashable"
 
 

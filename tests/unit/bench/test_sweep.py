@@ -127,8 +127,8 @@ def test_svg_shows_every_step_of_every_curve() -> None:
     root = ElementTree.fromstring(to_svg(curves, "a & c", "2 cores"))
     assert {"a & c", "2 cores", "median latency, ms"} <= {text.text for text in root.iter(f"{SVG}text")}
     assert [text.text for text in root.iter(f"{SVG}text") if "name" in text.get("class")] == [
-        "a < b: at most 310/s; beyond 4 callers, only latency grows",
-        "faster: at most 9,000/s; saturation not reached by 2 callers",
+        "a < b: about 300/s: beyond 4 callers, only latency grows",
+        "faster: at least 9,000/s: saturation not reached by 2 callers",
         "broken: no result",
     ]
     for name in PANELS:

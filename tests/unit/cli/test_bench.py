@@ -288,7 +288,7 @@ def test_both_engines_side_by_side(run: Run, rounds: FakeRounds) -> None:
     assert (
         done.stdout == run("bench", "kv", "--vary", "engine=both", "--failover", "--rounds=3", "--duration=10").stdout
     )
-    assert done.stdout.splitlines()[-1].startswith("paxos against raft is undecided: 1.00 times the throughput")
+    assert done.stdout.splitlines()[-1].startswith("paxos against raft is undecided: 1.00 times the outage")
     assert "recovery ms" in done.stdout
     assert "round 1/3 paxos" in done.stderr
     assert "5.0 ms without service (proposer killed)" in done.stderr
@@ -323,7 +323,7 @@ def test_interrupted_rounds_are_shown(
     done = run("bench", "kv", "--engine", "both", "-o", "out.json")
     assert done.exit_code == code
     assert "\nraft " in done.stdout
-    assert "paxos" not in done.stdout
+    assert "paxos" not in done.stdout and "Only raft was measured, so there is no verdict." in done.stdout
     found = json.loads(run("bench", "kv", "--engine", "both", "--json").stdout)
     assert list(found["engines"]) == ["raft"]
     assert found["error"]["type"] == kind
@@ -451,7 +451,10 @@ def test_clusters_take_turns_and_share_one_plot(run: Run, monkeypatch: pytest.Mo
     assert turns == [(3, 1), (5, 1), (5, 2), (3, 2), (3, 4), (5, 4), (5, 8), (3, 8), (3, 8), (5, 8)]
     assert done.stdout.count("replaces the earlier row") == 2
     assert done.stdout.startswith("raft n=3/5 · ")
-    assert "3 nodes: at most" in Path("a.svg").read_text() and "5 nodes: at most" in Path("a.svg").read_text()
+    assert (
+        "3 nodes: at least 800/s" in Path("a.svg").read_text()
+        and "5 nodes: at least 310/s" in Path("a.svg").read_text()
+    )
     curves = json.loads(Path("a.json").read_text())["curves"]
     assert {label: curve["knee"] for label, curve in curves.items()} == {"3 nodes": None, "5 nodes": {"callers": 4}}
     assert len(json.loads(run("bench", "compare", "a.json", "a.json", "--json").stdout)["runs"]) == 8

@@ -69,14 +69,14 @@ def test_tables_sentence_picture_and_json_have_one_ratio(run: Run, words: str) -
         assert f"{label}: {rate}/s" in picture and rate == f"{variant['geometric_mean_per_s']:,.0f}"
     assert [row[2] for row in rows[1:]] == [f"{variant['ratio']:.2f}" for variant in variants[1:]]
     assert re.findall(r"(\S+) times the throughput", picture) == [row[2] for row in rows[1:]]
-    assert len(rows) > 2 or f"{rows[1][2]} times the throughput" in ending
+    assert len(rows) > 2 or f"{rows_of(tables[2])[1][2]} times the outage" in ending
 
 
 def test_verdicts_on_policies_divide_the_figures_of_their_table(run: Run) -> None:
     done = run("bench", "tasks", "--balance", "random,auto", "--rounds", "3")
     first, second = (line.split() for line in done.stdout.splitlines() if line.startswith(("random ", "auto ")))
     assert_quotient(second[1], first[1], re.findall(r"(\S+) times the throughput", done.stderr)[0])
-    assert_quotient(second[4], first[4], re.findall(r"(\S+) times as long", done.stderr)[0])
+    assert_quotient(second[4], first[4], re.findall(r"(\S+) times the p99", done.stderr)[0])
 
 
 def test_variants_have_the_ratios_of_the_tables(run: Run) -> None:

@@ -57,7 +57,7 @@ def test_each_variant_is_judged_against_the_first(run: Run, world: World, kind: 
     assert column(found, "ratio") == pytest.approx([1, 1.5, 0.6, 1])
     assert found["throughput_per_s"] == 33.333 and "partial" not in found
     assert found["histogram"] == [{"up_to_us": (2**25 - 1) / 1000, "count": found["operations"]}]
-    sentence = "5 nodes is slower than 3 nodes: 0.60 times the throughput (99% interval: 0.59 to 0.61)."
+    sentence = "/s · slower: 0.60 times the throughput (99% interval: 0.59 to 0.61)"
     assert sentence in Path("a.svg").read_text()
     assert re.search(r"\n5 nodes +[\d,]+ +0.60 +0.59 to 0.61 +slower ", text)
     assert "\nAgainst 3 nodes: 2 nodes is faster; 5 nodes is slower; 3 nodes (2) is undecided.\n" in text
@@ -74,25 +74,31 @@ def test_settings_and_options_are_combined(run: Run, world: World) -> None:
 
 
 @pytest.mark.parametrize("command", ["kv --vary nodes=3", "tasks --vary nodes=3", "sweep --engine raft -n 3"])
-def test_configured_settings_are_named_or_applied(
+def test_configured_settings_apply_without_the_archive(
     run: Run, world: World, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
-    Path("zcluster.toml").write_text('nodes = 5\ntransport = "ipc"\ndurability = "interval:5ms"\narchive = "real"')
+    Path("zcluster.toml").write_text('nodes = 5\nworkers = 2\ndurability = "interval:5ms"\narchive = "real"')
     monkeypatch.setenv("ZCLUSTER_HEARTBEAT_MS", "50")
     words = f"{command} --duration 0.1 --warmup 0 {'--callers-max' if 'sweep' in command else '--rounds'} 1"
-    found, text = bench(run, words)
-    assert [caveat.split()[0] for caveat in found["caveats"]] == ["durability", "archive", "heartbeat_ms"]
-    assert "zcluster.toml is left out; add --use-settings" in text
-    found, _ = bench(run, f"{words} --use-settings")
-    assert [caveat.split()[0] for caveat in found["caveats"]] == ["archive"]
-    assert world.clusters[-1].settings == Settings(durability="interval:5ms", heartbeat_ms=50)
-    assert found["settings"]["heartbeat_ms"] == 50
+    for option in ("", "--use-settings"):
+        found, text = bench(run, f"{words} {option}")
+        assert [caveat.split()[0] for caveat in found["caveats"]] == ["archive"]
+        assert world.clusters[-1].settings == Settings(workers=2, durability="interval:5ms", heartbeat_ms=50)
+        assert found["settings"]["heartbeat_ms"] == 50 and "heartbeat_ms = 50 in environment" in text
+    found, _ = bench(run, f"{words} --no-use-settings")
+    assert (found["caveats"], world.clusters[-1].settings.heartbeat_ms) == ([], Settings().heartbeat_ms)
 
 
-def test_broken_settings_fail_only_if_they_are_asked_for(run: Run) -> None:
-    Path("zcluster.toml").write_text("nodes = ")
-    assert "not valid TOML" in bench(run, f"kv --engine raft {BRIEFLY}")[1]
-    assert "not valid TOML" in bench(run, f"kv --engine raft {BRIEFLY} --use-settings", code=2)[1]
+@pytest.mark.parametrize("text", ["nodes = ", 'engine = "paxos"\naccept_quorum = 2', 'preferred_leader = "n5"'])
+def test_settings_that_do_not_fit_name_the_way_out(run: Run, text: str) -> None:
+    Path("zcluster.toml").write_text(text)
+    assert "add --no-use-settings" in run("bench", "kv", "--engine", "raft").stderr
+    bench(run, f"kv --engine raft {BRIEFLY} --no-use-settings")
+
+
+def test_policies_need_a_choice_with_configured_workers_too(run: Run, world: World) -> None:
+    Path("zcluster.toml").write_text("workers = 1")
+    assert "add -w 4" in run("bench", "tasks", "--balance", "all").stderr and not world.clusters
 
 
 def test_delay_holds_for_each_kill_and_is_compared(run: Run, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,6 +272,17 @@ def test_each_round_has_its_own_cluster_and_kills(run: Run, world: World) -> Non
         ("kv --vary delay=0,5ms -n 1", "several nodes"),
         ("tasks --vary delay=0,5ms --vary nodes=3", "uses data"),
         ("kv --use-settings", "only to temporary clusters"),
+        ("kv --no-use-settings", "only to temporary clusters"),
+        ("kv --restart", "only to temporary clusters"),
+        ("kv --restart --vary delay=0,5ms", "a restart ends the delay"),
+        ("kv --vary fault=kill,flood", "isolate"),
+        ("kv --vary fault=kill,pause --fault pause", "given twice"),
+        ("tasks --vary fault=kill,pause", "cannot vary"),
+        ("sweep --engine raft --slo p99", "p99=20ms"),
+        ("sweep --engine raft --slo p99=1s --callers-max 0", "callers must be"),
+        ("sweep --engine raft -o a --svg a", "a file of their own"),
+        ("kv --vary election_timeout_ms=150", "150 and 150; set heartbeat_ms to at most 50, or election_timeout_ms to"),
+        ("kv --engine paxos --vary accept_quorum=4", "not 3; lower accept_quorum"),
         ("kv --power-cut", "only to temporary clusters"),
         ("kv --engine raft --power-cut -c mine", "contradict"),
         ("kv --engine raft --power-cut --processes 2", "--power-cut with --callers"),
@@ -520,7 +537,8 @@ def test_unsent_requests_miss_an_objective(run: Run) -> None:
 
 def test_rates_that_both_variants_keep_give_no_verdict(run: Run) -> None:
     found, text = bench(run, "kv --vary rate=20,40 --rounds 3 --duration 1")
-    assert column(found, "verdict") == [None, "undecided"] and "both kept up" in text
+    assert column(found, "verdict") == [None, "undecided"]
+    assert "\nrate 40 against 20 is undecided: 1.00 times the p99 " in text
 
 
 def test_fault_of_the_warm_up_is_named(run: Run, world: World) -> None:
@@ -600,6 +618,17 @@ def test_files_of_0_12_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch) -> N
     assert all(pair["intervals"]["throughput_per_s"] for pair in found["runs"])
 
 
+def test_saved_restarts_faults_and_searches_compare(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first commit with these measurements wrote the files."""
+    unpack_results("restarts-and-searches", monkeypatch)
+    runs = json.loads(run("bench", "compare", "restart.json", "restart.json", "--json").stdout)["runs"]
+    assert [(pair["a"]["label"], pair["a"]["restart_ms"]) for pair in runs] == [
+        ("fault kill", 1361.6),
+        ("fault pause", 1151.538),
+    ]
+    assert "rate_max: 766/s, against 766/s of A" in run("bench", "compare", "search.json", "search.json").stdout
+
+
 def test_files_of_0_11_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """That release wrote the files on two cores. They have its new fields for kills, power cuts and failed calls."""
     unpack_results("0.11.0", monkeypatch)
@@ -619,8 +648,8 @@ def test_files_of_0_11_0_compare(run: Run, monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("--function math:absent", "has no 'absent'"),
-        ("--function work.v2.py:f", "rename your file"),
+        ("--function math:absent -w 1", "has no 'absent'"),
+        ("--function work.v2.py:f -w 1", "rename your file"),
         ("--use-settings", "no task would run with workers = 0 in"),
     ],
 )

@@ -31,7 +31,7 @@ load_options = together(
         "--vary",
         multiple=True,
         metavar="NAME=a,b",
-        help="Compare values of a cluster's setting or of an option of the load, on temporary clusters. Repeat it for "
+        help="Compare values of a setting, an option of the load or --fault, on temporary clusters. Repeat it for "
         "all combinations. A single value applies to all. delay=0ms,5ms delays each message between nodes once.",
     ),
     use_settings_option,
@@ -63,7 +63,7 @@ load_options = together(
     ),
     output_option,
     csv_option,
-    file_option("--svg", writes="svg", text="Draw the variants as bars."),
+    file_option("--svg", writes="svg", text="Draw the figures that the run is about, and latency by percentile."),
     file_option(
         "--timeline",
         writes="svg",
@@ -89,6 +89,14 @@ def bench(ctx: click.Context) -> None:
       zcluster bench kv --vary durability=fsync,buffered --power-cut
     What does the election timeout cost when a leader hangs?
       zcluster bench kv --vary election_timeout_ms=600,2000 --fault pause
+    A killed leader, or a hung one?
+      zcluster bench kv --vary fault=kill,pause
+    What do checkpoints buy?
+      zcluster bench kv --vary checkpoint_bytes=1M,1G --restart
+    Which rate meets my objective?
+      zcluster bench sweep --slo p99=20ms
+    What does the tail look like?
+      zcluster bench kv --svg tail.svg
     Do checkpoints cause stalls?
       zcluster bench kv --engine raft --value-size 4K --timeline stalls.svg
     Which policy suits my task, resize(640) in work.py?
@@ -116,6 +124,7 @@ def bench(ctx: click.Context) -> None:
     """
     import logging
 
+    from zcluster.bench.loops import interrupt
     from zcluster.bench.other_work import OtherWork
     from zcluster.bench.scratch import LOGGER
 
@@ -124,7 +133,7 @@ def bench(ctx: click.Context) -> None:
             return ctx.ensure_object(App).fit(record.getMessage(), sys.stderr)
 
     ctx.meta[OTHER_WORK] = OtherWork()
-    ctx.with_resource(on_termination())
+    ctx.with_resource(on_termination(interrupt))
     to_stderr = logging.StreamHandler()
     to_stderr.setFormatter(Fitting())
     LOGGER.addHandler(to_stderr)
@@ -168,6 +177,9 @@ dies or hangs. With --rate, at most 4,096 requests or 32 MiB are under way at on
 fault is in force. That client gives up after 25 s or five election timeouts, whichever is longer. The nodes notice a
 kill at once. After `pause` (SIGSTOP) or `isolate`, which cuts the leader off from its peers but not from clients, they
 wait for the election timeout.
+
+--restart sends SIGKILL to every process of the cluster right after the load. It times the cluster from its start to the
+first acknowledgement of a new client's write. The files stay in the page cache, so a start after a reboot takes longer.
 
 --power-cut writes a checkpoint, repeats the load, and cuts at a random moment of the measured time, within its
 first 30 s. Then it starts the cluster, and reads the keys back. A span is the time from the first lost acknowledgement
@@ -244,6 +256,12 @@ under `engines`.
     is_flag=True,
     default=None,
     help="With --engine or --vary: end each round with a power cut, and count the acknowledged writes that it loses.",
+)
+@click.option(
+    "--restart",
+    is_flag=True,
+    default=None,
+    help="With --engine or --vary: kill every process after each round's load, and time the restart.",
 )
 def kv(**parameters: Any) -> None:
     """Measure durable writes (and reads) of random keys.

@@ -13,7 +13,7 @@ from zcluster.cli.shared.arguments import SHARE
 from zcluster.text.escaping import escape
 
 RESULT: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
-ATTACHED: Final = ("CALLERS", "FIGURE", "B", "B/A")
+ATTACHED: Final = ("CALLERS", "RATE", "FIGURE", "B", "B/A")
 """The columns that stay with the one before them when a table is divided."""
 
 
@@ -26,15 +26,16 @@ ATTACHED: Final = ("CALLERS", "FIGURE", "B", "B/A")
 @click.option(
     "--established",
     is_flag=True,
-    help="Exit 8 only if a figure's whole 99% interval is worse, by more than any --tolerance. Judges failovers too.",
+    help="Exit 8 only if a figure's whole 99% interval is worse, by more than any --tolerance. "
+    "Judges failovers and restarts too.",
 )
 @pass_app
 @click.pass_context
 def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float | None, established: bool) -> None:
     """Compare two result files of `bench … -o FILE`, and show how their settings differ.
 
-    "Worse" means lower throughput, a higher p50 or p99, more failed requests, or a measurement that did not finish.
-    Sweeps are compared by the median over the caller counts that both have. Results of several rounds get intervals.
+    "Worse" means a lower throughput or rate_max, a higher p50 or p99, more failed requests, or an unfinished run.
+    Sweeps are compared by the median over the caller counts or rates that both have. Several rounds give intervals.
 
     The runs may differ in one setting of the cluster, such as the engine, the number of nodes or the balancing policy.
     Runs that differ in more, or in their load, are shown but not judged; with --tolerance they are an error.
@@ -79,6 +80,8 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
     worse = []
     if tolerance is not None:
         worse = comparison.find_worse(pairs, tolerance, established=established)
+        if not established:
+            worse += comparison.rate_max_lines(saved["A"], saved["B"], tolerance)
         if saved["B"].error:
             worse.append(escape(f"it is incomplete: {saved['B'].error}"))
     app.outcome = CHECK_FAILED if worse else 0
@@ -88,7 +91,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
         app.explain("\n".join(["", *fitted_table(header, rows, app.columns(), ATTACHED)]))
     if any(len(run.rounds) > 1 or len(run.failover.each_ms) > 1 for pair in pairs for run in pair):
         app.explain("A and B are medians, except for max and errors; an interval is that of the geometric means")
-    for line in comparison.loss_lines(pairs):
+    for line in [*comparison.loss_lines(pairs), *comparison.rate_max_lines(saved["A"], saved["B"])]:
         app.explain(escape(line))
     doubts = comparison.doubts(pairs, tolerance, established=established)
     for doubt in doubts:

@@ -7,8 +7,8 @@ import json
 import math
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from contextlib import redirect_stdout
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import redirect_stdout, suppress
 from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
 
@@ -37,13 +37,15 @@ from zcluster.errors import InvalidInput
 from zcluster.node.memory import default_quota
 from zcluster.status.records import Capacity
 from zcluster.system.setting_changes import check_preferred
+from zcluster.text.escaping import escape
 
 SETTINGS: Final = Settings.__struct_fields__
 LOAD_OPTIONS: Final = (
     *("callers", "processes", "rate", "duration", "warmup", "read_ratio", "value_size", "keys", "distribution"),
-    *("requests", "consistency", "batch", "function", "arg"),
+    *("requests", "consistency", "batch", "function", "arg", "fault"),
 )
 VARIANTS_MAX: Final = 32
+WITHOUT_SETTINGS: Final = "To measure without your settings from files and variables, add --no-use-settings"
 VARIED_LOAD: Final = Load(duration_s=2.0, warmup_s=0.5)
 """Clusters differ more than the seconds of one cluster do, so many short rounds tell more than a few long ones."""
 
@@ -122,17 +124,15 @@ def make_variants(kind: str, options: Options, choices: Mapping[str, Sequence[Ch
     varying = [name for name, values in choices.items() if len(values) > 1]
     if math.prod(map(len, choices.values())) > VARIANTS_MAX:
         raise InvalidInput(f"at most {VARIANTS_MAX} variants are compared; give fewer values of {' or '.join(varying)}")
-    configured = {name: sourced for name, sourced in _configured(options).items() if name not in choices}
-    if "use_settings" in options:
-        usual = {name: sourced.value for name, sourced in configured.items() if name != "archive"}
-        if kind == "tasks" and usual.get("workers") == 0:
-            raise InvalidInput(f"no task would run with workers = 0 in {configured['workers'].origin}; add --workers 1")
+    configured, caveats = _configured(options, choices)
+    if kind == "tasks" and "nodes" in configured:
+        usual["workers"] = 1
     variants = []
     labels: Counter[str] = Counter()
     for combination in itertools.product(*choices.values()):
         chosen = dict(zip(choices, combination, strict=True))
         values = {name: choice.value for name, choice in chosen.items()}
-        settings = _checked_settings(kind, usual | {name: values[name] for name in values if name in SETTINGS})
+        settings = _settings(kind, usual, configured, {name: values[name] for name in values if name in SETTINGS})
         own_options = {**options, **values}
         load, work = load_and_work(kind, own_options)
         label = variant_label({name: choice.shown for name, choice in chosen.items()}, varying or list(chosen)[:1])
@@ -141,41 +141,64 @@ def make_variants(kind: str, options: Options, choices: Mapping[str, Sequence[Ch
             label += f" ({labels[label]})"
         work = fitted(work, load, own_options, settings)
         delay_ms = _checked_delay_ms(values.get("delay", 0), settings)
-        variants.append(Variant(label, values, settings, load, work, delay_ms, _left_out(configured, settings)))
+        variants.append(Variant(label, values, settings, load, work, delay_ms, caveats, own_options.get("fault", KILL)))
     if "delay" in choices and any(isinstance(each.work, OwnTasks) for each in variants):
         raise InvalidInput("delay slows only the replicas' messages; add a --function that uses data")
     if "delay" in choices and all(each.settings.nodes == 1 for each in variants):
         raise InvalidInput("delay slows the replicas' messages, so it needs several nodes; use --vary nodes=3")
-    awaits_timeout = options.get("fault", KILL) != KILL and options.get("failover") != 0
+    awaits_timeout = any(each.fault != KILL for each in variants) and options.get("failover") != 0
     unused = list(unused_settings(variants, awaits_timeout=awaits_timeout, is_sweep="callers_max" in options))
     return [variant._replace(caveats=[*variant.caveats, *unused]) for variant in variants]
 
 
-def _configured(options: Options) -> dict[str, Sourced]:
-    """Return the settings that `up` would take from files and variables."""
+def _configured(options: Options, chosen: Collection[str]) -> tuple[dict[str, Sourced], list[str]]:
+    """Return the settings that `up` would take from files and variables, and a caveat for an archive among them.
+
+    The `chosen` settings are left out, and so is the archive, which belongs to a real cluster.
+    """
+    if not options.get("use_settings", True):
+        return {}, []
     try:
-        return gather({})
-    except (InvalidInput, OSError) as error:
-        if "use_settings" in options:
-            raise
-        click.get_current_context().ensure_object(App).warn(f"{error}; the default settings are measured")
-        return {}
-
-
-def _left_out(configured: Mapping[str, Sourced], settings: Settings) -> list[str]:
-    """Return a caveat for each configured setting that a temporary cluster does not get."""
+        configured = {name: sourced for name, sourced in gather({}).items() if name not in chosen}
+    except InvalidInput as error:
+        raise InvalidInput(f"{error}. {WITHOUT_SETTINGS}") from None
     caveats = []
-    for name, (value, origin, _) in configured.items():
-        if value != getattr(settings, name):
-            advice = "to measure an archive: --vary archive=,PLACE" if name == "archive" else "add --use-settings"
-            caveats.append(f"{name} = {as_toml(value)} in {origin} is left out; {advice}")
-    return caveats
+    archive = configured.pop("archive", None)
+    if archive is not None and archive.value:
+        caveats.append(f"{_listed({'archive': archive})} is left out; to measure an archive: --vary archive=,PLACE")
+    if configured:
+        click.get_current_context().ensure_object(App).say(escape(f"using {_listed(configured)}"))
+    return configured, caveats
+
+
+def _listed(configured: Mapping[str, Sourced]) -> str:
+    by_origin: dict[str, list[str]] = {}
+    for name, sourced in configured.items():
+        by_origin.setdefault(sourced.origin, []).append(f"{name} = {as_toml(sourced.value)}")
+    return "; ".join(f"{', '.join(values)} in {origin}" for origin, values in by_origin.items())
+
+
+def _settings(kind: str, usual: Options, configured: Mapping[str, Sourced], chosen: Options) -> Settings:
+    """Return a variant's settings. A refusal says so if the configured ones have caused it."""
+    values = {name: sourced.value for name, sourced in configured.items()}
+    if kind == "tasks" and values.get("workers") == 0:
+        raise InvalidInput(f"no task would run with workers = 0 in {configured['workers'].origin}; add --workers 1")
+    try:
+        return _checked_settings(kind, {**usual, **values, **chosen})
+    except InvalidInput as error:
+        with suppress(InvalidInput):
+            _checked_settings(kind, {**usual, **chosen})
+            error = InvalidInput(f"{error}. {WITHOUT_SETTINGS}")
+        raise error from None
 
 
 def _checked_delay_ms(seconds: float, settings: Settings) -> float:
     ms = round(seconds * 1000, 6) if settings.nodes > 1 else 0
     if 2 * ms >= settings.election_timeout_ms:
-        raise InvalidInput(f"no leader lasts with a delay of {ms:,g} ms; lower it, or raise election_timeout_ms")
+        raise InvalidInput(
+            f"no leader lasts with a delay of {ms:,g} ms and election_timeout_ms = {settings.election_timeout_ms}; "
+            f"lower the delay, or raise election_timeout_ms well above {2 * ms:g}"
+        )
     return ms
 
 
@@ -197,6 +220,7 @@ def load_and_work(kind: str, options: Options) -> tuple[Load, Work]:
     work = _work(kind, options)
     usual = VARIED_LOAD if "vary" in options else Load()
     usual_callers = min(usual.callers, options.get("requests", usual.callers))
+    is_unlimited = "rate" in options and "callers" not in options
     load = Load(
         callers=options.get("processes", options.get("callers", usual_callers)),
         rate=options.get("rate"),
@@ -204,7 +228,7 @@ def load_and_work(kind: str, options: Options) -> tuple[Load, Work]:
         requests=options.get("requests"),
         warmup_s=options.get("warmup", usual.warmup_s),
         in_processes="processes" in options,
-        under_way_max=UNDER_WAY_MAX if "rate" in options and "callers" not in options else 0,
+        under_way_max=options.get("under_way_max", UNDER_WAY_MAX if is_unlimited else 0),
         percentiles=tuple(each.percentile for each in objectives_of(options) if each.percentile not in PERCENTILES),
     ).check()
     if isinstance(work, KvWork | StreamWork):

@@ -8,9 +8,9 @@ from enum import Enum, auto
 from typing import Any
 
 from zcluster.bench import balancing, engines, pictures, verdicts
+from zcluster.bench.comparison import RECOVERY, RESTART
 from zcluster.bench.loops import Result
 from zcluster.bench.power_cut import loss_text, total_of
-from zcluster.bench.recorder import share_of
 from zcluster.bench.relevance import missing_checkpoint
 from zcluster.bench.report import (
     check_objectives,
@@ -19,6 +19,7 @@ from zcluster.bench.report import (
     shared_settings,
     stall_warning,
     table,
+    too_few_requests,
 )
 from zcluster.bench.rounds import Measured, Plan, median_result, to_json_of
 from zcluster.bench.spreadsheet import rounds_csv
@@ -42,6 +43,7 @@ from zcluster.config import FALLBACK_BALANCE
 from zcluster.errors import Error
 from zcluster.text.engine_words import leader_word
 from zcluster.text.escaping import escape, escape_lines
+from zcluster.text.formatting import plural
 
 
 class Layout(Enum):
@@ -81,7 +83,9 @@ class Report:
         kills = plan.kills if plan else 0
         encoded = self._show(layout, plan)
         encoded |= report_stalls(app, list(_stall_warnings(measured, kills)))
-        of_all = [missing_checkpoint(plan.variants)] if plan and all(each.checkpoints == 0 for each in measured) else []
+        of_all = []
+        if plan and plan.compares_checkpoints and not any(each.result().checkpoints for each in measured):
+            of_all.append(missing_checkpoint(plan.variants))
         encoded |= report_caveats(app, {each.label: _caveats(each) + of_all for each in measured})
         encoded |= report_other_work(app, is_temporary=plan is not None)
         missed = self._check_objectives(measured[:1] if layout is Layout.POLICIES else measured)
@@ -111,7 +115,7 @@ class Report:
         if len(empty) < len(runs):  # otherwise an earlier file is worth more
             write_result(self._options.get("output"), encoded)
             if "csv" in self._options:
-                write_text(self._options["csv"], rounds_csv(measured, kills))
+                write_text(self._options["csv"], rounds_csv(measured, kills, encoded))
             self._draw([*result_warnings(encoded), *empty, *failed_policies])
         app.emit(encoded)
         failures = [*(empty or [f"missed {sentence}" for sentence in missed]), *failed_policies, *broken]
@@ -141,6 +145,8 @@ class Report:
             lines = [_conditions(measured), engines.rounds_line(plan, by_label)]
             lines += verdicts.variants_table(compared, app.columns())
             ending = [verdicts.conclusion(compared)]
+            if len(compared) == 1:
+                ending = [f"Only {compared[0].label} was measured, so there is no verdict."]
         if "timeline" in self._options and encoded["kind"] != "tasks":
             lines += [_named(each.label, checkpoint_sentence(each.timeline, each.results[0])) for each in measured]
         app.explain(escape_lines("\n".join(lines + ending)))
@@ -151,7 +157,7 @@ class Report:
             encoded = engines.both_to_json(by_label)
         if layout is not Layout.SINGLE:
             encoded["variants"] = verdicts.variants_to_json(measured)
-        return encoded
+        return encoded | {"conclusion": verdicts.conclusion(compared)}
 
     def _check_objectives(self, judged: Sequence[Measured]) -> list[str]:
         """Return the missed objectives. Warn if those on percentiles were met by a closed loop that has stalled."""
@@ -167,13 +173,8 @@ class Report:
                 "nothing while they wait. An open loop (--rate R) counts every request that was due meanwhile"
             )
         fewest = min(result.latency.count for _, result in _named_runs(judged))
-        for objective in () if missed else self._objectives:
-            share = share_of(objective.percentile)
-            if share < 1 and fewest < (needed := round(1 / (1 - share))):
-                self._app.warn(
-                    f"{escape(objective.text)} was met, but that percentile needs {needed:,} requests, and a run had "
-                    f"only {fewest:,}; measure for longer"
-                )
+        for warning in [] if missed else too_few_requests(self._objectives, fewest):
+            self._app.warn(escape(warning))
         return missed
 
     def _report_kills_left_out(self) -> dict[str, Any]:
@@ -211,10 +212,13 @@ def _single_lines(measured: Measured) -> list[str]:
         lines.insert(0, f"{len(measured.results)} rounds, each on a new temporary cluster; medians")
     if result.operations and "records_per_s" in result.rates:
         lines.append(rates_table(result.rates))
+    shown = {name: score.text + score.spread for name, (score,) in verdicts.scores([measured]).items()}
+    if RESTART in shown:
+        lines.append(f"restart {shown[RESTART]} ms · {plural(result.checkpoints or 0, 'checkpoint')}")
     if measured.outages:
         fault = {"kill": "SIGKILL", "pause": "SIGSTOP", "isolate": "isolation"}[measured.outages[0].fault]
         kills = f"{len(measured.outages)} × {fault} of the {leader_word(result.settings['engine'])}"
-        recovery = f"recovery {verdicts.recovery_text(measured)} ms" if measured.recovery_ms else "no recovery"
+        recovery = f"recovery {shown[RECOVERY]} ms" if measured.recovery_ms else "no recovery"
         lines.append(f"{recovery} · {kills}")
     if measured.losses:
         lines.append(loss_text(total_of(measured.losses)))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zcluster.bench import balancing, rounds
-from zcluster.bench.failover import FAULT_WORDS, KILL, Outage, load_seconds
+from zcluster.bench.failover import FAULT_WORDS, Outage, load_seconds
 from zcluster.bench.loops import Load, OnProgress, Progress, Result
 from zcluster.bench.power_cut import Loss
 from zcluster.bench.report import header, ms_text, progress_line, rate_text
@@ -78,6 +78,8 @@ def _plan(kind: str, options: dict[str, Any]) -> tuple[Layout, Plan]:
     if kind == "tasks":
         usual = {"nodes": 1, "workers": 1 if "nodes" in choices else POLICY_WORKERS, "durability": "none"}
     variants = make_variants(kind, options, choices, **usual)
+    if "balance" in options and "vary" not in options and variants[0].settings.workers * variants[0].settings.nodes < 2:
+        raise click.UsageError(f"with the one worker of your settings, no policy has a choice; add -w {POLICY_WORKERS}")
     if "vary" in options:
         layout, count = Layout.VARIANTS, rounds.ROUNDS_TO_DECIDE
     elif kind == "tasks":
@@ -89,11 +91,11 @@ def _plan(kind: str, options: dict[str, Any]) -> tuple[Layout, Plan]:
     plan = Plan(
         variants,
         options.get("rounds", count),
-        kills=options.get("failover", FAILOVERS if "fault" in options else 0),
+        kills=options.get("failover", FAILOVERS if "fault" in options or "fault" in choices else 0),
         round_trips=layout is Layout.POLICIES,
         draws_timeline="timeline" in options,
         power_cut="power_cut" in options,
-        fault=options.get("fault", KILL),
+        restart="restart" in options,
     )
     return layout, plan.check()
 
@@ -164,7 +166,8 @@ class Teller:
         seconds = variant.load.warmup_s + variant.load.duration_s + START_S
         if self._plan.power_cut:  # a second start, and half of the load on average
             seconds = 2 * seconds - variant.load.duration_s / 2
-        return seconds + (load_seconds(self._plan.fault, variant.settings) + REPAIR_S) * self._plan.kills
+        seconds += START_S * self._plan.restart
+        return seconds + (load_seconds(variant.fault, variant.settings) + REPAIR_S) * self._plan.kills
 
     def _time_left(self) -> str:
         if self._plan.variants[0].load.requests:  # their time is not known
@@ -193,6 +196,9 @@ class Teller:
             figures = "no result"
         errors = f"  errors {result.errors:,}" if result.errors else ""
         self._step(self._title.ljust(self._width), f"{figures}  {self._time_left()}{errors}")
+
+    def restarted(self, ms: float) -> None:
+        self._step(f"{self._title}, restart", f"{ms_text(ms * 1000):>7} ms until the first write")
 
     def killed(self, kill: int, outage: Outage) -> None:
         fault = f"{self._leader} {FAULT_WORDS[outage.fault]}"

@@ -36,7 +36,8 @@ OF_PRIVATE_CLUSTERS: Final = {
     "failover": "--failover",
     "fault": "--fault",
     "power_cut": "--power-cut",
-    "use_settings": "--use-settings",
+    "restart": "--restart",
+    "use_settings": "--[no-]use-settings",
 }
 
 
@@ -52,10 +53,9 @@ def together(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 
 
 use_settings_option = click.option(
-    "--use-settings",
-    is_flag=True,
+    "--use-settings/--no-use-settings",
     default=None,
-    help="Give temporary clusters the settings that `up` would use, from zcluster.toml and the environment.",
+    help="Whether temporary clusters get the settings of zcluster.toml and the environment (default: all but archive).",
 )
 csv_option = file_option("--csv", writes="csv", text="Also write each round or step to FILE as CSV.")
 kv_options = together(
