@@ -212,18 +212,23 @@ def test_text_stays_text_in_a_spreadsheet(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "name", "said", "start"),
+    ("words", "said"),
     [
-        ("-o", "x.csv", "--output writes JSON; for CSV, use --csv", "{"),
-        ("--svg", "x.PNG", "--svg writes SVG; for PNG, convert the file", "<svg"),
-        ("--csv", "x.json", "--csv writes CSV; for JSON, use --output", "variant,"),
-        ("-o", "x.txt", "", "{"),
+        ("kv -o x.csv", "--output writes JSON; for CSV, use --csv x.csv"),
+        ("kv --svg x.PNG", "--svg writes SVG; for PNG, write x.svg and convert it"),
+        ("kv --timeline x.pdf", "--timeline writes SVG; for PDF, write x.svg and convert it"),
+        ("sweep --csv x.json", "--csv writes CSV; for JSON, use --output x.json"),
     ],
 )
-def test_name_of_another_format_gets_a_warning(run: Run, option: str, name: str, said: str, start: str) -> None:
-    done = run("bench", *f"kv --engine raft {option} {name} {BRIEFLY}".split())
-    assert done.exit_code == 0 and Path(name).read_text().startswith(start)
-    assert [line for line in done.stderr.splitlines() if "warning" in line] == [f"warning: {said}"] * bool(said)
+def test_name_of_another_format_is_refused_before_measuring(run: Run, world: World, words: str, said: str) -> None:
+    done = run("bench", *words.split(), "--engine", "raft")
+    assert (done.exit_code, world.clusters, list(Path().glob("x.*"))) == (2, [], [])
+    assert said in done.stderr
+
+
+def test_name_of_no_format_is_accepted(run: Run) -> None:
+    assert run("bench", *f"kv --engine raft -o x.txt {BRIEFLY}".split()).exit_code == 0
+    assert json.loads(Path("x.txt").read_text())["kind"] == "kv"
 
 
 def test_throughput_never_exceeds_the_rate(run: Run) -> None:

@@ -219,14 +219,16 @@ _SUFFIXES: Final = (*_OPTIONS_BY_FORMAT, "tsv", "xls", "xlsx", "png", "jpg", "jp
 
 
 def file_option(*flags: str, writes: str, text: str) -> Callable[[F], F]:
-    """Return an option that names a file in the format `writes`. It warns if the name promises another format."""
+    """Return an option that names a file in the format `writes`. It refuses the suffix of another format."""
 
     def check(ctx: click.Context, parameter: click.Parameter, file: Path | None) -> Path | None:
         suffix = "" if file is None else file.suffix[1:].lower()
-        if suffix in _SUFFIXES and suffix != writes and not ctx.resilient_parsing:
+        if file is not None and suffix in _SUFFIXES and suffix != writes and not ctx.resilient_parsing:
             other = _OPTIONS_BY_FORMAT.get(suffix)
-            advice = f"use {other}" if any(other in each.opts for each in ctx.command.params) else "convert the file"
-            ctx.ensure_object(App).warn(f"{flags[-1]} writes {writes.upper()}; for {suffix.upper()}, {advice}")
+            advice = f"write {file.with_suffix(f'.{writes}')} and convert it"
+            if any(other in each.opts for each in ctx.command.params):
+                advice = f"use {other} {file}"
+            raise click.UsageError(f"{flags[-1]} writes {writes.upper()}; for {suffix.upper()}, {advice}", ctx)
         return take_output(ctx, parameter, file)
 
     return click.option(*flags, type=NEW_FILE, callback=check, metavar="FILE", help=text)
