@@ -26,7 +26,7 @@ def test_bad_declaration_is_refused_and_changes_nothing(codes: range, rows: list
 
 def test_every_code_of_the_wire_format_has_a_row_or_belongs_to_the_host() -> None:
     codes = {value for name, value in vars(wire).items() if name.startswith("OP_")}
-    assert codes - set(OPERATIONS.rows) == {wire.OP_REGISTER, wire.OP_HASH, wire.OP_INDEX, wire.OP_MARK}
+    assert codes - set(OPERATIONS.rows) == {wire.OP_REGISTER, wire.OP_HASH, wire.OP_INDEX, wire.OP_MARK, wire.OP_JUMP}
 
 
 def test_every_operation_belongs_to_a_cluster_version_that_this_code_knows() -> None:

@@ -129,7 +129,7 @@ def remove_unfinished(directory: Path) -> None:
         Conflict: There are other files.
         StorageError: A file cannot be removed.
     """
-    foreign = [name for name in _other_files(directory) if name not in ("lock", "losses")]
+    foreign = [name for name in _other_files(directory) if name != "lock"]
     if foreign and not (directory / run_files.REMNANT).exists():
         raise Conflict(f"{directory} contains no cluster, but other files ({foreign[0]}, ...); they were not removed")
     _remove_empty_sockets(directory)
