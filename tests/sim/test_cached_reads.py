@@ -113,7 +113,7 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     table_before_version_7: 33,
     replaced_table_not_retired: 1,
     row_of_listings_not_raised: 7,
-    cells_older_than_the_table: 3,
+    cells_older_than_the_table: 296,
 }
 """The seed at which the search for each mistake begins."""
 SEEDS_MAX = 100
