@@ -5,10 +5,10 @@
 Every event has `time_ms` (wall clock), `monotonic_ns` (time since boot, the same for all processes) and `event`. Most
 have `node`, or `process` and `pid`. The other fields depend on the event: see docs/reference/events.md.
 
-Servers write in the background: `EventLog.record` only queues the event, and a thread writes it. Each line is a single
-append, so lines from different processes do not interleave. Events that cannot be written (a full disk, a full queue)
-are dropped without an error. Readers skip anything that is not an event, so a line truncated by a full disk loses only
-that event.
+Servers write in the background: `EventLog.record` only queues the event, and a thread writes it. An append has only
+whole lines, so lines from different processes do not interleave. Events that cannot be written (a full disk, a full
+queue) are dropped without an error. Readers skip anything that is not an event, so a line truncated by a full disk
+loses only that event.
 
 `cli.observe.events.SENTENCES` declares each event, and turns it into a sentence.
 """
@@ -19,7 +19,9 @@ import os
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -64,7 +66,7 @@ def record(directory: Path | str, event: str, node: str | None = None, **facts: 
     The write is synchronous, which suits commands and scripts; servers use `EventLog`.
     """
     with suppress(OSError):
-        _append(Path(directory) / FILE, encode(new_event(event, node, facts)))
+        _append(Path(directory) / FILE, [encode(new_event(event, node, facts))])
 
 
 def record_first(directory: Path | str, event: str, node: str | None = None, **facts: Any) -> None:
@@ -74,40 +76,49 @@ def record_first(directory: Path | str, event: str, node: str | None = None, **f
     record(directory, event, node, **facts)
 
 
-def _append(path: Path, line: bytes) -> None:
+def _append(path: Path, lines: list[bytes]) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         if os.fstat(descriptor).st_size == 0:
             share(path)
-        os.write(descriptor, line[-LINE_BYTES_MAX:])
+        os.write(descriptor, b"".join(line[-LINE_BYTES_MAX:] for line in lines))
     finally:
         os.close(descriptor)
 
 
-class EventLog:
-    """An event writer for servers: `record` takes microseconds and never blocks. Thread-safe.
+class LineQueue[Line]:
+    """Has a thread write lines in order, so that `put` takes microseconds and never blocks. Thread-safe.
 
     Args:
-        directory: the cluster's directory.
+        name: the thread's name.
+        write: gets all lines that wait, so that a slow disk costs few writes. An OSError drops them.
     """
 
-    def __init__(self, directory: Path | str) -> None:
-        self._path = Path(directory) / FILE
-        self._lines: deque[bytes] = deque(maxlen=QUEUE_MAX)
+    def __init__(self, name: str, write: Callable[[list[Line]], None]) -> None:
+        self._name = name
+        self._write = write
+        self._lines: deque[Line] = deque(maxlen=QUEUE_MAX)
         self._wake = threading.Event()
         self._closing = False
+        self._starting = threading.Lock()
         self._thread: threading.Thread | None = None
 
-    def record(self, event: str, node: str | None = None, **facts: Any) -> None:
-        """Queue one event. If the queue already holds QUEUE_MAX events, the oldest is dropped."""
-        self._lines.append(encode(new_event(event, node, facts)))
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="zcluster-events", daemon=True)
-            self._thread.start()
+    def put(self, line: Line) -> None:
+        """Queue one line. If the queue already holds QUEUE_MAX lines, the oldest is dropped."""
+        self._lines.append(line)
+        with self._starting:
+            if self._thread is None:
+                thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+                try:
+                    thread.start()
+                except RuntimeError:  # tasks may have used up the system's threads
+                    self._write_waiting()
+                    return
+                self._thread = thread
         self._wake.set()
 
-    def close(self, timeout_s: float = 1.0) -> None:
-        """Write the queued events, as far as the time limit allows."""
+    def close(self, timeout_s: float | None = 1.0) -> None:
+        """Write the queued lines, as far as the time limit allows."""
         self._closing = True
         self._wake.set()
         if self._thread is not None:
@@ -117,9 +128,22 @@ class EventLog:
         while not self._closing or self._lines:
             self._wake.wait()
             self._wake.clear()
-            while self._lines:
-                with suppress(OSError):
-                    _append(self._path, self._lines.popleft())
+            self._write_waiting()
+
+    def _write_waiting(self) -> None:
+        while self._lines:
+            with suppress(OSError):
+                self._write([self._lines.popleft() for _ in range(len(self._lines))])
+
+
+class EventLog(LineQueue[bytes]):
+    """An event writer for servers. `directory` is the cluster's."""
+
+    def __init__(self, directory: Path | str) -> None:
+        super().__init__("zcluster-events", partial(_append, Path(directory) / FILE))
+
+    def record(self, event: str, node: str | None = None, **facts: Any) -> None:
+        self.put(encode(new_event(event, node, facts)))
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------

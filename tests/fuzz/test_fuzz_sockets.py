@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.fuzz.mutations import effort, messages, numbers
+from tests.unit.held_disk import HeldDisk
 from tests.unit.node.no_files import NoFiles
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, meta
@@ -218,6 +219,7 @@ def test_chunks_in_any_order_install_the_true_checkpoint_or_nothing(story: list[
     _, file = checkpoint_of(source)
     disk = FaultyDisk()
     disk.make_directory(CHECKPOINTS)
+    thread = HeldDisk()
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with tempfile.TemporaryDirectory(prefix="zcf-") as directory:
         receiver = SnapshotReceiver(
@@ -228,6 +230,7 @@ def test_chunks_in_any_order_install_the_true_checkpoint_or_nothing(story: list[
             security=None,
             node="n1",
             me=ME,
+            thread=thread,
             files=NoFiles(),
             new_machine=lambda: ClusterMachine(64, 1024, 10),
             notify=lambda: None,
@@ -242,7 +245,10 @@ def test_chunks_in_any_order_install_the_true_checkpoint_or_nothing(story: list[
                     data = bytes(byte ^ 1 for byte in data)
                 piece = Piece(3, meta(9 + (kind == "other index")), size, at)
                 envelope = Envelope(1, "c1", 1 + sender, 1, 2, PID, TICKS)
-                receiver._take(bytes([sender]), envelope, piece, data, 1 + sender, 0)
+                receiver._leader = 1 + sender
+                receiver._pieces.append((bytes([sender]), envelope, piece, data))
+                receiver._take_pieces()
+                thread.deliver()
                 if receiver._thread is not None:
                     receiver._thread.join(WATCHDOG_MS / 1000)
                     installed = receiver.installed()

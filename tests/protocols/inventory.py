@@ -95,6 +95,7 @@ LOCAL = _paths(
     jobs.model.transitions.Policy jobs.model.transitions.Version jobs.model.transitions.Write jobs.runner.adoption
     jobs.runner.neighbours jobs.runner.discovery jobs.calls.search apps.pace coordination.trend
     mapreduce.driver mapreduce.keys mapreduce.scratch mapreduce.streaming.run node.histories
+    node.snapshot_transfer.Installed tasks.direct.remove_endpoint
     mapreduce.copies._seed mapreduce.rows._refuse_array
     services.batching.Result services.batching.batching_of services.overview services.release services.routing
     services.error_log services.figures services.scaling services.annotations services.upload_paths

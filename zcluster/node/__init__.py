@@ -21,7 +21,7 @@
     server              the real environment: sockets, threads and the clock
       poller            sleeps between iterations
       watchdog          runs the loop during a slow disk sync
-      disk_thread       runs disk jobs outside the loop's thread
+      disk_thread       runs disk jobs outside the loop's thread, also for the router and workers
       connections       all sockets of the process
       snapshot_transfer moves a checkpoint to a replica that is too far behind
       log_export        gives committed entries to an archive
@@ -40,6 +40,7 @@
 
 These measures keep a replica responsive and its memory use small:
   * During a sync of over 15 ms a watchdog thread runs the loop, so a stalled log sync does not stop heartbeats.
+    Other threads do the rest of the disk work, even for a log line.
   * Only the end of the log is in memory, about 8 MiB. A thread reads older entries back (`storage.log_reader`), and a
     follower that needs trimmed entries gets a checkpoint. While a leader sends a checkpoint, it keeps up to 512 MiB of
     the log that follows the checkpoint, so that the receiver can catch up under load.

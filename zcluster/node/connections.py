@@ -16,27 +16,31 @@ Checkpoints have sockets of their own, so that a transfer delays no other messag
 The module `snapshot_transfer` decides which piece to send next and which pieces to accept. Consensus learns of a
 checkpoint only after its file is complete and verified, and a state machine has been restored from it.
 
-Only the event loop's thread (`server`) uses the sockets. A separate thread verifies and restores a received checkpoint.
+Only the event loop's thread (`server`) uses the sockets. A disk thread reads and writes the pieces, and a separate
+thread verifies and restores a received checkpoint.
 """
 
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 import msgspec
 import zmq
 
 from zcluster.base import wire
 from zcluster.base.owned_files import OwnedFile
-from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId, SnapshotMeta
+from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId, SnapshotMeta
 from zcluster.config import CLIENT, PEER, SNAPSHOT, ClusterSpec
 from zcluster.consensus.api import AnyMessage, InstallSnapshot
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
+from zcluster.node.disk_thread import DiskThread
 from zcluster.node.files.fetch import FETCHING_MAX, PIECE_BYTES, FileReply, FileRequest
 from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.observe import log
@@ -70,6 +74,9 @@ from zcluster.transport.sockets import Inbox, Security, make_socket, serve_authe
 
 Context = zmq.Context[zmq.Socket[bytes]]
 
+WAITING_PIECES_MAX: Final = 16
+"""So many received pieces may wait for the disk. That is the window of several senders."""
+
 _decode_piece = msgspec.msgpack.Decoder(Piece).decode
 _decode_reply = msgspec.msgpack.Decoder(PieceReply).decode
 _decode_file_request = msgspec.msgpack.Decoder(FileRequest).decode
@@ -84,6 +91,7 @@ class Connections:
         node: The name of this node.
         me: The identity of this replica, as its messages carry it.
         checkpoints: The directory that checkpoints are sent from and received into.
+        thread: Reads and writes the pieces of checkpoints, and removes the sockets of dead clients. `close` closes it.
         files: Fetches the files of a received checkpoint, and answers requests for files.
         new_machine: Creates the empty state machine into which a received checkpoint is restored.
         notify: Wakes the loop when a received checkpoint has been restored.
@@ -98,6 +106,7 @@ class Connections:
         disk: Disk,
         checkpoints: Path,
         *,
+        thread: DiskThread,
         files: NodeFiles,
         admits: Admits,
         new_machine: Callable[[], Machine],
@@ -106,6 +115,7 @@ class Connections:
         faults_ended: Callable[..., object],
     ) -> None:
         self._me = me
+        self._thread = thread
         security = Security.load(spec)
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._authentication = serve_authentication(self.context, security)
@@ -119,9 +129,13 @@ class Connections:
         self.network: InjectedFaults[AnyMessage] = InjectedFaults(me, self.peers.send, name_of, faults_ended)
         is_cut = self.network.faults.is_cut
         self.clients = ClientSocket(
-            self.context, bind=spec.endpoint(node, CLIENT), security=security, admission=Admission(spec.path, node)
+            self.context,
+            bind=spec.endpoint(node, CLIENT),
+            security=security,
+            admission=Admission(spec.path, node),
+            start_job=thread.start,
         )
-        self.senders = SnapshotSender(self.context, disk, checkpoints, security, is_cut=is_cut)
+        self.senders = SnapshotSender(self.context, disk, checkpoints, security, thread, is_cut=is_cut)
         self.file_links = FileLinks(self.context, security, me, files, is_cut)
         self.receiver = SnapshotReceiver(
             self.context,
@@ -131,6 +145,7 @@ class Connections:
             security=security,
             node=node,
             me=me,
+            thread=thread,
             files=files,
             admits=admits,
             new_machine=new_machine,
@@ -159,6 +174,7 @@ class Connections:
         self.senders.close()
         self.file_links.close()
         self.receiver.close()
+        self._thread.close()
         self.peers.close()
         self.clients.close()
         self.network.close()
@@ -168,52 +184,79 @@ class Connections:
 
 
 class _Sending:
-    """The transfer of one checkpoint to one replica, together with its socket."""
+    """The transfer of one checkpoint to one replica: its socket, and the jobs that open and read its file.
 
-    def __init__(
-        self, context: Context, endpoint: str, security: Security | None, envelope: bytes, outgoing: OutgoingTransfer
-    ) -> None:
-        self.socket = make_socket(
-            context,
-            zmq.DEALER,
-            connect=endpoint,
-            security=security,
-            high_water=WINDOW + 1,
-            # The first chunks may be queued before the connection exists; a timeout ends a transfer without replies.
-            immediate=False,
-        )
-        self.inbox = Inbox(self.socket)
-        self.outgoing = outgoing
+    Attributes:
+        outgoing: None until the file is open.
+        verdict: True if the checkpoint is delivered, False if the transfer has failed, None while it is under way.
+    """
+
+    def __init__(self, socket: zmq.Socket[bytes], envelope: bytes, thread: DiskThread) -> None:
+        self.socket = socket
+        self.inbox = Inbox(socket)
+        self.outgoing: OutgoingTransfer | None = None
+        self.verdict: bool | None = None
         self._envelope = envelope
+        self._thread = thread
+        self._unsent: tuple[Piece, bytes] | None = None
+        self._is_reading = False
 
-    def push(self) -> None:
-        """Send as much as the window allows."""
+    def open(self, job: Callable[[], OutgoingTransfer | None]) -> None:
+        def open_and_read() -> tuple[Piece, bytes] | None:
+            self.outgoing = job()
+            return None if self.outgoing is None else self.outgoing.next_piece()
+
+        self._is_reading = True
+        self._thread.submit(open_and_read, self._piece_read)
+
+    def _piece_read(self, following: tuple[Piece, bytes] | StorageError | None) -> None:
+        if isinstance(following, tuple):
+            self._unsent = following
+        elif self.verdict is None:
+            self.verdict = False
+
+    def advance(self, now: Nanoseconds) -> None:
+        """Take the replies, send the piece that was read, and have the next one read if the window allows."""
+        replies = self.inbox.receive(WINDOW + 1)
+        outgoing = self.outgoing
+        if outgoing is None:
+            return
+        for parts in replies:
+            with suppress(*wire.DecodeError):
+                if self.verdict is None:
+                    self.verdict = outgoing.answered(_decode_reply(parts[0]), now)
+        if self.verdict is not None:
+            return
+        if self._unsent is not None:
+            self._send(outgoing, *self._unsent, now)
+        if self._unsent is None and not self._is_reading and outgoing.has_next:
+            self._is_reading = True
+            self._thread.submit(outgoing.next_piece, self._piece_read)
+        if now >= self.silent_at():
+            self.verdict = False
+
+    def _send(self, outgoing: OutgoingTransfer, piece: Piece, data: bytes, now: Nanoseconds) -> None:
+        if self._is_reading:
+            self._is_reading, outgoing.heard = False, now
         self.inbox.used = True
-        while (following := self.outgoing.next_piece()) is not None:
-            piece, data = following
-            try:
-                self.socket.send_multipart((self._envelope, wire.encode(piece), data), zmq.DONTWAIT)
-            except zmq.Again:
-                return
-            self.outgoing.sent(len(data))
+        with suppress(zmq.Again):
+            self.socket.send_multipart((self._envelope, wire.encode(piece), data), zmq.DONTWAIT)
+            outgoing.sent(len(data))
+            self._unsent = None
 
-    def receive(self, now: Nanoseconds) -> bool | None:
-        """Read the replies and send more pieces. Return True if delivered, False if refused, None if under way."""
-        verdict: bool | None = None
-        for parts in self.inbox.receive(WINDOW + 1):
-            try:
-                received = _decode_reply(parts[0])
-            except wire.DecodeError:
-                continue
-            verdict = self.outgoing.answered(received, now)
-            if verdict is not None:
-                break
-        self.push()
-        return verdict
+    def silent_at(self) -> Nanoseconds:
+        """Return when the follower counts as silent. The time that this node's disk takes is not the follower's."""
+        if self.outgoing is None or self._is_reading:
+            return NEVER
+        return self.outgoing.heard + SILENCE_MAX + MS
 
     def close(self) -> None:
         self.socket.close()
-        self.outgoing.close()
+        self._thread.start(self._close_file)  # closing the file of a pruned checkpoint frees its space
+
+    def _close_file(self) -> None:
+        if self.outgoing is not None:
+            self.outgoing.close()
 
 
 class SnapshotSender:
@@ -230,6 +273,7 @@ class SnapshotSender:
         disk: Disk,
         checkpoints: Path,
         security: Security | None,
+        thread: DiskThread,
         *,
         is_cut: Callable[[ReplicaId], bool] = lambda replica: False,
     ) -> None:
@@ -238,23 +282,25 @@ class SnapshotSender:
         self._disk = disk
         self._checkpoints = checkpoints
         self._security = security
+        self._thread = thread
         self._sending: dict[ReplicaId, _Sending] = {}
 
     def start(self, to: ReplicaId, endpoint: str, envelope: Envelope, term: int, meta: SnapshotMeta, now: int) -> bool:
-        """Start or restart a transfer. Return False if the checkpoint cannot be read or `is_cut(to)` is true."""
+        """Start or restart a transfer. Return False if `is_cut(to)` is true. `receive` reports any other failure."""
         self.stop(to)
         if self._is_cut(to):
             return False
-        outgoing = open_outgoing(self._disk, self._checkpoints, meta, term, now)
-        if outgoing is None:
-            return False
-        sending = _Sending(self._context, endpoint, self._security, wire.encode(envelope), outgoing)
-        self._sending[to] = sending
-        try:
-            sending.push()
-        except StorageError:
-            self.stop(to)
-            return False
+        socket = make_socket(
+            self._context,
+            zmq.DEALER,
+            connect=endpoint,
+            security=self._security,
+            high_water=WINDOW + 1,
+            # The first chunks may be queued before the connection exists; a timeout ends a transfer without replies.
+            immediate=False,
+        )
+        self._sending[to] = _Sending(socket, wire.encode(envelope), self._thread)
+        self._sending[to].open(partial(open_outgoing, self._disk, self._checkpoints, meta, term, now))
         return True
 
     def stop(self, to: ReplicaId) -> None:
@@ -265,32 +311,31 @@ class SnapshotSender:
     def files(self) -> Iterator[OwnedFile]:
         """Yield the files that the checkpoints in transfer refer to."""
         for sending in self._sending.values():
-            yield from sending.outgoing.files
+            if sending.outgoing is not None:
+                yield from sending.outgoing.files
 
     def inboxes(self) -> list[Inbox]:
         return [sending.inbox for sending in self._sending.values()]
 
     def receive(self, now: Nanoseconds) -> list[tuple[ReplicaId, bool]]:
-        """Read replies and send more pieces. Return (replica, whether delivered) for each transfer that has ended."""
+        """Read replies and send more pieces. Return (replica, whether delivered) for each transfer that has ended.
+
+        Call this also after the disk thread has delivered.
+        """
         if not self._sending:
             return []
         ended: list[tuple[ReplicaId, bool]] = []
         for replica, sending in list(self._sending.items()):
-            try:
-                verdict = sending.receive(now)
-            except StorageError:
-                verdict = False
-            if verdict is None and (sending.outgoing.is_silent(now) or self._is_cut(replica)):
-                verdict = False
-            if verdict is not None:
+            sending.advance(now)
+            if sending.verdict is not None or self._is_cut(replica):
                 self.stop(replica)
-                ended.append((replica, verdict))
+                ended.append((replica, bool(sending.verdict)))
         return ended
 
     def next_deadline(self) -> Nanoseconds:
         if not self._sending:
             return NEVER
-        return min(sending.outgoing.heard + SILENCE_MAX + MS for sending in self._sending.values())
+        return min(sending.silent_at() for sending in self._sending.values())
 
     def close(self) -> None:
         for replica in list(self._sending):
@@ -385,6 +430,7 @@ class SnapshotReceiver:
         security: Security | None,
         node: str,
         me: Envelope,
+        thread: DiskThread,
         files: FileSource,
         admits: Admits,
         new_machine: Callable[[], Machine],
@@ -398,6 +444,11 @@ class SnapshotReceiver:
         self.inbox = Inbox(self.socket)
         self._incoming = IncomingTransfer(disk, checkpoints, me.cluster_id, new_machine, files, admits)
         self._files = files
+        self._disk_thread = thread
+        self._pieces: deque[tuple[bytes, Envelope, Piece, bytes]] = deque()  # they wait for the piece before them
+        self._is_storing = False
+        self._leader: ReplicaId = NO_REPLICA
+        self._now: Nanoseconds = 0  # as of the last call of `receive` or `keep_alive`
         self._node = node
         self._me = me
         self._notify = notify
@@ -422,6 +473,7 @@ class SnapshotReceiver:
 
     def keep_alive(self, now: Nanoseconds) -> Nanoseconds:
         """Keep the sender from timing out while its checkpoint is being loaded. Return when to call this again."""
+        self._now = now
         if self._loading is None or now >= self._hung_at:
             self._loading = None
             return NEVER
@@ -434,6 +486,7 @@ class SnapshotReceiver:
 
     def receive(self, limit: int, leader: ReplicaId, now: Nanoseconds) -> None:
         """Handle at most `limit` checkpoint pieces and file requests. `leader` is the replica that this one follows."""
+        self._leader, self._now = leader, now
         for parts in self.inbox.receive(limit):
             if len(parts) == 3:
                 self._take_file_request(*parts)
@@ -448,10 +501,12 @@ class SnapshotReceiver:
                 not envelope.is_for(self._me)
                 or not 0 < piece.size <= SNAPSHOT_BYTES_MAX
                 or self._is_cut(envelope.sender)
+                or len(self._pieces) >= WAITING_PIECES_MAX
             ):
                 self.dropped += 1
                 continue
-            self._take(identity, envelope, piece, data, leader, now)
+            self._pieces.append((identity, envelope, piece, data))
+            self._take_pieces()
 
     def _take_file_request(self, identity: bytes, raw_envelope: bytes, raw_request: bytes) -> None:
         try:
@@ -464,17 +519,30 @@ class SnapshotReceiver:
         else:
             self.dropped += 1
 
-    def _take(
-        self, identity: bytes, envelope: Envelope, piece: Piece, data: bytes, leader: ReplicaId, now: Nanoseconds
-    ) -> None:
-        """Store and answer one piece. After the last one, fetch the checkpoint's files and then start `_finish`."""
-        sender = envelope.sender
-        verdict = self._incoming.take(identity, sender, envelope.incarnation, piece, data, leader=leader, now=now)
+    def _take_pieces(self) -> None:
+        """Judge the waiting pieces in order, up to one that the disk thread must store."""
+        incoming = self._incoming
+        while self._pieces and not self._is_storing:
+            identity, envelope, piece, data = self._pieces.popleft()
+            sender, incarnation = envelope.sender, envelope.incarnation
+            verdict = incoming.judge(identity, sender, incarnation, piece, leader=self._leader, now=self._now)
+            if verdict is not None:
+                self._answer(identity, piece, verdict)
+                continue
+            self._is_storing = True
+            stored = partial(self._stored, identity, envelope, piece)
+            self._disk_thread.submit(partial(incoming.store, piece, data), stored)
+
+    def _stored(self, identity: bytes, envelope: Envelope, piece: Piece, error: StorageError | None) -> None:
+        """Answer a piece. After the last one, fetch the checkpoint's files and then start `_finish`."""
+        self._is_storing = False
+        verdict = self._incoming.stored(error, self._now)
         if verdict is not None:
             self._answer(identity, piece, verdict)
         else:
             keep_alive = partial(self._answer, identity, piece, MORE)
             self._incoming.gather(keep_alive, partial(self._begin_finish, identity, envelope, piece))
+        self._take_pieces()
 
     def _begin_finish(self, identity: bytes, envelope: Envelope, piece: Piece) -> None:
         self._loading = (identity, piece)
@@ -515,7 +583,8 @@ class SnapshotReceiver:
         self._answer(identity, piece, REFUSED if machine is None else DONE)
         if machine is None:
             return None
-        return Installed(envelope.sender, envelope.incarnation, InstallSnapshot(piece.term, piece.meta), machine)
+        message = InstallSnapshot(piece.term, piece.meta)
+        return Installed(envelope.sender, envelope.incarnation, message, machine, piece.size)
 
     def _answer(self, identity: bytes, piece: Piece, verdict: int) -> None:
         self._send(identity, wire.encode(reply_to(piece, self._incoming.offset, verdict)))
@@ -531,5 +600,5 @@ class SnapshotReceiver:
         if self._thread is not None:
             self._thread.join()
         else:
-            self._incoming.abort()
+            self._disk_thread.start(self._incoming.abort)
         self.socket.close()

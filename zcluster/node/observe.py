@@ -10,7 +10,8 @@ import resource
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from zcluster.base.histogram import Histogram
@@ -19,7 +20,7 @@ from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId, Term
 from zcluster.config import ClusterSpec, parse_durability
 from zcluster.consensus.core import Core
 from zcluster.consensus.slots import Slots
-from zcluster.events import EventLog
+from zcluster.events import EventLog, LineQueue
 from zcluster.node.histories import Contradiction, DivergenceDetector
 from zcluster.node.replica import Replica
 from zcluster.storage.policy import LAG_MAX
@@ -30,6 +31,10 @@ from zcluster.text.escaping import escape_lines
 SLOW_SYNC: Final[Nanoseconds] = 100 * MS
 SLOW_SYNC_PAUSE: Final[Nanoseconds] = 1000 * MS
 """At most one slow sync is recorded per interval of this length."""
+LAST_LINES_S: Final = 30.0
+"""A process that ends waits this long for the disk to take its last log lines, and as long for its last events."""
+
+_queued_lines: LineQueue[str] | None = None
 
 
 def log(node: str, text: str) -> None:
@@ -39,11 +44,31 @@ def log(node: str, text: str) -> None:
     """
     now = time.time()
     stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(now))
-    try:
-        sys.stderr.write(f"{stamp}.{int(now * 1000) % 1000:03d} {node} {escape_lines(text)}\n")
+    line = f"{stamp}.{int(now * 1000) % 1000:03d} {node} {escape_lines(text)}\n"
+    queue = _queued_lines
+    if queue is None:
+        _write_lines([line])
+    else:
+        queue.put(line)
+
+
+def _write_lines(lines: list[str]) -> None:
+    with suppress(OSError):
+        sys.stderr.write("".join(lines))
         sys.stderr.flush()
-    except OSError:
-        pass
+
+
+@contextmanager
+def log_in_background() -> Iterator[None]:
+    """Within the block, have a thread write the lines of `log`. Its end waits for that thread."""
+    global _queued_lines
+    queue = LineQueue("zcluster-log-lines", _write_lines)
+    _queued_lines = queue
+    try:
+        yield
+    finally:
+        _queued_lines = None
+        queue.close(LAST_LINES_S)
 
 
 class EventRecorder:

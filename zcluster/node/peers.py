@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, Index, Nanoseconds, ReplicaId
-from zcluster.config import ClusterSpec, load_spec
+from zcluster.config import ClusterSpec
 from zcluster.consensus.api import AnyMessage, InstallSnapshot
 from zcluster.node.stage import without_entries
 from zcluster.platform.clock_identity import clock_id
@@ -28,15 +28,15 @@ REFRESH_EVERY: Final[Nanoseconds] = 500 * MS
 class AddressBook:
     """The nodes and their addresses, from the cluster's description as this replica last read it.
 
-    `expect` sets the members of the configuration in force. If the description lacks one of these members, `refresh` is
-    due repeatedly until the description has all of them.
+    `expect` sets the members of the configuration in force. If the description lacks one of these members, a
+    refresh is due repeatedly until the description has all of them. The server reads the file, in a disk thread.
 
     The supervisor writes a new member into the description before it asks for the change (`supervisor.reconcile`). So a
     configuration with an unknown member means that the description has changed or, on a slow disk, is about to change.
 
     Attributes:
         spec: The cluster's description.
-        refresh_at: The time at which `refresh` is due, or NEVER if all members are known.
+        refresh_at: The time at which a refresh is due, or NEVER if all members are known.
     """
 
     def __init__(self, spec: ClusterSpec, node: str, me: ReplicaId) -> None:
@@ -46,23 +46,21 @@ class AddressBook:
         self._members: frozenset[ReplicaId] = frozenset()
 
     def expect(self, configuration: Configuration) -> None:
-        """Set the members, and make `refresh` due at once if the description lacks one of them."""
+        """Set the members, and make a refresh due at once if the description lacks one of them."""
         self._members = frozenset((*configuration.voters, *configuration.learners))
         self.refresh_at = NEVER if self._all_known() else 0
 
-    def refresh(self, now: Nanoseconds) -> bool:
-        """Reread the cluster's description. The next attempt is scheduled even if this one raises an error.
+    def begin_refresh(self, now: Nanoseconds) -> None:
+        """Schedule the next attempt, because this one may fail or come too early."""
+        self.refresh_at = now + REFRESH_EVERY
+
+    def adopt(self, fresh: ClusterSpec) -> bool:
+        """Take a description that was just read.
 
         Returns:
-            Whether the new description was adopted. It is not adopted if it does not list this replica, which means
-            that the replica has been removed but has not been told yet.
-
-        Raises:
-            Error: The description is missing or damaged.
-            OSError: It cannot be read.
+            Whether it was adopted. It is not adopted if it does not list this replica, which means that the replica
+            has been removed but has not been told yet.
         """
-        self.refresh_at = now + REFRESH_EVERY
-        fresh = load_spec(self.spec.directory)
         if self._me not in {(node.name, node.replica_id) for node in fresh.nodes}:
             return False
         self.spec = fresh

@@ -1,10 +1,11 @@
 """Records a replica's messages and syncs as *notes* while `zcluster messages` runs (`system.message_notes`).
 
-The tap only observes, and never waits or raises. Apart from `look` and `look_soon`, the server calls the tap only
+The tap only observes, and never waits or raises. Apart from the three `look` methods, the server calls the tap only
 while `is_on` is true. The sender notes a message just before sending it, and the receiver notes it when its loop gets
 it. So injected faults take effect between the two notes.
 
-The tap runs in the event loop's thread, except that the log's helper thread reports its own syncs.
+The tap runs in the event loop's thread, except that the log's helper thread reports its own syncs. A disk thread
+looks for the pipes.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import msgspec
 from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Entry, Index, ReplicaId, SnapshotMeta, WriteBatch
 from zcluster.consensus import api
+from zcluster.node.disk_thread import DiskThread, RepeatedJob
 from zcluster.node.effects import Addressed, NameOf
 from zcluster.node.loop import LoopInputs
 from zcluster.storage.writer import Completion, Writer
@@ -58,6 +60,7 @@ class Tap:
         writer: Writer,
         name_of: NameOf,
         size_of: Callable[[SnapshotMeta], int | None],
+        thread: DiskThread,
     ) -> None:
         self.is_on = False
         self._node = node
@@ -66,7 +69,8 @@ class Tap:
         self._writer = writer
         self._name_of = name_of
         self._size_of = size_of
-        self._pipes = Pipes(directory, PIPES, self._switch)
+        self._pipes = Pipes(directory, PIPES, self._switch, thread.start)
+        self._search = RepeatedJob(thread, lambda: self._pipes.find, self._found)
         self._must_look = False
         self._state = core.status()
         self._completion = writer.completed()
@@ -74,16 +78,32 @@ class Tap:
         # The log's uncommitted entries, which a later batch may discard. They are kept only during a recording.
         self._uncommitted: dict[Index, Entry] = {}
 
-    def look(self) -> None:
-        """Join the recordings that have begun, and leave those that have ended."""
+    def look(self, then: Callable[[], None] | None = None) -> None:
+        """Join the recordings that have begun, and leave those that have ended. Call `then` when that is done."""
+        self._search.request(then)
+
+    def look_from_now(self) -> None:
+        """Like `look`, but a recording also gets the notes that are made until it is found."""
         self._must_look = False
+        if not self._pipes:
+            self._begin()
+        self._pipes.hold()
+        self._present()
+        self._search.request()
+
+    def _found(self, found: dict[Path, int | None]) -> None:
         was_off = not self._pipes
-        if was_off:
-            self._state = self._core.status()
-            self._completion = self._writer.completed()
-        self._pipes.look()
+        self._pipes.adopt(found)
         if was_off and self._pipes:
-            self._uncommitted = {entry.index: entry for entry in self._core.uncommitted()}
+            self._begin()
+        self._present()
+
+    def _begin(self) -> None:
+        self._state = self._core.status()
+        self._completion = self._writer.completed()
+        self._uncommitted = {entry.index: entry for entry in self._core.uncommitted()}
+
+    def _present(self) -> None:
         self._switch()
         self._note("present", self._state.role, term=self._state.term, number=self._incarnation, detail=WHOLE_LOG)
 
@@ -102,7 +122,7 @@ class Tap:
 
     def inputs(self, inputs: LoopInputs) -> None:
         if self._must_look:
-            self.look()
+            self.look_from_now()
         for origin, message in inputs.peer_messages:
             self.message("received", origin.sender, message)
         for client, kind, number, body in inputs.requests:

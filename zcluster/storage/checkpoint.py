@@ -464,7 +464,7 @@ class CheckpointReceiver:
         self.size = size
         self._cluster_id = cluster_id
         self._disk = disk
-        # The event loop writes the pieces and must not wait for a sync. Only `finish` syncs, in another thread.
+        # The sender waits for the write of each piece, so only `finish` syncs.
         final = directory / checkpoint_name(meta.index, meta.epoch)
         self._file = TemporaryFile(disk, final, suffix=".received", sync_every_bytes=1 << 62)
 

@@ -15,6 +15,7 @@ import stat
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ from zcluster.base.types import Index, Nanoseconds, Term
 
 PIPES: Final = "run/messages.*.pipe"
 TASK_PIPES: Final = "run/tasks.*.pipe"
+HELD_NOTES_MAX: Final = 10_000
 CLIENTS: Final = "clients"
 CALL_FAILED: Final = "a call failed"
 DIRECT_COPY: Final = "also straight to the client"
@@ -95,48 +97,89 @@ class TaskNote(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Pipes:
     """One process's end of the recordings whose pipes match `pattern`. It is true while there is one.
 
-    No method waits or raises, and any thread may call them. `on_end` is called whenever a recording has been left.
+    No method raises, and any thread may call them. Only `find` uses the disk.
+
+    Args:
+        on_end: called whenever a recording has been left.
+        start_job: runs a function in the thread that calls `find`.
     """
 
-    def __init__(self, directory: Path, pattern: str, on_end: Callable[[], None]) -> None:
+    def __init__(
+        self, directory: Path, pattern: str, on_end: Callable[[], None], start_job: Callable[[Callable[[], None]], None]
+    ) -> None:
         self._directory = directory
         self._pattern = pattern
         self._on_end = on_end
+        self._start_job = start_job
         self._open: dict[Path, int] = {}
+        self._held: list[bytes] | None = None
         self._lock = threading.Lock()  # no thread may write to a descriptor that another has closed
 
     def __bool__(self) -> bool:
-        return bool(self._open)
+        return bool(self._open) or self._held is not None
 
-    def look(self) -> None:
+    def hold(self) -> None:
+        """Keep the notes until `adopt`, so that the recordings that are found by then get them too."""
+        with self._lock:
+            self._held = self._held or []
+
+    def find(self) -> dict[Path, int | None]:
+        """Return the pipes that exist, each with a new descriptor unless it is open already. Pass that to `adopt`."""
+        found: dict[Path, int | None] = {}
+        with suppress(OSError):
+            for path in self._directory.glob(self._pattern):
+                found[path] = None if path in self._open else _open_pipe(path)
+            return found
+        return dict.fromkeys(self._open.copy()) | found
+
+    def adopt(self, found: dict[Path, int | None]) -> None:
         """Join the recordings that have begun, and leave those that have ended."""
-        with self._lock, suppress(OSError):
-            paths = set(self._directory.glob(self._pattern))
-            for path in self._open.keys() - paths:
+        with self._lock:
+            self._open |= {path: pipe for path, pipe in found.items() if pipe is not None}
+            for path in self._open.keys() - found.keys():
                 self._end(path)
-            for path in paths - self._open.keys():
-                self._join(path)
+            self._release()
 
     def write(self, note: msgspec.Struct) -> None:
         line = msgspec.json.encode(note) + b"\n"
         with self._lock:
-            for path, pipe in list(self._open.items()):
-                try:
-                    os.write(pipe, line)  # all or nothing, because it is shorter than PIPE_BUF
-                except OSError:
-                    self._end(path)
+            if self._held is None:
+                self._write(line)
+                return
+            self._held.append(line)
+            if len(self._held) >= HELD_NOTES_MAX:
+                self._release()
 
-    def _join(self, path: Path) -> None:
-        status = path.lstat()
-        if stat.S_ISFIFO(status.st_mode) and status.st_uid == os.geteuid():  # members of the group may write here
+    def _release(self) -> None:
+        held, self._held = self._held, None
+        for line in held or ():
+            self._write(line)
+
+    def _write(self, line: bytes) -> None:
+        for path, pipe in list(self._open.items()):
             try:
-                self._open[path] = os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+                os.write(pipe, line)  # all or nothing, because it is shorter than PIPE_BUF
             except OSError:
                 self._end(path)
 
     def _end(self, path: Path) -> None:
-        with suppress(OSError):
-            path.unlink()
-        if path in self._open:
-            os.close(self._open.pop(path))
+        self._start_job(partial(_close_pipe, path, self._open.pop(path)))
         self._on_end()
+
+
+def _open_pipe(path: Path) -> int | None:
+    """Open a recording's pipe for writing. Remove it if its reader is dead."""
+    with suppress(OSError):
+        status = path.lstat()
+        if stat.S_ISFIFO(status.st_mode) and status.st_uid == os.geteuid():  # members of the group may write here
+            try:
+                return os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+            except OSError:
+                path.unlink()
+    return None
+
+
+def _close_pipe(path: Path, pipe: int) -> None:
+    with suppress(OSError):
+        path.unlink()
+    os.close(pipe)

@@ -17,7 +17,8 @@ from zcluster.transport.limits import count_startable_threads
 
 PROCESS_THREADS: Final = 3
 """A process has its own thread and two of ZeroMQ."""
-REPLICA_THREADS: Final = 6
+REPLICA_THREADS: Final = 8
+ROUTER_DISK_THREADS: Final = 3
 CALLER_THREADS: Final = 6
 ARENA_BYTES: Final = 64 << 20
 """glibc reserves so much address space for the allocations of a new thread, and never releases it."""
@@ -29,7 +30,8 @@ RELEASE_S: Final = 0.05
 def threads_needed(settings: Settings, *, is_owned: bool = False) -> int:
     """Return the threads of an idle cluster. Each child of an owned one has a thread that watches the owner."""
     others = 2 + settings.nodes * settings.workers + bool(settings.archive)  # with the supervisor and the router
-    threads = settings.nodes * REPLICA_THREADS + others * PROCESS_THREADS + bool(settings.gateway)
+    threads = settings.nodes * REPLICA_THREADS + others * PROCESS_THREADS + ROUTER_DISK_THREADS
+    threads += bool(settings.gateway)
     if settings.transport == "tcp":
         threads += settings.nodes + 2  # each server authenticates its clients
     return threads + settings.nodes + others if is_owned else threads

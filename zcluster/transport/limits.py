@@ -107,7 +107,7 @@ class Admission:
     def note_shortage(self, clients: int, lanes: Sized = ()) -> None:
         """Write the note file if descriptors have run short. `clients` is the number of clients seen so far.
 
-        Descriptors are counted only now and then. A thread removes the note once enough descriptors are free again. The
+        Descriptors are counted only now and then. A thread writes the note, and removes it once enough are free. The
         descriptors of the `lanes` are charged to the server's reserve, so lanes never cause a client to be refused.
         """
         if clients < self._count_at:
@@ -115,15 +115,16 @@ class Admission:
         spare = _spare() + len(lanes)
         self._count_at = clients + max(1, spare // 4)
         if spare <= 0 and (self._waiting is None or not self._waiting.is_alive()):
-            text = f"{os.getpid()} {start_ticks(os.getpid()) or 0} {open_files_max()}"
-            with suppress(OSError, RuntimeError):  # after a failure, a later client triggers another attempt
-                self._note.write_text(text)
-                share(self._note)
-                self._waiting = threading.Thread(target=self._wait_for_room, args=(lanes,), name="admission")
-                self._waiting.daemon = True
+            self._waiting = threading.Thread(target=self._keep_note, args=(lanes,), name="admission", daemon=True)
+            with suppress(RuntimeError):  # after a failure, a later client triggers another attempt
                 self._waiting.start()
 
-    def _wait_for_room(self, lanes: Sized) -> None:
+    def _keep_note(self, lanes: Sized) -> None:
+        try:
+            self._note.write_text(f"{os.getpid()} {start_ticks(os.getpid()) or 0} {open_files_max()}")
+            share(self._note)
+        except OSError:
+            return
         while _spare() + len(lanes) <= 0:
             time.sleep(LOOK_AGAIN_S)
         with suppress(OSError):

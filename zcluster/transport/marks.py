@@ -12,7 +12,9 @@ time.
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from operator import call
 from pathlib import Path
 from typing import Final
 
@@ -111,19 +113,33 @@ def remove_dead(directory: Path) -> None:
 
 
 class MarkWatch(ProcessWatch):
-    """Watches a process through its liveness lock. There is no `fd`, so the caller must poll with `check`."""
+    """Watches a process through its liveness lock. There is no `fd`, so the caller must poll with `check`.
+
+    Only `check` uses the disk, and any thread may call it.
+    """
 
     def __init__(self, directory: Path, pid: int, ticks: int, namespace: str) -> None:
         super().__init__(pid, ticks, namespace)
         self._path = path_of(directory, pid, ticks, namespace)
-        self._has_mark = os.path.exists(self._path)  # a client on a read-only volume has no lock file
-        self.check()
+        self._has_mark: bool | None = None
 
     def check(self) -> bool:
+        if self._has_mark is None:
+            self._has_mark = os.path.exists(self._path)  # a client on a read-only volume has no lock file
         self.dead = self.dead or (self._has_mark and life(self._path) is Life.DEAD)
         return self.dead
 
 
-def watch(directory: Path, pid: int, ticks: int, namespace: str) -> ProcessWatch:
-    """Watch a process of any PID namespace that uses the cluster in `directory`."""
-    return MarkWatch(directory, pid, ticks, namespace) if is_foreign(namespace) else ProcessWatch(pid, ticks)
+def watch(
+    directory: Path, pid: int, ticks: int, namespace: str, run: Callable[[Callable[[], bool]], object] = call
+) -> ProcessWatch:
+    """Watch a process of any PID namespace that uses the cluster in `directory`.
+
+    Args:
+        run: runs the first check, if that needs the disk.
+    """
+    if not is_foreign(namespace):
+        return ProcessWatch(pid, ticks)
+    marked = MarkWatch(directory, pid, ticks, namespace)
+    run(marked.check)
+    return marked

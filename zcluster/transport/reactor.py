@@ -82,10 +82,15 @@ class Reactor:
         self._without_descriptor.pop(process, None)
         self.unwatch(process.fd)
 
-    def check_processes(self) -> None:
-        """Check the watched processes that have no descriptor, such as those of other containers."""
-        for process in [process for process in self._without_descriptor if process.check()]:
-            self._without_descriptor.pop(process)()
+    def polled_processes(self) -> list[ProcessWatch]:
+        """Return the watched processes that have no descriptor, such as those of other containers, to check them."""
+        return list(self._without_descriptor)
+
+    def handle_exits(self) -> None:
+        """Call the handlers of the `polled_processes` whose last check has found them dead."""
+        for process in self.polled_processes():
+            if process.dead and process in self._without_descriptor:
+                self._without_descriptor.pop(process)()
 
     def wait(self, timeout_s: float | None) -> bool:
         """Handle the next events.

@@ -11,6 +11,7 @@ receive. `Inbox` tracks whether this check is still needed.
 
 from __future__ import annotations
 
+import importlib
 import select
 import time
 import traceback
@@ -245,6 +246,11 @@ def send_multipart(socket: zmq.Socket[bytes], parts: Sequence[Part], shared_byte
     for i in range(last):
         _raw_send(socket, parts[i], _DONTWAIT_MORE, len(parts[i]) < shared_bytes or not _may_share())
     _raw_send(socket, parts[last], _DONTWAIT, len(parts[last]) < shared_bytes or not _may_share())
+
+
+def prepare_sharing() -> None:
+    """Import what `send_multipart` needs for its first large part, so that an event loop does not wait for the disk."""
+    importlib.import_module("zmq.utils.garbage")
 
 
 def _may_share() -> bool:

@@ -12,8 +12,7 @@ import pytest
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration
-from zcluster.config import ClusterSpec, NodeSpec, make_settings, save_spec
-from zcluster.errors import Error
+from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.node.peers import REFRESH_EVERY, AddressBook, InjectedFaults
 from zcluster.transport.faults import Order, Rule
 from zcluster.transport.links import Envelope
@@ -46,14 +45,10 @@ def test_unknown_member_is_looked_up_until_found(spec: ClusterSpec) -> None:
     book = AddressBook(spec, "n1", 1)
     book.expect(Configuration((1,), (2,)))
     assert book.refresh_at == 0
-    with pytest.raises((Error, OSError)):
-        book.refresh(5)
-    assert book.refresh_at == 5 + REFRESH_EVERY
-    save_spec(spec)
-    assert book.refresh(7), "it was read, although it does not help yet"
+    book.begin_refresh(7)
+    assert book.adopt(spec), "it was read, although it does not help yet"
     assert book.refresh_at == 7 + REFRESH_EVERY
-    save_spec(msgspec.structs.replace(spec, nodes=(N1, N2)))
-    assert book.refresh(9)
+    assert book.adopt(msgspec.structs.replace(spec, nodes=(N1, N2)))
     assert (book.refresh_at, book.spec.nodes) == (NEVER, (N1, N2))
 
 
@@ -68,8 +63,8 @@ def test_description_without_this_replica_is_ignored(spec: ClusterSpec) -> None:
     """It was removed, and has not been told yet: who it knew it can still tell that it goes."""
     book = AddressBook(spec, "n1", 1)
     book.expect(Configuration((1, 2)))
-    save_spec(msgspec.structs.replace(spec, nodes=(NodeSpec("n1", 5), N2)))
-    assert not book.refresh(9)
+    book.begin_refresh(9)
+    assert not book.adopt(msgspec.structs.replace(spec, nodes=(NodeSpec("n1", 5), N2)))
     assert (book.spec, book.refresh_at) == (spec, 9 + REFRESH_EVERY)
 
 

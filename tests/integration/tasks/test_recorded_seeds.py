@@ -29,7 +29,10 @@ def record(seed):
         def __init__(self, *_):
             pass
 
-        def look(self):
+        def find(self):
+            return {}
+
+        def adopt(self, found):
             pass
 
         def write(self, note):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.polling import until
 from zcluster.base.types import NEVER
 from zcluster.client.channel import Channel
 from zcluster.errors import LimitReached
@@ -49,6 +50,8 @@ def test_full_server_refuses_clients_until_room(tmp_path: Path, monkeypatch: pyt
     check_admission(tmp_path, ["n1", "n2"])
     spare = 0
     server.note_shortage(3)
+    note = tmp_path / "run" / "n1.full"
+    until(lambda: note.exists() and note.read_text())
     with pytest.raises(LimitReached, match="n1"):
         check_admission(tmp_path, ["n2", "n1"])
     check_admission(tmp_path, ["n2"])

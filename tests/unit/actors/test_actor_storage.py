@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.polling import until
+from tests.unit.held_disk import HeldDisk
 from zcluster import config
 from zcluster.tasks import protocol as p
 from zcluster.tasks.actor_hosting import router as actors
@@ -34,7 +33,16 @@ def backend(tmp_path: Path) -> Any:
     (tmp_path / "run" / "actors").mkdir(parents=True)
     peer = SimpleNamespace(process=HERE, name="n1.w1", identity=b"w", is_stopped=lambda: False)
     dispatcher = SimpleNamespace(workers={1: SimpleNamespace(leaving=False)})
-    return Mock(peers={1: peer}, dispatcher=dispatcher, **{"spec.path": tmp_path, "spec.socket_directory": tmp_path})
+    paths = {"spec.path": tmp_path, "spec.socket_directory": tmp_path}
+    return Mock(peers={1: peer}, dispatcher=dispatcher, disks=SimpleNamespace(actors=HeldDisk()), **paths)
+
+
+def turn(router: actors.Actors, now: int) -> None:
+    """Run the router's turns at one moment, until the disk has nothing left to do."""
+    router.turn(now)
+    while router._thread.jobs:
+        router._thread.deliver()
+        router.turn(now)
 
 
 @pytest.fixture
@@ -48,25 +56,24 @@ def test_on_a_full_disk_a_worker_hears_of_an_actor_only_when_it_is_stored(router
     router.create(wanted("a"))
     with monkeypatch.context() as full:
         full.setattr(ActorFiles, "write", Mock(side_effect=OSError(28, "No space left on device")))
-        router.turn(0)
+        turn(router, 0)
     backend.send.assert_not_called()
     assert router.due == actors.RETRY_NS
-    router.turn(router.due)
+    turn(router, router.due)
     backend.send.assert_called_once_with(b"w", [p.pack(p.HOST, [Placement("a", 1)])])
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "the sync fails", "it is ended"])
 def test_a_stalled_sync_holds_up_actors_and_not_the_router(router, backend, tmp_path, monkeypatch, meanwhile) -> None:
-    gate, writes, write = threading.Event(), [], config.write_durably
+    writes, write = [], config.write_durably
 
-    def stalled(*arguments):
-        assert gate.wait(20)
+    def counted(*arguments):
         writes.append(arguments)
         if meanwhile == "the sync fails" and len(writes) == 1:
             raise OSError(5, "Input/output error")
         write(*arguments)
 
-    monkeypatch.setattr(config, "write_durably", stalled)
+    monkeypatch.setattr(config, "write_durably", counted)
     is_ended = meanwhile == "it is ended"
     router.create(replace(wanted("a"), name="model", restarts=1))
     router.turn(0)
@@ -75,8 +82,8 @@ def test_a_stalled_sync_holds_up_actors_and_not_the_router(router, backend, tmp_
     router.turn(router.due)
     assert (ActorFiles(tmp_path).read("a"), backend.send.called) == (None, False)
 
-    gate.set()
-    until(lambda: router.turn(router.due) or backend.send.called)
+    turn(router, 0)
+    turn(router, router.due)
     backend.send.assert_called_once_with(b"w", [p.pack(p.HOST, [Placement("a", 1, end=is_ended)])])
     assert (tmp_path / "actors" / "a.json").exists() == (not is_ended)
     assert len(writes) == (2 if meanwhile == "the sync fails" else 1)
@@ -93,9 +100,10 @@ def test_old_records_and_unclaimed_recipes_are_removed(router, tmp_path: Path, m
         router.create(wanted(actor_id))
     router.end("first", "it was ended")
     router.end("second", "it was ended")
-    router.turn(0)
-    router.create(wanted("second"))  # a repeated request does not bring it back
-    router.turn(0)
+    router.create(wanted("second"))  # a repeated request does not bring it back, before or after it is stored
+    turn(router, 0)
+    router.create(wanted("second"))
+    turn(router, 0)
     assert sorted(os.listdir(directory)) == ["living.json", "living.recipe", "new.recipe", "second.json"]
     assert not ActorFiles(tmp_path).read("second").alive
 
@@ -154,8 +162,8 @@ def test_dormant_actor_loses_its_files_when_it_is_ended_or_replaced(backend, is_
         router.create(replace(wanted("b"), name="model"))
     else:
         router.end("a", "it was ended")
-    router.turn(0)
     router.close()
+    backend.disks.actors.close()
     assert not ActorFiles(backend.spec.path).read("a").dormant
     assert not list((backend.spec.path / "actors").iterdir())
 

@@ -6,8 +6,9 @@ from queue import SimpleQueue
 
 import pytest
 
+from tests.unit.held_disk import HeldDisk
 from zcluster.errors import StorageError
-from zcluster.node.disk_thread import DiskThread
+from zcluster.node.disk_thread import DiskThread, RepeatedJob
 
 
 def fail(error):
@@ -47,3 +48,26 @@ def test_job_is_done_although_the_system_refuses_the_thread(monkeypatch):
     thread.close()
     thread.deliver()
     assert outcomes == [1, 2]
+
+
+def test_requests_during_a_run_share_one_more_run_and_are_answered_only_by_that():
+    disk, runs, seen = HeldDisk(), iter(range(1, 9)), []
+    job = RepeatedJob(disk, lambda: runs.__next__, seen.append)
+    for name in "abc":
+        job.request(lambda name=name: seen.append(name))
+    assert len(disk.jobs) == 1
+    disk.deliver()
+    assert (seen, job.is_running) == ([1, "a", 2, "b", "c"], False)
+
+
+def test_action_follows_the_jobs_before_it_and_a_started_job_wakes_nobody():
+    wake_ups, seen = [], []
+    thread = DiskThread("test", lambda: wake_ups.append(True))
+    thread.after_jobs(lambda: seen.append("at once"))
+    thread.submit(lambda: 1, seen.append)
+    thread.after_jobs(lambda: seen.append("after 1"))
+    thread.start(lambda: seen.append("started"))
+    thread.submit(lambda: 2, seen.append)
+    thread.close()
+    thread.deliver()
+    assert (seen, len(wake_ups)) == (["started", "at once", 1, "after 1", 2], 3)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import sys
+import threading
 from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
@@ -293,6 +294,18 @@ def test_each_contradiction_of_a_peer_is_one_event(told: Told) -> None:
         told.replica.histories.contradictions[3] = Contradiction(1, index, 0, is_committed=True)
         assert told.turn(ms) == [{"event": "history_differs", "peer": "n3", "index": index}]
         assert told.turn(ms + 1) == []
+
+
+def test_log_lines_wait_for_a_stalled_disk_in_a_thread_and_all_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    written, disk_works = [], threading.Event()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", SimpleNamespace(write=written.append, flush=lambda: disk_works.wait(60)))
+        with observe.log_in_background():
+            for number in range(100):
+                observe.log("n2", str(number))
+            disk_works.set()
+    assert [line.split()[-1] for line in "".join(written).splitlines()] == [str(number) for number in range(100)]
+    assert len(written) <= 2
 
 
 def test_full_disk_does_not_stop_a_node_over_its_log(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,6 +31,7 @@ from zcluster.machines.host import ClusterMachine
 from zcluster.node import __main__ as node_main
 from zcluster.node import server as server_module
 from zcluster.node import start
+from zcluster.node.disk_thread import DiskThread
 from zcluster.node.histories import Diverged
 from zcluster.node.kv.watches import SILENT_MAX
 from zcluster.node.replica import Effects
@@ -133,6 +134,13 @@ def run_until(server: Server, condition: Callable[[], bool]) -> None:
             return
         server._turn()
     raise AssertionError("that never happens")
+
+
+def finish_jobs(server: Server, thread: DiskThread) -> None:
+    """Run the loop until it has the results of the jobs that a disk thread has now."""
+    ended = []
+    thread.after_jobs(lambda: ended.append(True))
+    until(lambda: server._turn(0) or ended)
 
 
 @pytest.mark.parametrize("is_captured", [False, True])
@@ -330,15 +338,17 @@ def test_old_checkpoints_are_pruned_outside_the_loop(
     assert [clear() for clear in writer.trims] == [1]
 
 
-def test_new_member_is_connected_before_sending(server: Server) -> None:
+def test_new_member_is_connected_once_the_description_has_it(server: Server) -> None:
     run_until(server, lambda: server.replica.core.commit_index >= 1)
     out = Effects()
     out.configuration = Configuration((1,), (2,))
     server._loop._carry_out(out)  # there is no description (yet): it goes on, and looks again
+    finish_jobs(server, server._lookups)
     assert set(server._peers._outbound) == set()
     assert server._addresses.refresh_at < NEVER
     save_spec(msgspec.structs.replace(server._spec, nodes=(NodeSpec("n1", 1), NodeSpec("n2", 2))))
     server._loop._carry_out(out)
+    finish_jobs(server, server._lookups)
     assert set(server._peers._outbound) == {2}
     assert server._addresses.refresh_at == NEVER
 
@@ -351,10 +361,13 @@ def test_preferred_leader_follows_new_replica_id(server: Server, monkeypatch: py
     nodes = (NodeSpec("n1", 1), NodeSpec("n2", 7))
     save_spec(msgspec.structs.replace(server._spec, settings=settings, nodes=nodes))
     preferred: list[int] = []
+    finish_jobs(server, server._lookups)
+    monkeypatch.setattr(server._settings_look, "request", lambda: None)
     monkeypatch.setattr(server.replica, "prefer", preferred.append)
     out = Effects()
     out.configuration = Configuration((1,), (7,))
     server._loop._carry_out(out)
+    finish_jobs(server, server._lookups)
     assert preferred == [7]
 
 
@@ -364,6 +377,7 @@ def test_description_of_successor_is_ignored(server: Server) -> None:
     out = Effects()
     out.configuration = Configuration((1, 2))
     server._loop._carry_out(out)
+    finish_jobs(server, server._lookups)
     assert server._spec.replica_id("n1") == 1
 
 
@@ -443,6 +457,7 @@ def test_recording_has_the_size_of_a_checkpoint_unless_that_is_gone(server, clie
         ask(server, client, wire.STATUS, wire.MESSAGES)
         for sent in (index, index + 1):
             server.send_snapshot(2, SnapshotMeta(sent, server.replica.core.term, Configuration((1,))))
+        finish_jobs(server, server._transfer_thread)
         assert recording.take("last", "size_bytes")[1:] == [
             ("sent", index, path.stat().st_size),
             ("sent", index + 1, None),
@@ -456,6 +471,7 @@ def test_transfer_that_cannot_begin_is_reported_to_consensus(server, to, monkeyp
     told = []
     monkeypatch.setattr(server.replica, "snapshot_status", lambda to, ok, now: told.append((to, ok)))
     server.send_snapshot(to, SnapshotMeta(5, 1, Configuration((1,))))
+    finish_jobs(server, server._transfer_thread)
     assert told == [(to, False)]
 
 
@@ -493,17 +509,22 @@ def test_entries_are_read_back_in_a_thread_and_a_failure_is_logged(server, is_re
     assert ("cannot read the log from entry 2 on" in capfd.readouterr().err) != is_readable
 
 
+def watchers_max(server: Server, client: zmq.Socket[bytes]) -> int:
+    return ask(server, client, wire.STATUS, b"")[1]["limits"]["watchers_max"]
+
+
 def test_unreadable_description_leaves_the_settings_in_force(server, client, directory, capfd) -> None:
     save_spec(msgspec.structs.replace(server._spec, settings=make_settings(nodes=1, watchers_max=7)))
-    assert ask(server, client, wire.STATUS, b"")[1]["limits"]["watchers_max"] == 7
+    until(lambda: watchers_max(server, client) == 7)
     (directory / "cluster.json").write_text("{")
-    assert ask(server, client, wire.STATUS, b"")[1]["limits"]["watchers_max"] == 7
-    assert "keeps its settings" in capfd.readouterr().err
+    until(lambda: watchers_max(server, client) and "keeps its settings" in capfd.readouterr().err)
+    finish_jobs(server, server._lookups)
+    assert watchers_max(server, client) == 7
 
 
 def test_watch_of_a_client_that_has_gone_makes_room_for_another(server, client) -> None:
     save_spec(msgspec.structs.replace(server._spec, settings=make_settings(nodes=1, watchers_max=1)))
-    ask(server, client, wire.STATUS, b"")
+    until(lambda: watchers_max(server, client) == 1)
     watches = next(duty.watches for duty in server.replica.duties if wire.WATCH in duty.request_kinds)
     with make_socket(server._connections.context, zmq.DEALER, connect=server._spec.endpoint("n1", CLIENT)) as gone:
         gone.setsockopt(zmq.SNDTIMEO, 20_000)
@@ -547,6 +568,19 @@ def test_replica_that_stops_for_its_history_records_where_it_differs(server, eve
     assert run_into(Diverged("at entry 4"), server, monkeypatch)
     (event,) = events("history_diverged")
     assert event["index"] == 4 and any("n1" in fix for fix in event["fix"])
+
+
+def test_loop_goes_on_while_its_history_is_stored_and_counts_nothing_as_durable(server, client) -> None:
+    disk_works, committed = threading.Event(), server.replica.core.commit_index
+    server._files.writer.start(lambda: disk_works.wait(60))
+    server.replica.histories.needs_storing = True
+    ask(server, client, wire.STATUS, b"")
+    server.replica.client_message(b"", wire.WRITE, 1, wire.leader_frame([[wire.OP_REGISTER]]), 0)
+    until(lambda: server._turn(0) or server.replica.core.log.last_index > committed)
+    seen = ask(server, client, wire.STATUS, b"")[1]["last_index"], server.replica.core.commit_index
+    disk_works.set()
+    assert seen == (committed + 1, committed)
+    until(lambda: server._turn(0) or server.replica.core.commit_index > committed)
 
 
 def test_replica_without_memory_does_not_try_to_close(server, monkeypatch) -> None:

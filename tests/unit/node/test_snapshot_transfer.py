@@ -15,6 +15,7 @@ import pytest
 import zmq
 
 from tests.polling import until
+from tests.unit.held_disk import HeldDisk
 from tests.unit.node.no_files import NoFiles
 from zcluster.base import wire
 from zcluster.base.owned_files import OwnedFile
@@ -22,7 +23,7 @@ from zcluster.base.types import NEVER, Configuration, SnapshotMeta
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
-from zcluster.node.connections import FileLinks, SnapshotReceiver, SnapshotSender
+from zcluster.node.connections import WAITING_PIECES_MAX, FileLinks, SnapshotReceiver, SnapshotSender
 from zcluster.node.files.fetch import ABSENT, INTACT, FileReply, FileRequest
 from zcluster.node.snapshot_transfer import (
     CHUNK_BYTES,
@@ -55,6 +56,7 @@ class Bench:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.disk = PosixDisk()
+        self.thread = HeldDisk()
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.endpoint = f"ipc://{directory}/s"
         self.finished = threading.Event()
@@ -69,6 +71,7 @@ class Bench:
             security=None,
             node="n1",
             me=Envelope(wire.PROTOCOL, CLUSTER, 1, 1, 0, 1, 1),
+            thread=self.thread,
             files=NoFiles(),
             admits=lambda sender, incarnation, meta: self.admits,
             new_machine=lambda: self.made,
@@ -117,6 +120,7 @@ class Bench:
         leader.send_multipart((wire.encode(envelope), wire.encode(piece), data[part]))
         assert self.receiver.socket.poll(WATCHDOG_S * 1000)
         self.receiver.receive(8, self.follows, self.now)
+        self.thread.deliver()
 
     def finish(self) -> Installed | None:
         assert self.finished.wait(WATCHDOG_S)
@@ -125,6 +129,7 @@ class Bench:
 
     def close(self) -> None:
         self.receiver.close()
+        self.thread.close()
         for socket in self.sockets:
             socket.close()
         self.context.term()
@@ -184,6 +189,21 @@ def test_pieces_in_order_become_checkpoint(bench: Bench) -> None:
     assert value_of(installed) == b"one"
     assert answer(leader)[0] == DONE
     assert [info.path.read_bytes() for info in list_checkpoints(bench.disk, bench.checkpoints)] == [data]
+
+
+def test_pieces_wait_for_a_stalled_disk_in_order_and_in_bounded_number(bench: Bench) -> None:
+    leader = bench.leader()
+    meta, data = bench.checkpoint(b"one")
+    bench.thread.is_stalled = True
+    for offset in range(WAITING_PIECES_MAX + 2):
+        bench.say(leader, meta, data, slice(offset, offset + 1))
+    assert (leader.poll(0), bench.receiver.dropped, list(bench.checkpoints.iterdir())) == (0, 1, [])
+    bench.thread.is_stalled = False
+    bench.thread.deliver()
+    stored = WAITING_PIECES_MAX + 1
+    assert [answer(leader) for _ in range(stored)] == [(MORE, offset + 1) for offset in range(stored)]
+    bench.say(leader, meta, data, slice(stored, None))
+    assert value_of(bench.finish()) == b"one"
 
 
 @pytest.mark.shows(mistake="pieces of two snapshots are mixed")
@@ -319,10 +339,21 @@ class Sending:
         writer = CheckpointWriter(bench.disk, bench.directory, self.meta, CLUSTER, files=[FILE])
         writer.write(bytes(WINDOW * CHUNK_BYTES))
         self.path = writer.finish()
-        self.sender = SnapshotSender(bench.context, bench.disk, bench.directory, None, is_cut=bench.cut.__contains__)
+        self.thread = bench.thread
+        is_cut = bench.cut.__contains__
+        self.sender = SnapshotSender(bench.context, bench.disk, bench.directory, None, self.thread, is_cut=is_cut)
 
     def start(self) -> bool:
-        return self.sender.start(1, self.endpoint, PEER, 3, self.meta, 0)
+        """Return whether a transfer has begun, and has filled its window."""
+        is_begun = self.sender.start(1, self.endpoint, PEER, 3, self.meta, 0)
+        while self.thread.jobs and not self.thread.is_stalled:
+            if self.turn() == [(1, False)]:
+                return False
+        return is_begun
+
+    def turn(self, now: int = 0) -> list[tuple[int, bool]]:
+        self.thread.deliver()
+        return self.sender.receive(now)
 
     def outcome_of(self, *replies: bytes) -> list[tuple[int, bool]]:
         """Answer the first piece, and wait for the end of the transfer."""
@@ -330,7 +361,7 @@ class Sending:
         for reply in replies:
             self.follower.send_multipart((identity, reply))
         ended = []
-        until(lambda: ended.extend(self.sender.receive(0)) or ended)
+        until(lambda: ended.extend(self.turn()) or ended)
         return ended
 
 
@@ -347,6 +378,26 @@ def test_sender_gives_up_on_a_silent_follower_and_releases_the_files(sending: Se
     assert list(sending.sender.files()) == [FILE]
     assert sending.sender.receive(sending.sender.next_deadline()) == [(1, False)]
     assert (list(sending.sender.files()), sending.sender.next_deadline()) == ([], NEVER)
+
+
+def test_senders_own_slow_disk_does_not_count_as_the_followers_silence(sending: Sending) -> None:
+    sending.thread.is_stalled = True
+    assert sending.start()
+    assert (sending.turn(9 * SILENCE_MAX), sending.sender.next_deadline()) == ([], NEVER)
+    sending.thread.is_stalled = False
+    assert sending.turn(9 * SILENCE_MAX) == sending.turn(18 * SILENCE_MAX) == []
+    assert [wire.decode(sending.follower.recv_multipart()[2])[3] for _ in range(WINDOW)] == [0, CHUNK_BYTES]
+    assert sending.turn(20 * SILENCE_MAX) == [(1, False)]
+
+
+def test_transfer_that_ends_while_its_file_is_opened_closes_the_file(sending: Sending, monkeypatch) -> None:
+    closed, close = [], CheckpointFile.close
+    monkeypatch.setattr(CheckpointFile, "close", lambda file: closed.append(close(file)))
+    sending.thread.is_stalled = True
+    assert sending.start()
+    sending.sender.stop(1)
+    sending.thread.is_stalled = False
+    assert (sending.turn(), len(closed)) == ([], 1)
 
 
 def test_cut_network_ends_a_transfer_and_lets_none_begin(bench: Bench, sending: Sending) -> None:

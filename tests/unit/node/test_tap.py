@@ -7,6 +7,7 @@ from contextlib import closing
 import msgspec
 import pytest
 
+from tests.unit.held_disk import HeldDisk
 from tests.unit.node.recording import Recording
 from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Configuration, Entry, HardState, SnapshotMeta, WriteBatch
@@ -90,13 +91,20 @@ def recording(tmp_path):
 
 
 @pytest.fixture
-def tap(tmp_path, node, recording):
-    made = Tap(tmp_path, "n1", 9, node, node, {2: "n2"}.get, {META: 1234}.get)
+def disk():
+    return HeldDisk()
+
+
+@pytest.fixture
+def tap(tmp_path, node, recording, disk):
+    made = Tap(tmp_path, "n1", 9, node, node, {2: "n2"}.get, {META: 1234}.get, disk)
     made.look()
+    disk.deliver()
     assert recording.take("kind", "term", "number") == [("present", "follower", 2, 9)]
     yield made
     recording.path.unlink(missing_ok=True)
     made.look()
+    disk.deliver()
 
 
 @pytest.mark.parametrize(
@@ -181,9 +189,10 @@ def test_batch_is_noted_as_written_until_it_is_synced(tap, node, recording):
     assert recording.take("number", "took") == [("synced", 3, 0), ("written", 4, 0)]
 
 
-def test_ended_recording_costs_nothing_and_a_resumed_node_joins_the_next(tap, node, recording, tmp_path):
+def test_ended_recording_costs_nothing_and_a_resumed_node_joins_the_next(tap, node, recording, disk, tmp_path):
     recording.path.unlink()
     tap.look()
+    disk.deliver()
     assert (tap.is_on, node.watcher) == (False, None)
     node.commit_index = 6
     with closing(Recording(tmp_path)) as following:
@@ -191,11 +200,14 @@ def test_ended_recording_costs_nothing_and_a_resumed_node_joins_the_next(tap, no
         assert tap.is_on
         tap.inputs(LoopInputs(0, (), [(b"a", wire.READ, 1, b"")], 0, True))
         tap.state()
-        assert following.take() == [("present",), ("request",)], "what was committed in between is no news"
+        disk.deliver()
+        noted = following.take()
+        assert noted == [("present",), ("request",), ("present",)], "what was committed in between is no news"
 
 
-def test_second_recording_does_not_take_a_commit_from_the_first(tap, node, recording):
+def test_second_recording_does_not_take_a_commit_from_the_first(tap, node, recording, disk):
     node.commit_index = 6
     tap.look()
+    disk.deliver()
     tap.state()
     assert recording.take("first", "last") == [("present", None, None), ("commit", 5, 6)]

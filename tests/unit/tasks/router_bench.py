@@ -1,6 +1,7 @@
 """A test bench that drives a whole router by messages. Its sockets, its clock and the peers' processes are simulated.
 
-The workers' running-task records and gates are real files. Each message is followed by one turn of the router.
+The workers' running-task records and gates are real files. Each message is followed by one turn of the router, and by
+further turns until its disk threads are idle or stalled.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import msgspec
 import pytest
 import zmq
 
+from tests.unit.held_disk import HeldDisk
 from tests.unit.tasks.dispatcher_bench import LONG, A, C, F, P
 from zcluster.base import wire
 from zcluster.base.types import NEVER, SECOND
@@ -81,10 +83,13 @@ class Reactor:
     def unwatch_process(self, watch):
         self.on_exit.pop(watch, None)
 
-    def check_processes(self):
+    def polled_processes(self):
+        return []
+
+    def handle_exits(self):
         """Exits are announced at once."""
 
-    close = check_processes
+    close = handle_exits
 
 
 class Peer:
@@ -120,8 +125,11 @@ class Peer:
 
     def read(self, kind: int) -> list:
         """Empty the inbox, and return the bodies of the messages of this kind."""
-        messages, self.inbox = self.inbox, []
-        return [p.unpack(first)[1] for first, *_ in messages if first[0] == kind]
+        bodies, self.inbox = self.peek(kind), []
+        return bodies
+
+    def peek(self, kind: int) -> list:
+        return [p.unpack(first)[1] for first, *_ in self.inbox if first[0] == kind]
 
     def exit(self) -> None:
         self.disconnect()
@@ -230,13 +238,14 @@ class RouterBench:
         for name in ("zmq", "Admission"):
             patch.setattr(loop, name, Mock())
         patch.setattr(loop, "Reactor", lambda: self.reactor)
+        patch.setattr(sockets, "DiskThread", HeldDisk)
         patch.setattr(sockets, "make_socket", make_socket)
         patch.setattr(sockets, "receive_multipart", Socket.receive)
         patch.setattr(sockets, "send_multipart", Socket.send)
         patch.setattr(sockets, "is_readable", Socket.is_readable)
         patch.setattr(backend, "ProcessWatch", watch)
         patch.setattr(backend, "platform", SimpleNamespace(StopProbe=probe))
-        patch.setattr(frontend, "marks", SimpleNamespace(watch=lambda path, pid, ticks, namespace: watch(pid, ticks)))
+        patch.setattr(frontend, "marks", SimpleNamespace(watch=lambda path, pid, ticks, *_: watch(pid, ticks)))
 
     def _start(self) -> None:
         def make_actors(workers):
@@ -255,6 +264,10 @@ class RouterBench:
     def turn(self) -> None:
         self.router.turn()
         check_invariants(self.router.dispatcher)
+        for disk in vars(self.backend.disks).values():
+            if isinstance(disk, HeldDisk) and disk.jobs and not disk.is_stalled:
+                disk.notify()
+                self.turn()
 
     def wait(self, duration_ns: int) -> None:
         """Let time pass, with a turn after each second and at the end."""

@@ -14,6 +14,7 @@ from zcluster.base.types import SECOND
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import Failure, failed_run
 from zcluster.tasks.router import backlog
+from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.recovery import ORPHAN_NS
 
 SEGMENT_BYTES = 200
@@ -220,3 +221,76 @@ def test_a_deleted_file_is_named_in_place_of_its_lines(bench):
     (deleted := files(bench)[2]).unlink()
     lines = read_all(client)
     assert sum(bytes(deleted) in line for line in lines) == 1 and lines[-1] == b"60\n"
+
+
+# -- a stalled disk ---------------------------------------------------------------------------------------------------
+def end_stall(bench):
+    bench.backend.disks.output.is_stalled = False
+    bench.turn()
+
+
+def test_a_stalled_disk_holds_up_only_the_results_and_acknowledgements_of_the_worker_that_has_printed(bench):
+    client, printer = bench.client(), bench.worker("w1")
+    client.submit(1)
+    silent = bench.worker("w2")
+    client.submit(2)
+    assert (printer.tasks(), silent.tasks()) == ([1], [2])
+    bench.backend.disks.output.is_stalled = True
+    write(printer, 1)
+    printer.done(1)
+    silent.done(2)
+    bench.wait(SECOND)
+    assert [output.lines for printed in client.peek(p.PRINTED) for output in printed.output] == lines_of([1])
+    assert [result.number for result in client.results()] == [2]
+    assert not any(work.acknowledged for work in printer.read(p.WORK))
+    end_stall(bench)
+    bench.wait(SECOND)
+    assert [result.number for result in client.results()] == [1]
+    assert printer.read(p.WORK)[-1].acknowledged == 2
+
+
+def test_a_dead_workers_result_that_waits_for_the_disk_still_counts(bench):
+    client, worker = bench.client(), bench.worker("w1")
+    client.submit(1)
+    other = bench.worker("w2")
+    bench.backend.disks.output.is_stalled = True
+    worker.done(1, output=[p.ClientOutput(A, p.Output("w1", 1, b"x\n", 1))])
+    worker.exit()
+    bench.wait(2 * Backend.VERDICT_NS)
+    assert bench.backend.next_verdict() > bench.now, "the loop would spin"
+    end_stall(bench)
+    assert (len(client.results()), other.tasks()) == (1, [])
+
+
+def test_no_result_waits_for_output_that_would_be_lost_with_the_router(bench):
+    client, printer = bench.client(), bench.worker("w1")
+    bench.backend.disks.output.is_stalled = True
+    write(printer, *range(1, 61))
+    client.submit(1)
+    last_sent = client.peek(p.PRINTED)[-1].end
+    bench.worker("w2")
+    assert client.read(p.UPDATE)[-1].after == last_sent
+
+
+def test_output_that_has_piled_up_takes_one_write_for_each_file_and_then_leaves_the_memory(bench, monkeypatch):
+    client, worker = bench.client(), bench.worker()
+    monkeypatch.setattr(backlog.os, "pwrite", Mock(wraps=backlog.os.pwrite))
+    bench.backend.disks.output.is_stalled = True
+    write(worker, *range(1, 61))
+    end_stall(bench)
+    assert backlog.os.pwrite.call_count == len(files(bench)) > backlog.SEGMENTS_SENT
+    segments = bench.router._clients._backlogs[A]._segments
+    assert sum(bool(segment.tail) for segment in segments) == backlog.SEGMENTS_SENT
+    assert read_all(client) == lines_of(range(1, 61))
+
+
+def test_messages_that_follow_a_report_wait_until_the_workers_files_are_open(bench):
+    client, worker = bench.client(), bench.worker()
+    client.submit(1)
+    worker.connect()
+    bench.backend.disks.lookups.is_stalled = True
+    worker.join(1).done(1)
+    assert (client.results(), worker.read(p.WHO)) == ([], [])
+    bench.backend.disks.lookups.is_stalled = False
+    bench.turn()
+    assert len(client.results()) == 1

@@ -30,6 +30,7 @@ class NodeFiles:
         serve: Handles a peer's request for a piece of a file.
         answered: Handles a peer's answer to `FileLoop.request_file`.
         check: Answers `wire.CHECK_FILES`.
+        writer: The thread that writes files.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class NodeFiles:
         piece_bytes: int = PIECE_BYTES,
     ) -> None:
         self._replica = replica
+        self.writer = writer
         self._local = local = LocalFiles(replica, directory, loop, writer, reader)
         self._repairs = repairs = Repairs(local, piece_bytes)
         self._sweeper = Sweeper(local, checkpoints)

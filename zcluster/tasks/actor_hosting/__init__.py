@@ -6,8 +6,6 @@
     records    the state of an actor
     files      stores records and recipes, which the callers of actors read too
     kept       the actors that come back after the cluster was stopped
-    kept_writer
-               writes the files of those actors on a separate thread
 
 `tasks.hosting` has the messages between router and workers, and the interfaces through which their loops call this
 package.

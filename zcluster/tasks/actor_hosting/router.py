@@ -3,7 +3,7 @@
     queries, HOSTED, pidfds --> Registry --> the changed records are stored --> HOST to the workers concerned
 
 A worker is told of a placement only after the placement is stored. So a restarted router continues from the files
-alone, without waiting for any worker, and never starts an incarnation a second time.
+alone, without waiting for any worker, and never starts an incarnation a second time. A disk thread stores the records.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import signal
 from collections import deque
+from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from typing import Final
@@ -19,12 +20,12 @@ import msgspec
 
 from zcluster import platform
 from zcluster.base.types import MS, SECOND, Nanoseconds
+from zcluster.node.disk_thread import RepeatedJob
 from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p
 from zcluster.tasks.actor_hosting import records as a
 from zcluster.tasks.actor_hosting.files import ActorFiles, remove_sockets
 from zcluster.tasks.actor_hosting.kept import KeptActors
-from zcluster.tasks.actor_hosting.kept_writer import KeptWriter
 from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.actor_hosting.registry import Registry
 from zcluster.tasks.hosting import ProcessId
@@ -37,8 +38,6 @@ DEAD_KEPT: Final = 200
 RETRY_NS: Final = 100 * MS
 """The retry interval while no worker is usable, a service's replica is ending, or a record cannot be stored."""
 SWEEP_NS: Final = 60 * SECOND
-SYNC_WAIT_S: Final = 0.05
-"""The router waits this long for a kept actor's record to be synced, and then continues with its tasks."""
 
 
 class Actors:
@@ -53,9 +52,8 @@ class Actors:
         self._backend = backend
         self._files = ActorFiles(backend.spec.path)
         records = self._files.read_all()
-        kept = KeptActors(backend.spec.path)
-        self._kept = KeptWriter(kept)
-        restored = kept.restore(records)
+        self._kept = KeptActors(backend.spec.path)
+        restored = self._kept.restore(records)
         restored_ids = {record.id for record in restored}
         records = [record for record in records if record.id not in restored_ids]
         self._registry = Registry([*records, *restored])
@@ -65,7 +63,12 @@ class Actors:
         self._died: set[ProcessId] = set()
         self._sweep_at: Nanoseconds = 0
         backend.on_joined, backend.on_hosted = self._on_joined, self._on_hosted
-        self._store()
+        self._thread = backend.disks.actors
+        self._storing = RepeatedJob(self._thread, self._plan_store, self._on_stored)
+        self._sweep = RepeatedJob(self._thread, self._plan_sweep)
+        self._retry_at: Nanoseconds = 0
+        self._refused: list[ActorRecord] = []  # the records that the last job could not write
+        self._on_stored(self._plan_store()())
 
     # -- events -------------------------------------------------------------------------------------------------------
     def create(self, fields: object) -> str:
@@ -79,7 +82,9 @@ class Actors:
         except msgspec.ValidationError as error:
             raise ValueError(str(error)) from None
         self.due = 0
-        return record.id if record.id in self._dead else self._registry.create(record).id
+        if record.id in self._dead or record.id in self._registry.changed:  # the request was repeated
+            return record.id
+        return self._registry.create(record).id
 
     def end(self, actor_id: str, cause: str) -> None:
         self.due = 0
@@ -107,19 +112,26 @@ class Actors:
             registry.process_died(self._died.pop(), now)
         if registry.next_due() <= now:
             registry.place(self._usable_workers(), now)
-        if self._store(SYNC_WAIT_S):
-            self._send()
-        if sweeps := now >= self._sweep_at:
-            self._sweep_at = now + SWEEP_NS
-            self._files.remove_unclaimed_recipes(registry.records)
+        if not self._storing.is_running:
+            self._store_or_send(now)
         ending = [record for record in registry.records.values() if record.service and record.state == a.ENDING]
         for record in ending:
             _kill_if_paused(record)
         is_stuck = ending or registry.changed or registry.next_due() <= now
-        self.due = now + RETRY_NS if is_stuck else min(self._sweep_at, registry.next_due())
         self._update_watches()
-        if sweeps:  # after `_update_watches`, since a new watch must see its process's liveness lock file
+        if now >= self._sweep_at:  # after `_update_watches`, since a new watch must see its process's liveness lock
+            self._sweep_at = now + SWEEP_NS
+            self._sweep.request()
+        self.due = now + RETRY_NS if is_stuck else min(self._sweep_at, registry.next_due())
+
+    def _plan_sweep(self) -> Callable[[], None]:
+        known = set(self._registry.records)
+
+        def sweep() -> None:
+            self._files.remove_unclaimed_recipes(known)
             marks.remove_dead(self._backend.spec.path)
+
+        return sweep
 
     def _usable_workers(self) -> dict[ProcessId, str]:
         workers = self._backend.dispatcher.workers
@@ -129,33 +141,48 @@ class Actors:
             if not workers[key].leaving and not peer.is_stopped()
         }
 
-    def _store(self, wait_s: float | None = None) -> bool:
-        """Write the changed records in order. Return False if the rest must wait for a slow sync.
+    def _store_or_send(self, now: Nanoseconds) -> None:
+        """Have the changed records stored. Send HOST once only those are left that the disk has refused."""
+        changed = list(self._registry.changed.values())
+        if changed == self._refused:
+            self._send()
+        if changed != self._refused or (changed and now >= self._retry_at):
+            self._retry_at = now + RETRY_NS
+            self._storing.request()
 
-        A record that cannot be written, for example on a full disk, stays in `changed` if its actor is alive.
-        """
-        changed = self._registry.changed
-        for record in list(changed.values()):
-            if not record.alive or (record.state == a.RUNNING and not record.restarts):
-                self._files.remove_recipe(record.id)
-            try:
-                if record.is_kept and not self._kept.update(record, wait_s):
-                    return False
-                self._files.write(record)
-            except OSError:
-                if record.alive:
-                    continue
-                self._files.remove(record.id)  # a missing record also tells callers that the actor is dead
-            if record.state in (a.RESTARTING, a.DEAD):
-                remove_sockets(self._backend.spec.socket_directory, record.id)
-                with suppress(OSError):
-                    self._files.sources_path(record.id).unlink()
-            del changed[record.id]
-            if record.state == a.DEAD and not record.dormant:
-                self._dead.append(record.id)
-        while len(self._dead) > DEAD_KEPT:
-            self._files.remove(self._dead.popleft())
+    def _plan_store(self) -> Callable[[], list[tuple[ActorRecord, bool]]]:
+        """Return the job that writes the changed records in order. It returns each with the result of `_write`."""
+        records = list(self._registry.changed.values())
+        return lambda: [(record, self._write(record)) for record in records]
+
+    def _write(self, record: ActorRecord) -> bool:
+        """Store a record, in the disk thread. Return False if that must be repeated, for example on a full disk."""
+        if not record.alive or (record.state == a.RUNNING and not record.restarts):
+            self._files.remove_recipe(record.id)
+        try:
+            self._kept.update(record)
+            self._files.write(record)
+        except OSError:
+            if record.alive:
+                return False
+            self._files.remove(record.id)  # a missing record also tells callers that the actor is dead
+        if record.state in (a.RESTARTING, a.DEAD):
+            remove_sockets(self._backend.spec.socket_directory, record.id)
+            with suppress(OSError):
+                self._files.sources_path(record.id).unlink()
         return True
+
+    def _on_stored(self, outcomes: list[tuple[ActorRecord, bool]]) -> None:
+        self.due = 0
+        changed = self._registry.changed
+        self._refused = [record for record, is_stored in outcomes if not is_stored]
+        for record, is_stored in outcomes:
+            if is_stored and changed.get(record.id) is record:
+                del changed[record.id]
+                if record.state == a.DEAD and not record.dormant:
+                    self._dead.append(record.id)
+        while len(self._dead) > DEAD_KEPT:
+            self._thread.start(partial(self._files.remove, self._dead.popleft()))
 
     def _send(self) -> None:
         """Send HOST to each worker whose placements have changed. A disconnected worker gets HOST when it joins."""
@@ -175,7 +202,7 @@ class Actors:
             watch.close()
         for process in wanted - self._watches.keys():
             watch = self._watches[process] = marks.watch(
-                self._backend.spec.path, process.pid, process.ticks, process.namespace
+                self._backend.spec.path, process.pid, process.ticks, process.namespace, self._thread.start
             )
             if watch.dead:
                 self._on_death(process)
@@ -183,9 +210,9 @@ class Actors:
                 reactor.watch_process(watch, partial(self._on_death, process))
 
     def close(self) -> None:
-        """Store the last changes, and stop watching processes. The actors continue to run."""
-        self._store()
-        self._kept.close()
+        """Have the last changes stored, and stop watching processes. The actors continue to run."""
+        if self._registry.changed:
+            self._thread.start(self._plan_store())
         for watch in self._watches.values():
             watch.close()
 

@@ -22,11 +22,12 @@ import msgspec
 
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.config import ClusterSpec
+from zcluster.errors import StorageError
 from zcluster.platform.clock import monotonic_ns
 from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p
 from zcluster.tasks.actor_hosting import records as a
-from zcluster.tasks.actor_hosting.files import ActorFiles
+from zcluster.tasks.actor_hosting.files import ActorFiles, Recipe
 from zcluster.tasks.hosting import Hosted, Placement
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker.custody import HeldTask
@@ -47,6 +48,8 @@ class _Incarnation:
     Attributes:
         report: the current report for the router.
         last_report: the report to send once the runner has exited. It is set when the worker begins to end the runner.
+        is_loading: the disk thread is reading the recipe.
+        label: the actor's name in the log.
         grace_ns: the time that the running calls get to finish when the worker stops. Only the replica of a service has
             such a grace period.
     """
@@ -57,6 +60,8 @@ class _Incarnation:
         self.runner: RunnerProcess | None = None
         self.record: RunningTask | None = None
         self.starts = 0
+        self.is_loading = False
+        self.label = f"the actor {placement.id}"
         self.grace_ns: Nanoseconds | None = None
 
     def with_exit(self, phase: hosting.Phase, cause: str, exception: bytes = b"") -> Hosted:
@@ -119,10 +124,30 @@ class Actors:
 
     # -- starting -----------------------------------------------------------------------------------------------------
     def _start(self, incarnation: _Incarnation) -> None:
-        """Start a runner with the actor's recipe as its task. A failure becomes the incarnation's report."""
+        """Have the actor's recipe read, and then start a runner with it."""
         incarnation.starts += 1
+        incarnation.is_loading = True
+        self._relay.disk.submit(partial(self._load, incarnation), partial(self._on_loaded, incarnation))
+
+    def _load(self, incarnation: _Incarnation) -> Recipe | OSError | ValueError:
+        """Set the label, and return the recipe or the reason why it cannot be read. This runs in the disk thread."""
+        with suppress(OSError):
+            record = self._files.read(incarnation.report.id)
+            if record is not None and record.service:
+                incarnation.label = record.label
         try:
-            recipe = self._files.read_recipe(incarnation.report.id)
+            return self._files.read_recipe(incarnation.report.id)
+        except (OSError, ValueError) as error:
+            return error
+
+    def _on_loaded(self, incarnation: _Incarnation, recipe: Recipe | OSError | ValueError | StorageError) -> None:
+        """Start a runner with the actor's recipe as its task. A failure becomes the incarnation's report."""
+        if not incarnation.is_loading:
+            return  # it was ended meanwhile
+        incarnation.is_loading = False
+        try:
+            if not isinstance(recipe, Recipe):
+                raise recipe
             context, definitions = recipe.context, {definition.key: definition for definition in recipe.definitions}
             if (grace_ns := context.options.get(p.GRACE)) is not None:
                 incarnation.grace_ns = int(grace_ns)
@@ -138,6 +163,7 @@ class Actors:
             if isinstance(error, OSError) and error.errno in SHORTAGES:
                 cause = f"{p.NO_PROCESS}: {SHORTAGES[error.errno]}"
             incarnation.report = incarnation.with_exit(hosting.DIED, cause)
+            self.report()
 
     # -- the runners' events ------------------------------------------------------------------------------------------
     def _on_event(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
@@ -176,20 +202,13 @@ class Actors:
         """End a runner whose task has ended. An actor's task ends only by raising an exception."""
         text = "an exception"
         for failure in runner.failed:
-            self._relay.report_failure(None, failure, f"of {self._label(incarnation)}")
+            self._relay.report_failure(None, failure, f"of {incarnation.label}")
             text = failure.exception
         if runner.constructed:
             self._end(incarnation, hosting.DIED, f"it stopped taking calls after {text}", busy=False)
         else:
             exception = result.payload if len(result.payload) <= EXCEPTION_BYTES_MAX else b""
             self._end(incarnation, hosting.RAISED, f"its constructor raised {text}", exception, busy=False)
-
-    def _label(self, incarnation: _Incarnation) -> str:
-        with suppress(OSError):
-            record = self._files.read(incarnation.report.id)
-            if record is not None and record.service:
-                return record.label
-        return f"the actor {incarnation.report.id}"
 
     def _on_exit(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
         """Release a runner that has exited, and set the final report.
@@ -224,6 +243,10 @@ class Actors:
         self, incarnation: _Incarnation, phase: hosting.Phase, cause: str, exception: bytes = b"", *, busy: bool = True
     ) -> None:
         """Make a runner clean up and exit, unless it is already doing so. If `busy`, interrupt its running task."""
+        if incarnation.is_loading:
+            incarnation.is_loading = False
+            incarnation.report = incarnation.with_exit(hosting.EVICTED, "it was not started")
+            self.report()
         runner = incarnation.runner
         if runner is None or incarnation.last_report is not None:
             return

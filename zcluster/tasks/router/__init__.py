@@ -10,7 +10,7 @@ Of the modules below, only the first group and `tap` touch sockets, processes or
                        frontend       the socket for clients
                        backlog        the files in which output waits for its client
                        backend        the socket for workers, and the evidence of their death
-                       sockets        what the two sockets share: admission and refusal
+                       sockets        what the two sockets share: admission, refusal and the disk threads
                        queries        answers to status requests and queries
                        user_policy    asks the process that runs a user's balancing policy
     decisions          task           the task record, its states and the table of transitions. Start here

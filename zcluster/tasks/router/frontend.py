@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import CLIENT
+from zcluster.node.disk_thread import RepeatedJob
 from zcluster.tasks import protocol as p
 from zcluster.tasks import queries, shared_files
 from zcluster.tasks.direct import CLIENT_NAME, remove_endpoint
 from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.router.actions import ToClient
 from zcluster.tasks.router.backend import Backend
-from zcluster.tasks.router.backlog import OutputBacklog, find_backlogs
+from zcluster.tasks.router.backlog import OutputBacklog, find_segments
 from zcluster.tasks.router.queries import Reporter
 from zcluster.tasks.router.recovery import ORPHAN_NS
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
@@ -59,11 +60,16 @@ class Frontend(PeerSocket):
         self._backend = backend
         self._incarnation = common.incarnation
         self.reporter = Reporter(self.dispatcher, backend, actors, time.monotonic_ns())
+        # The `tap` replaces this. It looks for recordings, and then calls its argument.
+        self.record_tasks: Callable[[Callable[[], object]], object] = lambda then: then()
         self.by_identity: dict[bytes, ClientPeer] = {}
         self._peers: dict[int, ClientPeer] = {}  # by client id
         self._sweep_at: Nanoseconds = 0
         self._workers_reported = 0
-        self._backlogs = find_backlogs(self.spec.path / "run")  # by client id
+        self._sweep = RepeatedJob(self.disks.upkeep, self._plan_sweep, lambda _: self.reactor.handle_exits())
+        self._backlogs: dict[int, OutputBacklog] = {}  # by client id
+        for start, client, path, size_bytes in find_segments(self.spec.path / "run"):
+            self._backlog(client).inherit(path, start, size_bytes)
         self._backlog_bytes_max = p.PRIVATE_BACKLOG_BYTES_MAX if self.spec.ephemeral else p.BACKLOG_BYTES_MAX
         self._expects_until = time.monotonic_ns() + ORPHAN_NS  # until then, an earlier router's clients may return
         self._left: set[int] = set()  # the clients that have gone before `_expects_until`
@@ -72,11 +78,11 @@ class Frontend(PeerSocket):
         backend.on_output = self._keep_output
 
     # -- receiving ----------------------------------------------------------------------------------------------------
-    def handle(self, identity: bytes, message: Message) -> None:
+    def handle(self, identity: bytes, message: Message) -> bool:
         frame = message[0]
         if len(frame) == wire.HEAD_BYTES and frame[0] in (wire.STATUS, queries.QUERY):
             self._answer_queries(identity, message)
-            return
+            return True
         kind, body = p.unpack(frame)
         peer = self.by_identity.get(identity)
         if self._has_left:  # any other message would contradict the farewell
@@ -92,6 +98,7 @@ class Frontend(PeerSocket):
             self._submit(peer, body, message)
         else:
             self._control(peer, kind, body)
+        return True
 
     def _control(self, peer: ClientPeer, kind: int, body: Any) -> None:
         if kind == p.CANCEL:
@@ -131,7 +138,7 @@ class Frontend(PeerSocket):
             self._backend.timeline.programs[hello.client] = hello.pid
         peer = self._peers.get(hello.client)
         if peer is None:
-            watch = marks.watch(self.spec.path, hello.pid, hello.ticks, hello.namespace)
+            watch = marks.watch(self.spec.path, hello.pid, hello.ticks, hello.namespace, self.disks.actors.start)
             if watch.dead:
                 watch.close()
                 return
@@ -155,7 +162,7 @@ class Frontend(PeerSocket):
         if time.monotonic_ns() < self._expects_until:
             self._left.add(peer.id)
         self.dispatcher.client_gone(peer.id, time.monotonic_ns())
-        remove_endpoint(self.spec, peer.id)
+        self.disks.upkeep.start(partial(remove_endpoint, self.spec, peer.id))
 
     def _answer_queries(self, identity: bytes, message: Message) -> None:
         kind, request = wire.HEAD.unpack(message[0])
@@ -164,7 +171,11 @@ class Frontend(PeerSocket):
         answer = self.reporter.status(self.dropped_garbage + self._backend.dropped_garbage, now)
         for query in asked:
             answer |= self.reporter.answer(query, {peer.id: peer.watch.pid for peer in self._peers.values()}, now)
-        self.send(identity, [wire.pack_head(wire.RESULT, request), wire.encode(answer)])
+        reply = [wire.pack_head(wire.RESULT, request), wire.encode(answer)]
+        if any(isinstance(query, queries.RecordTasks) for query in asked):
+            self.record_tasks(partial(self.send, identity, reply))
+        else:
+            self.send(identity, reply)
 
     # -- sending ------------------------------------------------------------------------------------------------------
     def deliver(self, share: ToClient) -> None:
@@ -204,31 +215,34 @@ class Frontend(PeerSocket):
         self._report_level(peer.id)
         while peer.unsent and self.send(peer.identity, peer.unsent[0]):
             peer.unsent.popleft()
-        with suppress(OSError):  # the next tick tries again
-            for printed in backlog.unsent():
-                if not self.send(peer.identity, [p.pack(p.PRINTED, printed)]):
-                    return False
-                backlog.sent = printed.end
+        for printed in backlog.unsent():
+            if not self.send(peer.identity, [p.pack(p.PRINTED, printed)]):
+                return False
+            backlog.sent = printed.end
         return not peer.unsent
 
     # -- backlogs of output -------------------------------------------------------------------------------------------
     def _backlog(self, client: int) -> OutputBacklog:
-        return self._backlogs.setdefault(client, OutputBacklog(self.spec.path / "run", client))
+        if client not in self._backlogs:
+            self._backlogs[client] = OutputBacklog(self.spec.path / "run", client, self.disks.output, self._on_backlog)
+        return self._backlogs[client]
+
+    def _on_backlog(self, client: int) -> None:
+        """Pass a change of a backlog on to its client and the workers."""
+        if client in self._peers:
+            self._send_waiting(self._peers[client])
+        elif client in self._backlogs:
+            self._report_level(client)
 
     def _keep_output(self, output: list[p.ClientOutput], now: Nanoseconds) -> None:
         """Add a worker's output to the backlogs of the clients that are connected, or may be an earlier router's."""
         for client, pieces in groupby(output, lambda piece: piece.client):
-            peer = self._peers.get(client)
-            if peer is not None or (now < self._expects_until and client not in self._left):
+            if client in self._peers or (now < self._expects_until and client not in self._left):
                 self._backlog(client).add([piece.output for piece in pieces], now)
-                if peer is None:
-                    self._report_level(client)
-                else:
-                    self._send_waiting(peer)
+                self._on_backlog(client)
 
     def _drop_backlog(self, client: int) -> None:
-        backlog = self._backlogs[client]
-        backlog.acknowledge(backlog.end)
+        self._backlogs[client].drop()
         self._report_level(client)
         del self._backlogs[client]
 
@@ -246,11 +260,7 @@ class Frontend(PeerSocket):
     def tick(self, now: Nanoseconds) -> None:
         """Retry unsent messages, and drop clients that have disconnected without BYE. Called once a second."""
         self.reporter.measure_rate(now)
-        self.reactor.check_processes()
-        shared_files.sweep(self.spec.directory, self.spec.socket_directory, self._peers)
-        if now >= self._sweep_at:
-            self._sweep_at = now + self.SWEEP_NS
-            remove_abandoned(self.spec.socket_directory, (CLIENT_NAME, "items-"))
+        self._sweep.request()
         if now >= self._expects_until:
             self._left.clear()
             for client in self._backlogs.keys() - self._peers.keys():
@@ -263,6 +273,23 @@ class Frontend(PeerSocket):
             # A client that is still connected is only slow, and is kept.
             elif now - peer.stalled_since > self.GONE_NS and not self._is_connected(peer):
                 self._gone(peer)
+
+    def _plan_sweep(self) -> Callable[[], None]:
+        """Return the job that checks the processes of other containers, and removes the files of ended programs."""
+        spec, connected, now = self.spec, set(self._peers), time.monotonic_ns()
+        polled = self.reactor.polled_processes()
+        sweeps_sockets = now >= self._sweep_at
+        if sweeps_sockets:
+            self._sweep_at = now + self.SWEEP_NS
+
+        def sweep() -> None:
+            for watch in polled:
+                watch.check()
+            shared_files.sweep(spec.directory, spec.socket_directory, connected)
+            if sweeps_sockets:
+                remove_abandoned(spec.socket_directory, (CLIENT_NAME, "items-"))
+
+        return sweep
 
     def _is_connected(self, peer: ClientPeer) -> bool:
         """Return whether a client is still connected, by trying to send it an empty update."""

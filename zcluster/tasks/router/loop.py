@@ -1,4 +1,4 @@
-"""The router's event loop. One thread.
+"""The router's event loop. One thread, which leaves all use of the disk to others (`sockets.Disks`).
 
     clients <--> Frontend --+
                             +--> Dispatcher --> at most one batch of actions for each worker and client
@@ -34,13 +34,13 @@ from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.farewell import LastRecall
 from zcluster.tasks.router.frontend import Frontend
 from zcluster.tasks.router.policy import make_policy
-from zcluster.tasks.router.sockets import Common
+from zcluster.tasks.router.sockets import Common, Disks
 from zcluster.tasks.router.tap import Tap
 from zcluster.transport import marks
 from zcluster.transport.limits import Admission, raise_open_files
 from zcluster.transport.liveness import exit_with_owner
 from zcluster.transport.reactor import Reactor
-from zcluster.transport.sockets import Security, serve_authentication
+from zcluster.transport.sockets import Security, prepare_sharing, serve_authentication
 
 if TYPE_CHECKING:
     from zcluster.tasks.router.user_policy import UserPolicy
@@ -97,19 +97,19 @@ class Router:
         self._authentication = serve_authentication(self._context, security)
         self._reactor = Reactor()
         self._wakeup = Wakeup()
+        self._disks = Disks(self._wakeup.set)
         incarnation = random.SystemRandom().getrandbits(63)
-        common = Common(spec, self._context, security, self.dispatcher, self._reactor, incarnation)
+        common = Common(spec, self._context, security, self.dispatcher, self._reactor, incarnation, self._disks)
         self._workers = Backend(common)
         self._actors = make_actors(self._workers)
         self._clients = Frontend(common, self._workers, self._actors)
         self._tap = Tap(spec.path, self._workers, self._clients)
-        self._tap.look()  # a recording may have outlived the previous router
-        self._clients.reporter.record_tasks = self._tap.look
+        self._clients.record_tasks = self._tap.look
         self._user_policy: UserPolicy | None = None
         if built_in != settings.balance:
             from zcluster.tasks.router import user_policy
 
-            self._user_policy = user_policy.UserPolicy(spec, self.dispatcher, self._reactor)
+            self._user_policy = user_policy.UserPolicy(spec, self.dispatcher, self._reactor, self._disks.upkeep)
             self._clients.reporter.describe_policy = self._user_policy.describe
         self._admission = Admission(spec.path, "router")
         self._reactor.watch(self._wakeup.fd, self._wakeup.clear)
@@ -131,7 +131,7 @@ class Router:
     def _take_leave(self) -> None:
         """Take back the tasks that have not begun, and send the clients the `farewell`."""
         recall, give_up_at = LastRecall(self.dispatcher), time.monotonic_ns() + RECALL_NS
-        while recall.advance() and time.monotonic_ns() < give_up_at:
+        while (recall.advance() or self._workers.has_waiting_messages()) and time.monotonic_ns() < give_up_at:
             self._send(time.monotonic_ns())
             if not (self._clients.unread or self._workers.unread):
                 self._wait()
@@ -152,6 +152,7 @@ class Router:
     def turn(self) -> None:
         """Run one loop iteration: receive, decide, send."""
         clients, workers, dispatcher = self._clients, self._workers, self.dispatcher
+        self._disks.deliver()
         if workers.unread:
             workers.receive()
         if clients.unread:
@@ -199,6 +200,7 @@ class Router:
             self._user_policy.close()
         self._clients.close()
         self._workers.close()
+        self._disks.close()
         shared_files.remove_directory(self._spec.directory, self._spec.socket_directory)
         if self._authentication is not None:
             self._authentication.stop()
@@ -213,6 +215,7 @@ def main(arguments: list[str], make_actors: Callable[[Backend], RouterActors]) -
     raise_open_files()
     exit_with_owner()
     marks.hold(spec.path)
+    prepare_sharing()
     router = Router(spec, make_actors)
 
     def terminate(number: int, frame: FrameType | None) -> None:

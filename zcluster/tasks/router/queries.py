@@ -38,7 +38,6 @@ class Reporter:
         self._backend = backend
         self._actors = actors
         self.describe_policy: Callable[[], Answer | None] = lambda: None  # replaced if there is a user's policy
-        self.record_tasks: Callable[[], None] = lambda: None  # replaced by the `tap`
         self._rate = 0.0
         self._rate_done = 0
         self._rate_at = now
@@ -98,8 +97,7 @@ class Reporter:
             case queries.EndActor():
                 self._actors.end(query.id, query.cause)
                 return {"actor": query.id}
-            case queries.RecordTasks():
-                self.record_tasks()
+            case queries.RecordTasks():  # the frontend does that, and then answers
                 return {}
             case _:
                 assert_never(query)

@@ -10,11 +10,12 @@ recordings (`Tap.look`).
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from zcluster.base.types import Nanoseconds
+from zcluster.node.disk_thread import RepeatedJob
 from zcluster.system.message_notes import CALL_FAILED, DIRECT_COPY, HANDED_BACK, TASK_PIPES, Pipes, TaskNote
 from zcluster.tasks import protocol as p
 from zcluster.tasks.cuts import calls_of
@@ -49,15 +50,20 @@ class Tap:
         self._workers = workers
         self._clients = clients
         self._dispatcher = workers.dispatcher
-        self._pipes = Pipes(directory, TASK_PIPES, self._switch)
+        self._pipes = Pipes(directory, TASK_PIPES, self._switch, workers.disks.lookups.start)
+        self._search = RepeatedJob(workers.disks.lookups, lambda: self._pipes.find, self._found)
         self._held: dict[WorkerRecord, dict[p.TaskId, TaskRecord]] = {}  # each worker's tasks, according to the notes
         self._returned: list[tuple[TaskRecord, str]] = []  # the tasks that left a worker in this iteration, and why
         self._present: set[int] = set()  # the ids of the clients that were connected in the last iteration
         self._loaned: dict[int, LoanTotals] = {}  # the totals that were last noted, by the worker's pid
+        self._found(self._pipes.find())  # a recording may have outlived the previous router
 
-    def look(self) -> None:
-        """Check for recordings: join those that have begun, and leave those that have ended."""
-        self._pipes.look()
+    def look(self, then: Callable[[], object]) -> None:
+        """Check for recordings: join those that have begun, and leave those that have ended. Then call `then`."""
+        self._search.request(then)
+
+    def _found(self, found: dict[Path, int | None]) -> None:
+        self._pipes.adopt(found)
         if self._pipes and not self.is_on:
             self._held = {worker: dict(worker.assigned) for worker in self._dispatcher.workers.values()}
         self._switch()

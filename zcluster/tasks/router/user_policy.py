@@ -21,6 +21,7 @@ from typing import Any, Final
 from zcluster import events
 from zcluster.base.types import SECOND, Nanoseconds
 from zcluster.config import FALLBACK_BALANCE, ClusterSpec
+from zcluster.node.disk_thread import DiskThread
 from zcluster.tasks.balancing import IMPORT_S, TEXT_MAX, PolicyProcess, Question, Reply, TaskInfo, WorkerInfo
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.task import TaskRecord, WorkerRecord
@@ -36,7 +37,8 @@ WAITING_MAX: Final = 128
 class UserPolicy:
     """The `WorkerIndex.chooser` of a cluster with `balance="module:function"`. The policy's replies wake `reactor`."""
 
-    def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, reactor: Reactor) -> None:
+    def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, reactor: Reactor, disk: DiskThread) -> None:
+        self._disk = disk
         self._spec, self._dispatcher, self._reactor = spec, dispatcher, reactor
         self._process: PolicyProcess | None = None
         self._imported = False
@@ -147,11 +149,15 @@ class UserPolicy:
         self._report_at = now + REPORT_NS
         policy, active = self._spec.settings.balance, self._process is not None
         facts = {"policy": policy, "reason": reply.error, "failures": self._failures, "active": active}
-        events.record(self._spec.path, "balance_failed", None, process="router", **facts)
         placed = "the task" if active else "all tasks until the router is restarted"
-        with suppress(OSError):
-            failure = f"the balancing policy {policy} failed: {escape(reply.error)}"
-            sys.stderr.write(f"{failure}; {FALLBACK_BALANCE} places {placed}\n{reply.traceback}")
+        failure = f"the balancing policy {policy} failed: {escape(reply.error)}"
+
+        def write() -> None:
+            events.record(self._spec.path, "balance_failed", None, process="router", **facts)
+            with suppress(OSError):
+                sys.stderr.write(f"{failure}; {FALLBACK_BALANCE} places {placed}\n{reply.traceback}")
+
+        self._disk.start(write)
 
     def describe(self) -> dict[str, Any]:
         """Return the field `policy` of the router's status."""

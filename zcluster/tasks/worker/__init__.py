@@ -45,5 +45,6 @@ Invariants:
     tell which task was running when a process died.
   * The worker holds each task in exactly one place: in its `TaskTable`, or as a result in its `ResultBuffer`.
   * A task's output reaches the client before its result, or with it.
-  * All of the worker's logic runs on one thread. The worker never runs user code and never unpickles.
+  * All of the worker's logic runs on one thread, and another writes the log and reads actors' recipes. The worker
+    never runs user code and never unpickles.
 """

@@ -25,6 +25,7 @@ from types import SimpleNamespace
 import zmq
 
 import zcluster.tasks
+from tests.unit.held_disk import HeldDisk
 from tests.unit.tasks.simulation import memory, sockets, stubs
 from tests.unit.tasks.simulation.kernel import US, Pollable, kernel
 from tests.unit.tasks.simulation.sockets import Poller, Socket, ZmqSocket, look_up
@@ -68,6 +69,27 @@ class Absent:
 def stand_in(module, **functions):
     constants = {name: value for name, value in vars(module).items() if name.isupper()}
     return SimpleNamespace(**constants | functions)
+
+
+class DiskThread(HeldDisk):
+    """Each job takes a while, and now and then very long. The loop then runs it."""
+
+    def __init__(self, name, notify):
+        super().__init__(name, notify)
+        self._ready = 0
+
+    def submit(self, job, done):
+        self.jobs.append((job, done))
+        kernel.after(kernel.draw_ns(30 * MS if kernel.random() < 0.05 else 200 * US), self._on_ready)
+
+    def _on_ready(self):
+        self._ready += 1
+        self.notify()
+
+    def deliver(self):
+        while self._ready and self.jobs:
+            self._ready -= 1
+            self.step()
 
 
 # -- files ------------------------------------------------------------------------------------------------------------
@@ -273,6 +295,7 @@ BY_NAME = {
     **dict.fromkeys(["serve_authentication", "share", "show_name", "why_silent"], nothing),
     "AdaptiveSpin": lambda: SimpleNamespace(poll=lambda poller, left_ns, now: poller.poll(left_ns / SECOND)),
     "Admission": Absent,
+    "DiskThread": DiskThread,
     "Program": stubs.Program,
     "channels": stubs,
     "load_spec": lambda directory: kernel.machine.spec,
