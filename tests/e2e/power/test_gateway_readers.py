@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zcluster
 from tests.e2e.gateway.calling import free_port, new_caller, with_data
-from tests.e2e.power.test_surviving_clients import BUFFERED, loss, sync
+from tests.e2e.power.losing import BUFFERED, loss, sync
 
 
 def test_reconnecting_readers_miss_nothing_in_silence():

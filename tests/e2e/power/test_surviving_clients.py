@@ -9,19 +9,18 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import suppress
 
 import pytest
 
 import zcluster
-from tests.e2e.judging import STEADY_MS
+from tests.e2e.power.losing import BUFFERED, loss, sync
 from tests.polling import until
 from zcluster.client.kv.standing import OpenWatches
 from zcluster.coordination import Election, Lock
 from zcluster.objects import Replicated, delete, reads
 from zcluster.testing import ClusterUnderTest
 
-BUFFERED = {"nodes": 1, "workers": 0, "durability": "buffered:60s", "election_timeout_ms": STEADY_MS}
 WAIT_S = 60
 
 
@@ -35,29 +34,6 @@ def cluster() -> Iterator[zcluster.LocalCluster]:
 def client(cluster) -> Iterator[zcluster.Client]:
     with cluster.connect() as made:
         yield made
-
-
-def sync(cluster) -> None:
-    """Make everything so far outlive a cut, and then write twenty revisions that will not."""
-    cluster.kill("all")  # a start syncs the log. A checkpoint would, too, but perhaps after the next writes
-    cluster.start("all")
-    cluster.verify()  # a write that reaches a follower together with the leader's no-op is synced with it
-    with cluster.connect() as other:
-        for _ in range(20):
-            other.kv.put("filler", b"")
-
-
-@contextmanager
-def loss(cluster, stalled: zcluster.Client | None = None) -> Iterator[zcluster.Client]:
-    """Cut the power, and give the block a new client. `stalled` stands meanwhile."""
-    with cluster.connect() as other:
-        before = other.kv.get("filler", meta=True).revision
-    with stalled.kv.backend._connected().channel.lock if stalled else nullcontext():
-        cluster.power_cut()
-        cluster.up()
-        with cluster.connect() as other:
-            assert other.kv.get("filler", meta=True).revision < before < other.kv.revision()
-            yield other
 
 
 def cut_before_next_request(cluster, client, monkeypatch, write=lambda other: None) -> None:
