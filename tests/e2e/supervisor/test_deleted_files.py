@@ -121,6 +121,7 @@ def test_new_run_directory_admits_the_group_and_keeps_a_node_down(start) -> None
     delete([run])
     crash_children(cluster, before, ["n1"])
     assert run.stat().st_mode == mode
+    cluster.wait_leader()  # under a short path, the sockets were in `run` too, and the supervisor must renew them
     kill_supervisor(cluster)
     cluster.wait_leader()
     assert not cluster.nodes["n3"].alive
