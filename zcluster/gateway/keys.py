@@ -304,9 +304,12 @@ async def _changes(
         since = await kv.revision()
     events = _ChangeEvents(rights, since, seen)
     async with kv.watch(prefix, since=since) as changes:
-        current = await kv.revision()  # also gives the watch time to fail before the answer begins
+        current = await kv.revision()
         if since > current:
             raise Compacted(current, f"the store is only at revision {current}; list the keys, and watch from there")
+        if since < current:
+            # The answer's status must tell of a refusal. A leader sends that right after the answer to the read above.
+            await kv.revision()
         change = await _next(changes, 0)
         yield events.position(since)
         chunk = bytearray()

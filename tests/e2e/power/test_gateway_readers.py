@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 import zcluster
 from tests.e2e.gateway.calling import free_port, new_caller, with_data
 from tests.e2e.power.losing import BUFFERED, loss, sync
 
 
+@pytest.mark.medium
 def test_reconnecting_readers_miss_nothing_in_silence():
     port = free_port()
     with zcluster.LocalCluster(**BUFFERED, gateway=port) as cluster, cluster.connect() as client:

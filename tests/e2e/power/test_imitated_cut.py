@@ -72,7 +72,7 @@ def test_command_loses_a_buffered_write_but_only_with_yes():
     try:
         until(lambda: followers_have_caught_up(cluster))  # a write that arrives with a leader's no-op is synced with it
         with cluster.connect() as client:
-            client.kv.put("receipt", b"paid")
+            revision = client.kv.put("receipt", b"paid")
             assert client.kv.get("receipt", consistency="cached") == b"paid"
             assert "--yes" in z("power-cut", code=2, stdin=subprocess.DEVNULL).stderr
             assert cluster.running
@@ -84,7 +84,7 @@ def test_command_loses_a_buffered_write_but_only_with_yes():
             assert in_process("power-cut", "--yes").returncode == zcluster.NotRunning.exit_code
             cluster.up()
             assert client.kv.get("receipt", consistency="cached") is None
-            assert client.kv.put("receipt", b"paid again") == 1
+            assert client.kv.put("receipt", b"paid again") > revision
     finally:
         cluster.down(0, purge=True)
 
