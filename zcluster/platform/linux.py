@@ -43,6 +43,7 @@ _F_SETSIG: Final = 10
 _SOCK_NONBLOCK: Final = os.O_NONBLOCK
 _O_TMPFILE: Final = 0o20000000 | os.O_DIRECTORY
 _F_OFD_GETLK, _F_OFD_SETLK, _F_SETPIPE_SZ, _F_GETPIPE_SZ = 36, 37, 1031, 1032
+_FS_IOC_GETVERSION: Final = 0x80087601
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _SI_KERNEL: Final = 0x80
 _FLOCK: Final = Struct("hhqqi4x")  # type, whence, start, length, pid
@@ -335,6 +336,13 @@ def unnamed_file(directory: str | os.PathLike[str]) -> int:
 
 def reserve(file: int, size_bytes: int) -> None:
     os.posix_fallocate(file, 0, size_bytes)
+
+
+def inode_generation(file: int) -> int:
+    try:
+        return int.from_bytes(fcntl.ioctl(file, _FS_IOC_GETVERSION, bytes(8)), sys.byteorder)
+    except OSError:
+        return 0
 
 
 def sync(file: int) -> None:

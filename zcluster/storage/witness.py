@@ -1,7 +1,7 @@
 """Evidence outside a data directory, by which a replica notices that its files are an older copy.
 
     <cluster>/witness/<replica id>            a copy of the replica's sync watermark, which its log keeps up to date,
-                                              followed by the witness file's own inode number
+                                              followed by the witness file's own inode number and generation
     <cluster>/witness/<replica id>.together   the witnesses of the peers that were restored together with this replica
     <cluster>/witness/<replica id>.partial    the peers' witnesses, if this replica is damaged in a copied cluster
     <cluster>/witness/<replica id>.loss       the replica's last incarnation before a possible loss of committed writes
@@ -30,8 +30,9 @@ suspect. A damaged replica does so only if an election quorum of its peers repor
 also safe if the witness only appears to be copied, as after a remount that changes inode numbers, because a suspect's
 vote counts only in an election in which every voter takes part.
 
-Only the inode number shows that a witness was copied. A file's times prove nothing, because containers change the owner
-or mode of every file at each start.
+Only the inode shows that a witness was copied: its number, and its generation, which differs when a copy gets the
+number of the deleted original. A file's times prove nothing, because containers change the owner or mode of every file
+at each start.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ from zcluster.storage.wal import read_watermark
 
 WITNESSES: Final = "witness"
 _INODE_BYTES: Final = 16
+_NUMBER_BYTES: Final = 8
 
 
 class ForkedCopy(StorageError):
@@ -110,8 +112,14 @@ class Witness(msgspec.Struct, frozen=True, kw_only=True):
         return read_watermark(self.disk, self.directory, self.digest, self.path.name)
 
     def is_copied(self) -> bool:
-        """Return whether the witness's file was copied since the replica last ran. Release 0.8.0 stored no inode."""
-        return self._noted_inode() not in (b"", self._inode())
+        """Return whether the witness's file was copied since the replica last ran.
+
+        Release 0.8.0 stored no inode, and the releases up to 0.12.0 no generation.
+        """
+        noted, present = self._noted_inode(), self._inode()
+        has_generations = any(noted[_NUMBER_BYTES:]) and any(present[_NUMBER_BYTES:])
+        size_bytes = _INODE_BYTES if has_generations else _NUMBER_BYTES
+        return noted[:size_bytes] not in (b"", present[:size_bytes])
 
     def adopt(self) -> None:
         """Store the witness file's inode number in the file, so that it counts as the original from now on.

@@ -136,3 +136,12 @@ def test_file_system_without_locks_is_no_conflict_and_leaks_no_handle(path, monk
         DISK.lock(path)
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(handles[0])
+
+
+def test_inode_holds_the_number_and_the_generation_and_outlasts_a_rename(path, monkeypatch):
+    path.write_bytes(b"")
+    before = DISK.inode(path)
+    moved = path.rename(path.with_name("moved"))
+    assert DISK.inode(moved) == before
+    monkeypatch.setattr("zcluster.platform.inode_generation", lambda file: 5)
+    assert divmod(DISK.inode(moved), 1 << 64) == (5, moved.stat().st_ino)

@@ -395,3 +395,24 @@ def test_new_store_does_not_inherit_the_witness_of_a_deleted_one():
             nodes.disk.lose(path)
     found = nodes.open(1).recovered
     assert (found.fresh, found.older_copy, found.hard_state) == (True, False, HardState())
+
+
+@pytest.mark.parametrize(
+    ("noted", "present", "is_copied"),
+    [
+        ((7, 5), (7, 5), False),
+        ((7, 5), (7, 6), True),
+        ((7, 0), (7, 6), False),
+        ((7, 5), (7, 0), False),
+        ((7, 0), (8, 6), True),
+    ],
+)
+def test_generation_tells_a_copy_with_the_old_inode_number_if_both_are_known(noted, present, is_copied):
+    """Release 0.12.0 noted the generation 0, and so does portable mode."""
+    nodes = Nodes(1)
+    witness = start.witness_for(nodes.spec, "n1", lambda name: nodes.disk)
+    inode = nodes.disk.current[str(witness.path)]
+    inode.number = noted[0] | noted[1] << 64
+    witness.adopt()
+    inode.number = present[0] | present[1] << 64
+    assert witness.is_copied() == is_copied

@@ -59,6 +59,11 @@ def read_umask() -> int:
         os.close(file)
 
 
+def inode_generation(file: int) -> int:
+    """Return the number that tells a file from earlier ones with its inode number, or 0 if the system has none."""
+    return 0
+
+
 def reserve(file: int, size_bytes: int) -> None:
     """Allocate the space of an empty file.
 
