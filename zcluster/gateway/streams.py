@@ -48,6 +48,7 @@ class ReadQuery(Input):
     start: Natural | Literal["end"] | None = None
     limit: Annotated[int, Meta(ge=1, le=10_000)] | None = None
     stream_id: Natural = NO_STREAM
+    after: str | None = None
 
 
 class RecordList(Input):
@@ -76,15 +77,17 @@ class StoredRecord(msgspec.Struct):
 
 
 class RecordPage(msgspec.Struct):
-    """Consecutive records. Pass `next` as `start` to get more, until it equals `end`.
+    """Consecutive records. Pass `position` as `after` to get more, until `next` equals `end`.
 
-    A request with this `stream_id` fails if the stream has been deleted since.
+    That request fails if the stream has been deleted since, or a rollback has lost the last of these records. A request
+    with `next` as `start` notices neither, and with this `stream_id` only the deletion.
     """
 
     records: list[StoredRecord]
     next: int
     end: int
     stream_id: int
+    position: str
 
 
 async def append_records(exchange: Exchange) -> Response:
@@ -143,9 +146,9 @@ async def read_records(exchange: Exchange) -> Response | None:
     """Read one page of records. With `Accept: text/event-stream`, follow the stream.
 
     `start` is an offset or `end`, and `limit` is the most records. The stream is followed if `Accept` gives
-    `text/event-stream` a weight above 0, and no less than that of JSON. A deleted stream counts from 0 again. To notice
-    that when you resume with an offset, pass a page's `stream_id`. An event's id is its offset, a colon, and a text by
-    which the gateway notices that, and a rollback.
+    `text/event-stream` a weight above 0, and no less than that of JSON. To resume, pass a page's `position` or an
+    event's id as `after`. Both are an offset, a colon, and a text by which the gateway notices that the offset has come
+    to mean another record, as after a deletion or a rollback.
     """
     name = exchange.names["name"]
     exchange.caller.require_read(f"streams/{name}")
@@ -155,7 +158,11 @@ async def read_records(exchange: Exchange) -> Response | None:
     last_id = exchange.header(b"last-event-id")
     start: int | Bookmark | None
     if follows and last_id:
-        start = _after_event(last_id)
+        start = _after(last_id, "Last-Event-ID")
+    elif query.after is not None:
+        if query.start is not None:
+            raise invalid("give `start` or `after`, not both")
+        start = _after(query.after, "`after`")
     elif query.start == "end":
         start = (await stream.info()).end
     else:
@@ -163,19 +170,20 @@ async def read_records(exchange: Exchange) -> Response | None:
     if follows:
         await send_events(exchange, _follow(exchange.unread, stream, start, query.stream_id, query.limit), 0)
         return None
-    assert not isinstance(start, Bookmark)
-    page = await stream.fetch(start, stream_id=query.stream_id)
+    page, jumps = await run_async(None, _fetch(stream, start, query.stream_id, 0))
     records = [_stored(record) for record in page.records[: query.limit or 1_000]]
-    return json_response(RecordPage(records, page.start + len(records), page.end, page.stream_id))
+    following = page.start + len(records)
+    bookmark = Bookmark.before(following, page.stream_id, jumps)
+    return json_response(RecordPage(records, following, page.end, page.stream_id, str(bookmark)))
 
 
-def _after_event(last_id: str) -> int | Bookmark:
-    """Return the start of a reader that has had the event with this id, or the record with this offset."""
-    if _OFFSET.fullmatch(last_id):
-        return int(last_id) + 1
-    bookmark = Bookmark.parse(last_id)
+def _after(text: str, parameter: str) -> int | Bookmark:
+    """Return the start of a reader that has reached this position, or has had the record with this offset."""
+    if _OFFSET.fullmatch(text):
+        return int(text) + 1
+    bookmark = Bookmark.parse(text)
     if bookmark is None:
-        raise invalid("Last-Event-ID must be the id of an event of a stream, or the offset of a record")
+        raise invalid(f"{parameter} must be the id of a stream's event, a page's position, or the offset of a record")
     return bookmark
 
 

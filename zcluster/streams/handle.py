@@ -142,7 +142,8 @@ class BaseReader:
         """A text to save, from which a later `read` goes on with the next record. None until it is known.
 
         Unlike an offset, it makes that reader raise Compacted if the stream was deleted, or if a rollback has lost a
-        record that this reader has returned. It is known from the first record, timeout or end of the iteration on.
+        record that this reader has returned. It is known from the first record or the end of the iteration on, and
+        after a timeout unless the reader began at a datetime.
         """
         if self._records:
             return str(Bookmark.before(self._records[0].offset, self._stream_id, self._jumps))
