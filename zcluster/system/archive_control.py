@@ -62,5 +62,5 @@ def describe_incomplete(spec: ClusterSpec) -> str | None:
     if not spec.settings.archive or is_complete(spec):
         return None
     progress = archive_progress.read(spec.path, spec.settings.archive)
-    reason = f" ({progress.error})" if progress is not None and progress.error else ""
+    reason = f" (its archiver's last error: {progress.error})" if progress is not None and progress.error else ""
     return f"the last writes of cluster {spec.name!r} may NOT be in its archive {spec.settings.archive}{reason}"

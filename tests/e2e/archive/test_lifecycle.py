@@ -132,6 +132,26 @@ def test_purge_keeps_writes_that_could_not_be_archived(cluster: Cluster, archive
     assert archived_keys(archive) == {"keys/late"}
 
 
+@pytest.mark.medium
+def test_restore_refuses_the_latest_state_while_the_stopped_original_has_later_writes(
+    cluster: Cluster, archive: Path
+) -> None:
+    z("put", "keys/early", "1")
+    wait_archived(cluster)
+    with unmounted(archive):
+        z("put", "keys/late", "1")
+        z("down", "--timeout", "1s", code=4)
+    refused = z("-c", "other", "restore", str(archive), code=8)
+    assert "may NOT be in its archive" in refused.stderr
+    index = refused.stderr.split("--index")[1].split()[0]
+    try:
+        z("-c", "other", "restore", str(archive), "--index", index)
+        assert z("-c", "other", "keys").stdout.split() == ["keys/early"]
+    finally:
+        lifecycle.down("other", purge=True)
+    lifecycle.up("default", {}, TIMEOUT_S)
+
+
 def test_a_base_is_taken_on_request_after_a_report_of_damage_and_before_a_purge(
     cluster: Cluster, archive: Path
 ) -> None:

@@ -13,8 +13,9 @@ from zcluster.admin.backups.archive_check import absence_from
 from zcluster.admin.cluster import Cluster
 from zcluster.archive.history import History, Moment
 from zcluster.archive.reading import Tell
+from zcluster.archive.replay import Located
 from zcluster.base.types import MS
-from zcluster.errors import Error
+from zcluster.errors import DamagedBackup, Error
 from zcluster.platform.clock import monotonic
 from zcluster.status.archive import PROMISED_S, ArchiveStatus
 from zcluster.system import archive_control, archive_progress
@@ -64,6 +65,21 @@ def writers_of(address: str, chosen: str | None = None) -> list[Writer]:
         if progress := next(filter(None, spellings), None):
             writers.append(Writer(cluster, False, progress))
     return writers
+
+
+def refuse_incomplete(located: Located) -> None:
+    """Raise DamagedBackup for the latest state of a history whose stopped cluster may have later writes."""
+    moment = located.moment
+    if not moment.is_latest:
+        return
+    for cluster, is_current, _ in writers_of(moment.address):
+        spec = cluster.spec
+        is_original = is_current and spec.cluster_id == located.history.cluster_id and not spec.ephemeral
+        if is_original and not cluster.running and (incomplete := archive_control.describe_incomplete(spec)):
+            raise DamagedBackup(
+                f"{incomplete}. To archive them: {config.command(cluster.directory)} up. To give them up, and restore "
+                f"what the archive has:\n  {moment.advice('--index', str(located.span.last_index))}"
+            )
 
 
 def _normal(address: str) -> str:

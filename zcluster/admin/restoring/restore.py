@@ -42,6 +42,7 @@ from zcluster.admin.backups.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, remove_stale_staging, staging_directory
 from zcluster.admin.operations import Progress as Steps
+from zcluster.admin.restoring.archive_writers import refuse_incomplete
 from zcluster.admin.restoring.removed_tokens import TokenNames, drop_removed_tokens, tokens_at_end
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import Tell, silent
@@ -197,6 +198,7 @@ def seed_from_archive(
     """Create a stopped cluster in `directory` from a moment in an archive. After an error, no file is left."""
     moment = moment._replace(env_file=moment.env_file or settings_given.get("archive_env_file"))
     located = locate(moment, replaying, warn)
+    refuse_incomplete(located)
     with (
         staging_directory(directory.parent) as scratch,
         replay_to(located, scratch, replaying, warn) as (origin, manifest),
