@@ -160,7 +160,7 @@ class TaskSampler:
         return {"workers": self._seen["workers"], "running": {}, "functions": functions, "problem": problem}
 
     def _begin_recording(self, since_ms: float) -> None:
-        """Start again, as the router has: it is a new one, or nobody has asked it for a while."""
+        """Begin a new period, because the router is new, or has stopped recording after a while without requests."""
         self._end_running()
         self._recorded.append([since_ms, since_ms])
         self._loaned.clear()

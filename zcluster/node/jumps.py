@@ -5,8 +5,8 @@ highest term as its *loss term* (`storage.witness`). Its envelope tells the othe
 replicas without such a record cannot elect a leader alone, so every leader has heard of the loss.
 
 A jump is an entry of the log, and the store keeps the term of its proposer. A replica's record is never removed: it is
-settled once the store has a jump of a later term. So a jump stays due until it has committed, whoever leads. A leader
-jumps at most once.
+settled once the store has a jump of a later term. So a jump stays due until it has committed, under any leader. A
+leader jumps at most once.
 
 Until a due jump is applied, the leader proposes no write and answers no read. It serves without the jump only while an
 old or absent member keeps the cluster version below `wire.JUMPS_SINCE`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -11,6 +11,9 @@ from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app
 from zcluster.cli.shared.arguments import SHARE
 from zcluster.text.escaping import escape
+
+if TYPE_CHECKING:
+    from zcluster.bench.comparison import Saved
 
 RESULT: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 ATTACHED: Final = ("CALLERS", "RATE", "FIGURE", "B", "B/A")
@@ -68,12 +71,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
         app.show(title)
         if saved[name].error:
             app.explain(escape(f"   incomplete: {saved[name].error}"))
-    busy = [name for name, each in saved.items() if each.machine_busy]
-    for name in busy:
-        app.warn(f"{name} was measured while the machine was busy with other work; measure it again")
-    for name, each in saved.items():
-        for warning in each.warnings:
-            app.warn(escape(f"{name}: {warning}"))
+    _warn_of_conditions(app, saved)
     for line in [*comparison.difference_lines(comparison.differences(pairs)), *comparison.path_lines(pairs)]:
         app.explain(escape(line))
     header, *rows = comparison.comparison_table(pairs)
@@ -96,9 +94,18 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
     doubts = comparison.doubts(pairs, tolerance, established=established)
     for doubt in doubts:
         (app.warn if established else app.explain)(escape(doubt))
-    verdict = {"doubts": doubts, "tolerance": tolerance, "worse": worse, "machine_busy": bool(busy)}
+    is_busy = any(each.machine_busy for each in saved.values())
+    verdict = {"doubts": doubts, "tolerance": tolerance, "worse": worse, "machine_busy": is_busy}
     app.emit({"a": str(a), "b": str(b), **comparison.comparison_to_json(pairs), **verdict})
     if not app.json:
         for sentence in worse:
             app.error(f"B is worse: {sentence}")
     ctx.exit(app.outcome)
+
+
+def _warn_of_conditions(app: App, saved: dict[str, Saved]) -> None:
+    for name, each in saved.items():
+        if each.machine_busy:
+            app.warn(f"{name} was measured while the machine was busy with other work; measure it again")
+        for warning in each.warnings:
+            app.warn(escape(f"{name}: {warning}"))
