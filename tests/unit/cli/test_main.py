@@ -292,6 +292,7 @@ def test_completion_scripts_exist_for_each_shell(run: Run) -> None:
 
 
 ARGUMENTS = {
+    "archive": ["--new-base"],
     "backup": ["FILE"],
     "config": ["set", "leases_max", "5"],
     "kill": ["n1"],
@@ -326,7 +327,8 @@ def test_advised_commands_work(run: Run, tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(Control, "start", start)
     monkeypatch.setenv(config.SOCKETS_VARIABLE, str(tmp_path))
     path = tmp_path / "not at home"
-    create("local", config.make_settings(nodes=1, workers=0), directory=path)
+    archive = str(tmp_path / "archive") if verb == "archive" else ""
+    create("local", config.make_settings(nodes=1, workers=0, archive=archive), directory=path)
     program, *arguments = shlex.split(config.command(path))
     assert program == "zcluster"
     done = run(*arguments, verb, *ARGUMENTS.get(verb, []))
