@@ -197,7 +197,8 @@ def _sentence(first: Score, other: Score, *, is_brief: bool = False) -> str:
     undecided = f"{label} against {baseline} is undecided"
     if is_brief and figures:
         return f"{undecided}: {figures}."
-    return f"{undecided}: {other.obstacle or f'{figures}; more --rounds narrow the interval'}."
+    advice = "more --requests lengthen the log" if other.name == RESTART else "more --rounds narrow the interval"
+    return f"{undecided}: {other.obstacle or f'{figures}; {advice}'}."
 
 
 def conclusion(measured: Sequence[Measured], *, is_brief: bool = False) -> str:
