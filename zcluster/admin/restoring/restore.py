@@ -224,7 +224,9 @@ def seed_from_archive(
 
 def _pause_ageing(origin: SeedState, manifest: Manifest) -> dict[str, range]:
     """Keep the time since the backup from counting for `max_age`. Return `Findings.overdue`."""
-    (service,) = (service for service in origin.machine.services.values() if isinstance(service, Streams))
+    service = next((service for service in origin.machine.services.values() if isinstance(service, Streams)), None)
+    if service is None:
+        return {}
     then_ms, now_ms = max(manifest.created_ms, origin.log_time_ms), time.time_ns() // MS
     overdue = {}
     for name in sorted(service.ageing):
