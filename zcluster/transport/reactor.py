@@ -112,9 +112,10 @@ class Reactor:
         return self._handle(self._poller.poll(max(0, deadline - now) / SECOND))
 
     def _handle(self, events: list[tuple[int, int]]) -> bool:
-        for descriptor, _ in events:
-            handler = self._handlers.get(descriptor)  # an earlier handler may have removed it
-            if handler is not None:
+        handlers = self._handlers
+        for descriptor, handler in [(descriptor, handlers.get(descriptor)) for descriptor, _ in events]:
+            # An earlier handler may have closed the descriptor, and opened another file with its number.
+            if handler is not None and handlers.get(descriptor) is handler:
                 handler()
         return bool(events)
 
