@@ -59,6 +59,11 @@ def tree_seconds() -> float:
     """Return the processor time that this process and its descendants, living or dead, have used so far."""
     has_reaper = os.environ.get(reaper.VARIABLE) == str(os.getppid())
     root = Process(os.getppid() if has_reaper else os.getpid())
+    # A reading misses a process that is reaped after its parent was read. The other reading then has its time.
+    return max(read_tree(root), read_tree(root))
+
+
+def read_tree(root) -> float:
     seconds = 0.0
     for process in [root, *root.children(recursive=True)]:
         with suppress(psutil.Error):
