@@ -93,6 +93,7 @@ class KeyRange(NamedTuple):
     """The arguments and the answer of a list, count or delete_prefix.
 
     pairs: the keys and values that a list returned. size: the number of keys that a count or delete_prefix returned.
+    others: in a search, how many keys exist besides those that the operation names; None if it names all (`prefixes`).
     """
 
     kind: Kind
@@ -101,6 +102,7 @@ class KeyRange(NamedTuple):
     limit: int | None = None
     pairs: tuple[tuple[str, str], ...] = ()
     size: int | None = None
+    others: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,29 +153,16 @@ class Operation:
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------
-_BYTE_ORDER_MARK: Final = "\ufeff"
-
-
-def parse_history(lines: Iterable[str | bytes]) -> list[Operation]:
+def parse_history(lines: Iterable[str]) -> list[Operation]:
     """Parse all operations in file order, skipping empty lines.
 
     Raises:
         BadHistory: A line is not a valid operation.
     """
-    operations = []
-    for number, line in enumerate(lines, 1):
-        if number == 1:  # editors on Windows begin a file with a byte-order mark
-            line = (
-                line.removeprefix(_BYTE_ORDER_MARK)
-                if isinstance(line, str)
-                else line.removeprefix(_BYTE_ORDER_MARK.encode())
-            )
-        if line.strip():
-            operations.append(parse_operation(line, number))
-    return operations
+    return [parse_operation(line, number) for number, line in enumerate(lines, 1) if line.strip()]
 
 
-def parse_operation(text: str | bytes, line: int = 0) -> Operation:
+def parse_operation(text: str, line: int = 0) -> Operation:
     """Parse one line of a history.
 
     >>> parse_operation('{"client": 1, "op": "put", "key": "k", "value": "v", "call": 3, "status": "unknown"}').value
@@ -186,8 +175,6 @@ def parse_operation(text: str | bytes, line: int = 0) -> Operation:
         fields = json.loads(text)
     except json.JSONDecodeError as error:
         raise BadHistory(line, f"no JSON: {error.msg} at column {error.colno}") from None
-    except UnicodeDecodeError as error:
-        raise BadHistory(line, f"no UTF-8 at byte {error.start}") from None
     except (ValueError, RecursionError) as error:
         raise BadHistory(line, f"no JSON: {error}") from None
     if not isinstance(fields, dict):
@@ -741,10 +728,11 @@ def by_component(operations: Sequence[Operation]) -> list[tuple[tuple[str, ...],
 
     order: dict[str, None] = {}
     for operation in operations:
-        for key in operation.keys:
+        named = operation.keys
+        for key in named:
             order[key] = None
             leads_to.setdefault(key, key)
-            leads_to[first(key)] = first(operation.keys[0])
+            leads_to[first(key)] = first(named[0])
     keys: dict[str, list[str]] = {}
     for key in order:
         keys.setdefault(first(key), []).append(key)

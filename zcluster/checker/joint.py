@@ -37,7 +37,7 @@ from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
 from zcluster.checker.history import Operation
-from zcluster.checker.linearize import OutOfTime, SearchResult
+from zcluster.checker.linearize import OutOfTime, SearchResult, in_time
 from zcluster.checker.timeline import NEVER, Path
 from zcluster.platform.clock import monotonic
 
@@ -265,8 +265,8 @@ class TransactionStep(Step):
             if value is not ANY:
                 self.looks += [Look(place, value, need) for need in needs]
         self._size: int | None = None  # the number of existing keys, as a count or delete_prefix reported it
-        if not self.optional and operation.key_range is not None:
-            self._size = operation.key_range.size
+        if not self.optional and operation.key_range is not None and operation.key_range.size is not None:
+            self._size = operation.key_range.size - (operation.key_range.others or 0)
         if self._size is not None:
             self.together = True
             for place in sorted(self.keys):
@@ -378,11 +378,11 @@ class StepMaker:
 class Component:
     """The operations of some keys, given in any order. events: (step, is a return). keys: the names, by place."""
 
-    def __init__(self, operations: Sequence[Operation]) -> None:
+    def __init__(self, operations: Sequence[Operation], deadline: float = float("inf")) -> None:
         alive = [operation for operation in operations if operation.status != "fail"]
         self.keys = sorted({key for operation in alive for key in operation.keys})
         self.new_step = StepMaker(self.keys, alive)
-        self.steps = [self.new_step(operation, number) for number, operation in enumerate(alive)]
+        self.steps = [self.new_step(operation, number) for number, operation in in_time(enumerate(alive), deadline)]
         self.events = self._order_events()
         self.groups = self._group()
         self.wanted = [LastLooks() for _ in self.keys]  # indexed by place, like all that follow
@@ -392,7 +392,7 @@ class Component:
         self.compared = [-1] * len(self.keys)  # last return of a transaction that reads several keys jointly
         self.changes: list[list[tuple[Step, Operation]]] = [[] for _ in self.keys]
         self.makers: list[dict[Value, list[Step]]] = [{} for _ in self.keys]  # value -> the steps that may write it
-        for step in self.steps:
+        for step in in_time(self.steps, deadline):
             self._note(step)
         for values in self.makers:
             for steps in values.values():
@@ -564,7 +564,7 @@ class JointSearch:
     ) -> None:
         self._look_ahead = look_ahead
         self._deadline = deadline
-        self._component = component = Component(operations)
+        self._component = component = Component(operations, deadline)
         self._steps = component.steps
         self._events = component.events
         self._visited: dict[tuple[int, Values], list[Configuration]] = {}

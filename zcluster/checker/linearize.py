@@ -94,6 +94,14 @@ class OutOfTime(Exception):
         self.near = near
 
 
+def in_time[T](items: Iterable[T], deadline: float) -> Iterator[T]:
+    """Yield the items, and raise OutOfTime at the deadline."""
+    for item in items:
+        if monotonic() > deadline:
+            raise OutOfTime([])
+        yield item
+
+
 class SearchResult(NamedTuple):
     """The result of a search.
 

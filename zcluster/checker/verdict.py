@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Final, Literal
@@ -69,11 +69,19 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
     """
     began = monotonic()
     deadline = began + timeout_s
-    operations = expand_prefixes(operations)
+    clients = len({operation.client for operation in operations})
+    try:
+        operations = expand_prefixes(operations, deadline)
+    except OutOfTime:
+        named = list(dict.fromkeys(key for operation in operations for key in operation.keys))
+        return Verdict("undecided", len(operations), clients, len(named), monotonic() - began, [], named)
     groups = dict(by_component(operations))
     contradiction = find_contradiction(operations)
     if contradiction is not None:
-        return _contradicted(operations, groups, contradiction, monotonic() - began)
+        proof = _window_of(contradiction)  # needs no search
+        key_count = sum(map(len, groups))
+        seconds = monotonic() - began
+        return Verdict("not_linearizable", len(operations), clients, key_count, seconds, [*proof.keys], [], proof)
     failed: dict[tuple[str, ...], SearchResult] = {}
     undecided: set[str] = set()
     smallest_first = sorted(groups.items(), key=lambda item: len(item[1]))  # a large group must not starve small ones
@@ -103,23 +111,13 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
     return Verdict(
         result=result,
         operations=len(operations),
-        clients=len({operation.client for operation in operations}),
+        clients=clients,
         keys=sum(map(len, groups)),
         seconds=monotonic() - began,
         failed_keys=failed_keys,
         undecided_keys=undecided_keys,
         window=window,
     )
-
-
-def _contradicted(
-    operations: Sequence[Operation], groups: Iterable[tuple[str, ...]], contradiction: Contradiction, seconds: float
-) -> Verdict:
-    """Return the verdict for a history whose revisions contradict each other, which needs no search."""
-    window = _window_of(contradiction)
-    clients = len({operation.client for operation in operations})
-    keys = sum(map(len, groups))
-    return Verdict("not_linearizable", len(operations), clients, keys, seconds, [*window.keys], [], window)
 
 
 def check_record(operations: Sequence[Operation], timeout_s: float = 60.0) -> Verdict:
@@ -725,7 +723,10 @@ def _comparison_text(comparison: Comparison) -> str:
 def needs(operation: Operation) -> str:
     """Describe the value that an operation must have seen, given its outcome."""
     if operation.status == "ok" and operation.key_range is not None and operation.key_range.size is not None:
-        return f"needs exactly {operation.key_range.size} of its keys to exist"
+        needed = f"needs exactly {operation.key_range.size} of its keys to exist"
+        if operation.key_range.others is None:
+            return needed
+        return f"{needed} (besides {', '.join(operation.keys)}, exactly {operation.key_range.others} do at that time)"
     if operation.kind == "transact":
         compared = " and ".join(map(_comparison_text, operation.compare))
         told = [f"{part.key}: {needs(part)}" for part in operation.applied if part.output is not None]

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from tests.depth import deep
+from zcluster.checker import prefixes
 from zcluster.checker.history import BadHistory, encode_operation, parse_history
 from zcluster.checker.verdict import check_history, needs
 
@@ -28,6 +29,11 @@ def execute(store, one):
     if one["op"] == "put":
         store[one["key"]] = one["value"]
         return None
+    if one["op"] == "cas":
+        if store.get(one["key"]) != one["expect"]:
+            return False
+        execute(store, one | {"op": "put" if one["value"] else "delete"})
+        return True
     if one["op"] == "delete":
         return store.pop(one["key"], None) is not None
     keys = sorted(key for key in store if key.startswith(one["prefix"]))
@@ -53,27 +59,62 @@ def has_an_order(records):
     return False
 
 
-def draw_history(draw):
+def draw_history(draw, length=6, spread=30):
     """Outputs come from a serial run; shifting the times afterwards makes some histories wrong."""
     store, records = {}, []
-    for step in range(6):
-        op = draw.choice(("put", "put", "put", "delete", "list", "count", "delete_prefix"))
-        call = 10 * step + draw.randint(-30, 30)
+    for step in range(length):
+        op = draw.choice(("put", "put", "put", "cas", "delete", "list", "count", "delete_prefix"))
+        call = 10 * step + draw.randint(-spread, spread)
         one = record(op, call, call + draw.randint(1, 25), key=draw.choice(KEYS), value=draw.choice("xy"))
         one |= {"prefix": draw.choice(("", "a/", "a/2", "c")), "after": draw.choice((None, None, "a/1"))}
         one |= {"limit": draw.choice((None, None, 0, 1, 2)), "status": "unknown" if draw.random() < 0.15 else "ok"}
+        if op == "cas":
+            one |= {"expect": draw.choice((None, "x")), "value": draw.choice((None, "y"))}
         records.append(one | {"output": execute(store, one)})
     return records
 
 
 @pytest.mark.medium
-def test_verdicts_agree_with_trying_every_order():
+@pytest.mark.parametrize("narrow_keys_max", [0, 2, 32])
+def test_verdicts_agree_with_trying_every_order(monkeypatch, narrow_keys_max):
+    monkeypatch.setattr(prefixes, "NARROW_KEYS_MAX", narrow_keys_max)
     results = []
     for seed in range(deep(400)):
         records = draw_history(Random(seed))
         results.append(has_an_order(records))
         assert verdict_on(records).result == ("linearizable" if results[-1] else "not_linearizable"), seed
     assert 0.2 < sum(results) / len(results) < 0.9
+
+
+@pytest.mark.medium
+def test_leaving_keys_out_changes_no_verdict_on_longer_histories(monkeypatch):
+    histories = [draw_history(Random(seed), length=24, spread=14) for seed in range(deep(300))]
+    with_all_keys = [verdict_on(records).result for records in histories]
+    monkeypatch.setattr(prefixes, "NARROW_KEYS_MAX", 0)
+    assert [verdict_on(records).result for records in histories] == with_all_keys
+    assert 0.1 < with_all_keys.count("linearizable") / len(histories) < 0.9
+
+
+def filling(keys):
+    """Each key is put, and then all are counted."""
+    for number in range(keys):
+        yield record("put", 10 * number, 10 * number + 6, key=f"k{number}", value="x")
+        yield record("count", 10 * number + 5, 10 * number + 9, prefix="k", output=number + 1)
+
+
+def test_counts_of_many_keys_neither_enlarge_the_history_nor_join_its_keys():
+    expanded = prefixes.expand_prefixes(parse_history(map(json.dumps, filling(300))))
+    assert max(len(operation.keys) for operation in expanded) == 1
+
+
+def test_a_wrong_count_of_many_keys_says_how_many_others_exist():
+    window = verdict_on([*filling(40), record("count", 900, 901, prefix="k", output=39)]).window
+    assert needs(window.stuck) == "needs exactly 39 of its keys to exist (besides k0, exactly 39 do at that time)"
+
+
+def test_the_timeout_also_ends_the_work_on_prefixes():
+    verdict = check_history(parse_history(map(json.dumps, filling(3))), timeout_s=-1)
+    assert (verdict.result, verdict.undecided_keys) == ("undecided", ["k0", "k1", "k2"])
 
 
 def test_listing_with_half_a_transaction_is_refuted_and_shown_as_a_listing():
