@@ -47,14 +47,14 @@ class _Zoned:
 
 
 # -- encoding ---------------------------------------------------------------------------------------------------------
-def pack(value: object) -> bytes:
-    """Encode a value as MessagePack, keeping the time zones of its datetimes.
+def pack(value: object, bytes_max: int = sys.maxsize) -> bytes:
+    """Encode a value as MessagePack, keeping the time zones of its datetimes, unless it exceeds `bytes_max` anyway.
 
     Raises:
         TypeError: The value has no stored form. Some such values raise other errors.
     """
     data = pack_atoms(value)
-    if b"\xff" in data and _has_zone(value):  # 0xff is the type of MessagePack's timestamps
+    if len(data) <= bytes_max and b"\xff" in data and _has_zone(value):  # 0xff is the type of MessagePack's timestamps
         builtins = msgspec.to_builtins(value, builtin_types=(*_BINARY, fakes.real_type(datetime)), enc_hook=_to_plain)
         return pack_atoms(_keep_zones(builtins))
     return data

@@ -17,6 +17,7 @@ when it is encoded. An argument that comes back different is refused.
 from __future__ import annotations
 
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -91,23 +92,28 @@ class Converter:
 
         return with_field_names(str(error), self._annotation)
 
-    def encode(self, value: object, what: str) -> bytes:
+    def encode(self, value: object, what: str, bytes_max: int = sys.maxsize) -> bytes:
         """Encode a value, and check that it would come back unchanged.
+
+        Args:
+            bytes_max: the caller refuses a larger value, so that one is spared the checks, which take far longer.
 
         Raises:
             WrongType: The value cannot be stored. The message calls it `what`.
         """
-        data, change = self.encode_loosely(value, what)
+        data, change = self.encode_loosely(value, what, bytes_max)
         if change:
             raise WrongType(f"{what} would come back different: {change}")
         return data
 
-    def encode_loosely(self, value: object, what: str) -> tuple[bytes, str]:
+    def encode_loosely(self, value: object, what: str, bytes_max: int = sys.maxsize) -> tuple[bytes, str]:
         """Like `encode`, for the result of work that is done. Also return how it would change, or an empty string."""
         try:
             if type(value) in self.exact_types:
                 return _encode(value), ""
-            data = pack(value)
+            data = pack(value, bytes_max)
+            if len(data) > bytes_max:
+                return data, ""
             _check_shape(data)
             change = difference(value, self.decode(data), self._advice)
         except RecursionError:
@@ -220,8 +226,8 @@ class Signature:
             return self._at(parameter)[1]
         return self._keywords.get(parameter, self._other_keywords)
 
-    def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """Check the arguments of a call, and encode them.
+    def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], bytes_max: int = sys.maxsize) -> bytes:
+        """Check the arguments of a call, and encode them. For `bytes_max`, see `Converter.encode`.
 
         Raises:
             WrongType: The function does not take these arguments, or one of them cannot be stored.
@@ -236,11 +242,11 @@ class Signature:
         positional, keywords, is_exact = [], {}, True
         for position, value in enumerate(args):
             label, converter = self._at(position)
-            positional.append(msgspec.Raw(converter.encode(value, f"argument {label} of {self._name}")))
+            positional.append(msgspec.Raw(converter.encode(value, f"argument {label} of {self._name}", bytes_max)))
             is_exact = is_exact and type(value) in converter.exact_types
         for name, value in kwargs.items():
             converter = self.converter(name)
-            keywords[name] = msgspec.Raw(converter.encode(value, f"argument {name!r} of {self._name}"))
+            keywords[name] = msgspec.Raw(converter.encode(value, f"argument {name!r} of {self._name}", bytes_max))
             is_exact = is_exact and type(value) in converter.exact_types
         if is_exact and len(self._exact_shapes) < SHAPES_MAX:
             self._exact_shapes.add(shape)

@@ -89,7 +89,7 @@ def _checked_transaction(what: str, value: object) -> object:
 def _checked_metadata(what: str, value: object) -> bytes:
     if not isinstance(value, dict):
         raise WrongType(f"{what} must be a dict, not {type(value).__name__}")
-    data = PLAIN.encode(value, what)
+    data = PLAIN.encode(value, what, INLINE_BYTES_MAX)
     if len(data) > INLINE_BYTES_MAX:
         raise TooLarge(f"{what} has {len(data)} bytes, and the limit is {INLINE_BYTES_MAX}; pass more as an argument")
     return data
@@ -235,10 +235,11 @@ class Template:
         Raises:
             WrongType: The function does not take these arguments, or one of them cannot be stored.
         """
+        bytes_max = max(self._value_bytes_max, INLINE_BYTES_MAX)
         if self.signature is not UNTYPED:
-            return self.signature.encode_arguments(args, kwargs), b""
+            return self.signature.encode_arguments(args, kwargs, bytes_max), b""
         call, texts = shell_arguments.split(args, kwargs)
-        return UNTYPED.encode_arguments(call.args, call.kwargs), texts
+        return UNTYPED.encode_arguments(call.args, call.kwargs, bytes_max), texts
 
     def make_encoded(
         self, arguments: bytes, texts: bytes, parameters: str, parent: Parent | None = None, command: Command = program
