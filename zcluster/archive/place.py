@@ -41,7 +41,7 @@ def given_variables(env_file: str) -> dict[str, str]:
     """Return the variables of a file, or without one, this process's variables of S3."""
     if not env_file:
         return s3_variables(os.environ)
-    variables = read_env_file(Path(env_file)).variables
+    variables = read_env_file(Path(env_file), expand=True, prefix="AWS_").variables
     if variables.get("AWS_CA_BUNDLE"):
         variables["AWS_CA_BUNDLE"] = os.path.join(os.path.dirname(env_file), variables["AWS_CA_BUNDLE"])
     return variables

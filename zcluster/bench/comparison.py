@@ -23,9 +23,9 @@ from zcluster.bench.placement import path_text
 from zcluster.bench.power_cut import loss_text
 from zcluster.bench.recorder import PERCENTILES
 from zcluster.bench.report import TITLES, ms_text, rate_text, variant_label
-from zcluster.config import Settings, decode_text, program
+from zcluster.config import Settings, program
 from zcluster.errors import InvalidInput
-from zcluster.system.inputs import check_nesting, read_limited
+from zcluster.system.inputs import check_nesting, decode, read_limited
 from zcluster.text.formatting import plural
 
 VERSION: Final = 1
@@ -209,10 +209,9 @@ def read_saved(path: Path) -> Saved:
         OSError: The file cannot be opened or read.
     """
     with open(path, "rb") as file:
-        raw = read_limited(file, RESULT_BYTES_MAX, str(path), "a benchmark result")
+        data = decode(read_limited(file, RESULT_BYTES_MAX, str(path), "a benchmark result"), str(path))
+    check_nesting(data, str(path))
     try:
-        data = decode_text(raw)
-        check_nesting(data, str(path))
         found = msgspec.json.decode(data, type=_File)
         if found.version != VERSION:
             raise InvalidInput(
@@ -229,7 +228,7 @@ def read_saved(path: Path) -> Saved:
         warnings = found.stalls + found.caveats
         rates_max = {label: curve.rate_max or 0 for label, curve in curves.items() if "slo" in curve.settings}
         return Saved(runs, found.error.get("message", ""), found.machine_busy, warnings, rates_max)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except msgspec.DecodeError as error:
         raise InvalidInput(
             f"{path} is not a benchmark result ({error}); create one: {program()} bench kv -o FILE"
         ) from None

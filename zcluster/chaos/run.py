@@ -321,7 +321,7 @@ class Chaos:
         The file is deleted if the history is linearizable and the caller did not name a `history` file.
         """
         self._watcher.says("checking the history")
-        with open(path, "rb") as file:
+        with open(path, encoding="utf-8") as file:
             operations = parse_history(file)
         verdict = check_record(operations, judge_s)
         kept: Path | None = path

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 from contextlib import suppress
 from pathlib import Path, PosixPath
 
@@ -44,21 +43,6 @@ def _decode(text: str) -> ClusterSpec:
     return msgspec.structs.replace(spec, settings=initial).with_settings(
         msgspec.structs.replace(initial, **changed_limits)
     )
-
-
-def decode_text(raw: bytes) -> str:
-    """Decode a file that people edit, and turn all of its line endings into newlines.
-
-    The encoding is UTF-8, unless a byte-order mark names another one. Editors on Windows write such marks.
-
-    Raises:
-        UnicodeDecodeError: The bytes are not valid in that encoding.
-
-    >>> decode_text("\ufeffnodes = 5".encode()), decode_text("nodes = 5".encode("utf-16"))
-    ('nodes = 5', 'nodes = 5')
-    """
-    text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
-    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def save_spec(spec: ClusterSpec) -> None:
@@ -150,7 +134,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
             "group with `up --group GROUP`. To create your own clusters, set ZCLUSTER_HOME to another directory"
         ) from None
     try:
-        text = decode_text(raw)
+        text = raw.decode("utf-8-sig")
         if int(msgspec.json.decode(text).get("format", 0)) > SHARED_DATA_FORMAT:
             raise FormatTooNew(f"{path} was written by a newer zcluster; upgrade zcluster to use this cluster")
         spec = _decode(text)

@@ -80,6 +80,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     python: str = ""  # empty: the supervisor's
     env_file: str | None = None  # read at each start
     expand_env: bool = False  # replace ${NAME} in that file
+    literal_env: bool = False  # the user has turned that off; up to 0.12.0, `expand_env` was off unless it was given
     workers: dict[str, int] = {}  # queue -> the processes that are reserved for it
     max_jobs: int = 0  # a process is replaced after this many runs; 0: never
     grace_s: float = GRACE_S
@@ -107,8 +108,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
             options += ["--python", self.python]
         if self.env_file is not None:
             options += ["--env-file", self.env_file]
-        if self.expand_env:
-            options.append("--expand-env")
+        if self.literal_env:
+            options.append("--no-expand-env")
         for queue, count in self.workers.items():
             options += ["--workers", f"{queue}={count}"]
         if self.max_jobs:

@@ -17,7 +17,8 @@ FIRST_BYTES: Final = 4096
 EMPTY_LINES_MAX: Final = 10_000
 _STRING: Final = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?', re.DOTALL)
 _BRACKET: Final = re.compile(r"[\[\]{}]")
-_OBJECT_START: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\{\s*"[^\x00]*\Z')
+_OBJECT_START: Final = re.compile(r'\s*\{\s*"[^\0]*\Z')
+_NOT_TEXT: Final = re.compile(r"[\0\udc80-\udcff]")
 
 
 def read_limited(stream: IO[bytes], bytes_max: int, name: str, kind: str) -> bytes:
@@ -37,10 +38,28 @@ def read_limited(stream: IO[bytes], bytes_max: int, name: str, kind: str) -> byt
     return data
 
 
-def json_lines(stream: IO[bytes], line_bytes_max: int, bytes_max: int, name: str, kind: str) -> Iterator[bytes]:
+def decode(data: bytes, name: str, first_line: int = 1) -> str:
+    r"""Return UTF-8 text without its byte-order mark, and with LF for each line ending.
+
+    Raises:
+        InvalidInput: The data is not UTF-8, or has a NUL, as UTF-16 has.
+
+    >>> decode(b"\xef\xbb\xbfnodes = 5\r\n", "zcluster.toml")
+    'nodes = 5\n'
+    """
+    text = data.decode("utf-8-sig", "surrogateescape").replace("\r\n", "\n").replace("\r", "\n")
+    fault = _NOT_TEXT.search(text)
+    if fault:
+        line = first_line + text.count("\n", 0, fault.start())
+        cause = "has a NUL byte, as UTF-16 has" if fault[0] == "\0" else "is not UTF-8 text"
+        raise InvalidInput(f"{name}, line {line} {cause}; save the file as UTF-8")
+    return text
+
+
+def json_lines(stream: IO[bytes], line_bytes_max: int, bytes_max: int, name: str, kind: str) -> Iterator[str]:
     """Yield the lines of a stream of JSON objects. A long line is read on only if it begins like an object.
 
-    The errors are those of `read_limited`.
+    The errors are those of `read_limited` and `decode`.
     """
     _check_file_size(stream, bytes_max, name, kind)
     total = empty = number = 0
@@ -48,9 +67,10 @@ def json_lines(stream: IO[bytes], line_bytes_max: int, bytes_max: int, name: str
         number += 1
         if len(line) == FIRST_BYTES and not line.endswith(b"\n"):
             where = f"{name}, line {number}"
-            if not _OBJECT_START.match(line):
-                raise InvalidInput(f"{where}: not a JSON object; {kind} has one on each line")
-            check_nesting(line.decode(errors="replace"), where)
+            start = line.decode("utf-8-sig", "replace")
+            if not _OBJECT_START.match(start):
+                raise InvalidInput(f"{where}: not a JSON object; {kind} has one on each line, in UTF-8")
+            check_nesting(start, where)
             line += stream.readline(line_bytes_max + 1 - FIRST_BYTES)
             if len(line) > line_bytes_max:
                 raise _too_long(line_bytes_max, where, f"a line of {kind}")
@@ -60,7 +80,7 @@ def json_lines(stream: IO[bytes], line_bytes_max: int, bytes_max: int, name: str
         empty = empty + 1 if line.isspace() else 0
         if empty > EMPTY_LINES_MAX:
             raise InvalidInput(f"{name} has more than {EMPTY_LINES_MAX:,} empty lines in a row; it is not {kind}")
-        yield line
+        yield decode(line, name, number)
 
 
 def check_nesting(document: str, name: str) -> None:

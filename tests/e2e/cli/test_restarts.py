@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ import zcluster
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.polling import until
 from zcluster.admin.settings import change_setting
+from zcluster.system import deployments
 
 WAIT_S = 120
 SHOP = """
@@ -146,13 +148,27 @@ def test_an_env_file_applies_from_the_start_of_python(cluster: zcluster.LocalClu
         def environment() -> object:
             return client.jobs.enqueue("shop:environment").result(WAIT_S)
 
-        with subprocess.Popen([*COMMAND, "jobs", "run", *options, "--expand-env"]) as foreground:
+        with subprocess.Popen([*COMMAND, "jobs", "run", *options]) as foreground:
             try:
                 assert environment() == ["data/db", 0, 1]
             finally:
                 foreground.terminate()
-        assert "line 2" in z("deploy", *options).stderr
-        assert environment() == ["${ROOT}/db", 0, 1]
-        z("deploy", "shop", "--expand-env")
-        assert z_json("deploy", "shop")["warnings"] == []
+        assert z_json("deploy", *options)["warnings"] == []
         assert environment() == ["data/db", 0, 1]
+        z("deploy", "shop", "--no-expand-env")
+        assert "--no-expand-env" in z("deploy", "shop").stderr
+        assert environment() == ["${ROOT}/db", 0, 1]
+
+
+def test_a_deployment_of_0_12_0_expands_its_env_file_from_its_next_deploy_on(cluster: zcluster.LocalCluster) -> None:
+    Path(".env").write_text("ROOT=data\nDATABASE=${ROOT}/db\n")
+    z("deploy", "shop", "--env-file", ".env", "--no-expand-env")
+    z("down")
+    stored = json.loads((cluster.directory / deployments.FILE).read_text())
+    assert stored["deployments"][0].pop("literal_env")
+    (cluster.directory / deployments.FILE).write_text(json.dumps(stored))
+    z("up")
+    with cluster.connect() as client:
+        assert client.jobs.enqueue("shop:environment").result(WAIT_S)[0] == "${ROOT}/db"
+        z("deploy", "shop")
+        assert client.jobs.enqueue("shop:environment").result(WAIT_S)[0] == "data/db"

@@ -47,13 +47,6 @@ def test_the_documented_line_is_read() -> None:
     assert parse_history([line()]) == [Operation(0, "cas", "x", 31, 40, "ok", "2", "1", True, 1)]
 
 
-def test_a_byte_order_mark_is_read_over() -> None:
-    plain = parse_history([line(), line()])
-    assert parse_history(["\ufeff" + line(), line()]) == plain
-    assert parse_history([b"\xef\xbb\xbf" + line().encode(), line().encode()]) == plain
-    assert parse_history([b"\xef\xbb\xbf\n"]) == []
-
-
 @pytest.mark.medium
 def test_what_is_written_is_read_back(tmp_path: Path) -> None:
     history = run_clients(3, operations=300, keys=3, unknown=0.1, silent=0.5)
@@ -62,8 +55,8 @@ def test_what_is_written_is_read_back(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     with open(path, "w") as file:
         write_history(file, history)
-    with open(path, "rb") as binary:
-        assert parse_history(binary) == history
+    with open(path) as file:
+        assert parse_history(file) == history
 
 
 def test_transactions_are_written_as_they_are_read() -> None:
@@ -142,11 +135,6 @@ def test_a_bad_line_is_named_with_its_field(text: str, complaint: str) -> None:
         parse_history([line(), "\n", text])
     assert str(caught.value).startswith(f"line 3: {complaint}")
     assert caught.value.exit_code == 2
-
-
-def test_bytes_that_are_no_text_are_named() -> None:
-    with pytest.raises(BadHistory, match="line 1: no UTF-8 at byte 1"):
-        parse_history([b'"\xff"'])
 
 
 def test_optional_fields_may_be_left_out() -> None:

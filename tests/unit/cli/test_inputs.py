@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +11,11 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
 from zcluster import events
+from zcluster.bench.comparison import read_saved
 from zcluster.cli.shared.settings import read_file
+from zcluster.cli.simulate.check import read
 from zcluster.errors import InvalidInput
+from zcluster.system.env_file import read_env_file
 from zcluster.system.inputs import check_nesting, json_lines
 
 DEEP = "[" * 5000 + "]" * 5000
@@ -73,9 +77,28 @@ def test_a_long_comment_is_no_absurd_setting(tmp_path: Path) -> None:
     assert read_file(tmp_path / "a.toml", required=True) == {"engine": "paxos"}
 
 
+@pytest.mark.parametrize(
+    "reader", [read, read_saved, partial(read_file, required=True), partial(read_env_file, expand=True)]
+)
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        ('\r\n{"größer": 1}'.encode("cp1252"), "line 2 is not UTF-8 text"),
+        ("{}".encode("utf-16"), "line 1 is not UTF-8 text"),
+        ("{}".encode("utf-16-le"), "line 1 has a NUL byte, as UTF-16 has"),
+    ],
+)
+def test_text_in_another_encoding_is_refused(tmp_path: Path, reader, data: bytes, cause: str) -> None:
+    path = tmp_path / "saved"
+    path.write_bytes(data)
+    with pytest.raises(InvalidInput, match=f"saved, {cause}; save the file as UTF-8"):
+        reader(path)
+
+
 def test_long_lines_and_brackets_in_strings_pass() -> None:
     lines = [b'{"value": "' + b'[\\"' * 5000 + b'"}\n', b"\n", b"{}"]
-    assert list(json_lines(io.BytesIO(b"".join(lines)), 20_000, 30_000, "x", "a history")) == lines
+    read = json_lines(io.BytesIO(b"\xef\xbb\xbf" + b"".join(lines)), 20_000, 30_000, "x", "a history")
+    assert list(map(str.encode, read)) == lines
     check_nesting("[]" * 5000, "x")
     with pytest.raises(InvalidInput, match="line 1 has more than 10,000 bytes"):
         list(json_lines(io.BytesIO(lines[0]), 10_000, 30_000, "x", "a history"))

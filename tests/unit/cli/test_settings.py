@@ -132,7 +132,7 @@ def test_missing_named_file(tmp_path: Path) -> None:
         gather({}, config_file=tmp_path)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\r\n", "\r"])
 def test_file_with_bom_or_crlf(here: Path, encoding: str, newline: str) -> None:
     here.write_bytes(f"nodes = 5{newline}# größer{newline}".encode(encoding))
@@ -141,7 +141,7 @@ def test_file_with_bom_or_crlf(here: Path, encoding: str, newline: str) -> None:
 
 def test_file_not_utf8(here: Path) -> None:
     here.write_bytes("nodes = 5  # größer".encode("cp1252"))
-    with pytest.raises(InvalidInput, match=r"zcluster\.toml is not UTF-8 text \(at byte 15\); save it as UTF-8"):
+    with pytest.raises(InvalidInput, match=r"zcluster\.toml, line 1 is not UTF-8 text; save the file as UTF-8"):
         gather({})
 
 

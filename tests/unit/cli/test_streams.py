@@ -36,9 +36,15 @@ def test_text_gives_the_same_lines_however_it_was_saved(
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_wide_text_is_refused(encoding: str) -> None:
-    with pytest.raises(InvalidInput, match="iconv"):
-        next(line_batches(io.BytesIO("\ufeffa\n".encode(encoding)), 100))
+@pytest.mark.parametrize("text", ["\ufeffa\n", "a\n", "茶\n茶\n"])
+def test_wide_text_is_refused_before_any_line(encoding: str, text: str) -> None:
+    with pytest.raises(InvalidInput, match=r"line [12] of the input has a NUL.*iconv"):
+        next(line_batches(io.BytesIO(text.encode(encoding)), 100))
+
+
+@pytest.mark.parametrize(("data", "lines"), [(b"", []), (b"\xef\xbb\xbf", []), (b"caf\xe9", [[b"caf\xe9"]])])
+def test_other_bytes_are_passed_on(data: bytes, lines: list[list[bytes]]) -> None:
+    assert list(line_batches(io.BytesIO(data), 100)) == lines
 
 
 def test_lines_that_end_with_cr_alone_are_not_taken_for_one() -> None:

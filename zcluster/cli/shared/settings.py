@@ -30,7 +30,6 @@ from zcluster.config import (
     RULES,
     Settings,
     balance_name,
-    decode_text,
     find_directory,
     load_spec,
     make_settings,
@@ -38,7 +37,7 @@ from zcluster.config import (
     user_directory,
 )
 from zcluster.errors import Error, InvalidInput
-from zcluster.system.inputs import read_limited
+from zcluster.system.inputs import decode, read_limited
 from zcluster.system.setting_changes import NEVER
 
 FLAG = "flag"
@@ -132,15 +131,13 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
     """
     try:
         with open(path, "rb") as file:
-            text = decode_text(read_limited(file, FILE_BYTES_MAX, str(path), "a settings file"))
+            text = decode(read_limited(file, FILE_BYTES_MAX, str(path), "a settings file"), str(path))
     except FileNotFoundError, NotADirectoryError:
         if required:
             raise InvalidInput(f"there is no file {path}") from None
         return {}
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from None
-    except UnicodeDecodeError as error:
-        raise InvalidInput(f"{path} is not UTF-8 text (at byte {error.start}); save it as UTF-8") from None
     settings: dict[str, Any] = {}
     keys: dict[str, str] = {}  # by setting, as the file spells them
     for key, value in _parse_toml(path, text).items():

@@ -59,7 +59,7 @@ env_file_option = click.option(
 expand_env_option = click.option(
     "--expand-env/--no-expand-env",
     default=None,
-    help="Expand ${NAME} and ${NAME:-default} in the environment file, except in single quotes.",
+    help="Expand ${NAME} and ${NAME:-default} in the environment file, except in single quotes (the default).",
 )
 
 
@@ -156,7 +156,7 @@ def deploy(
     cannot start, the old code stays. Otherwise the work in hand finishes on the old code, and the rest runs on the new.
 
     The code gets the environment of `zcluster up`, not that of this command. --env-file adds to it; the file is read at
-    each start. Later deploys of MODULE keep --env-file, --expand-env, --workers, --max-jobs and --grace.
+    each start. Later deploys of MODULE keep --env-file, --no-expand-env, --workers, --max-jobs and --grace.
     """
     from zcluster.admin.deploying.deploy import deploy as deploy_module
     from zcluster.admin.deploying.deploy import deployment_of, kept_env_file, unshared_variables
@@ -171,7 +171,7 @@ def deploy(
             raise click.UsageError("--grace and --timeout have no effect in the foreground; leave them out")
         if directory or paths or python:
             raise click.UsageError("--directory, --path and --python do not work in the foreground; leave them out")
-        _run_in_foreground(app, module, env_file, bool(expand_env), workers, max_jobs, reload)
+        _run_in_foreground(app, module, env_file, expand_env is not False, workers, max_jobs, reload)
         return
     cluster = app.running_cluster()
     cluster.control.refuse_old_release()
@@ -179,9 +179,8 @@ def deploy(
     kept = previous or Deployment(module=module, directory="")
     if env_file is None and not no_env_file:
         env_file = kept_env_file(kept, directory or Path())
-    _check_expansion(env_file, bool(expand_env))
     if expand_env is None:
-        expand_env = kept.expand_env and env_file is not None
+        expand_env = not kept.literal_env or env_file is None
     if env_file is None and (unshared := unshared_variables(cluster)):
         names = escape(shorten(", ".join(unshared), NOTE_CHARACTERS_MAX))
         app.say(f"The module does not get these variables of your shell; if it needs them, use --env-file: {names}")
@@ -202,11 +201,6 @@ def deploy(
     )
     app.emit({"cluster": cluster.name} | {field: runner[field] for field in DEPLOY_FIELDS})
     _announce(app, runner | {"expand_env": expand_env}, previous)
-
-
-def _check_expansion(env_file: Path | None, expand_env: bool) -> None:
-    if expand_env and env_file is None:
-        raise click.UsageError("--expand-env needs --env-file")
 
 
 def _announce(app: App, runner: Mapping[str, Any], previous: Deployment | None) -> None:
@@ -245,8 +239,8 @@ def _settings_text(runner: Mapping[str, Any]) -> str:
     from zcluster.system.deployments import GRACE_S
 
     options = [f"--workers {queue}={count}" for queue, count in runner["workers"].items()]
-    if runner["expand_env"]:
-        options.append("--expand-env")
+    if not runner["expand_env"]:
+        options.append("--no-expand-env")
     if runner["max_jobs"]:
         options.append(f"--max-jobs {runner['max_jobs']}")
     if runner["grace_s"] != GRACE_S:
@@ -276,7 +270,7 @@ def run(
     Ctrl-C or SIGTERM lets the work in hand finish. A second one interrupts it, and it runs again later. With --json,
     one object is printed whenever the module starts, and its output goes to standard error.
     """
-    _run_in_foreground(app, module, env_file, bool(expand_env), workers, max_jobs, reload)
+    _run_in_foreground(app, module, env_file, expand_env is not False, workers, max_jobs, reload)
 
 
 def _run_in_foreground(
@@ -299,7 +293,6 @@ def _run_in_foreground(
     from zcluster.errors import Error, InvalidInput
     from zcluster.jobs.runner.job_runner import START_S
 
-    _check_expansion(env_file, expand_env)
     environment = JobEnvironment(may_exec=app.owns_process)
     cluster = app.running_cluster()
     cluster.control.refuse_old_release()

@@ -17,7 +17,6 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from io import BufferedIOBase
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
@@ -197,7 +196,7 @@ def append(
     zcluster streams append orders '{"id": 17}' --key ada
     tail -f access.log | zcluster streams append visits
 
-    An empty line is a record too. Without --raw, UTF-16 and text whose lines end with CR alone are refused.
+    An empty line is a record too. Without --raw, a NUL, as in UTF-16, and lines that end with CR alone are refused.
     """
     _refuse_object(name)
     from_input = values in ((), ("-",))
@@ -314,56 +313,39 @@ def line_batches(source: BufferedIOBase, line_bytes_max: int, *, raw: bool = Fal
 
     Raises:
         TooLarge: Raised after all earlier lines.
-        InvalidInput: Raised for text that cannot be split at LF.
+        InvalidInput: The text has a NUL, or cannot be split at LF. The lines that have arrived with it are left out.
     """
     from zcluster.errors import InvalidInput, TooLarge
 
     rest = b""
     count = 0
-    chunks: Iterator[bytes] = iter(partial(source.read1, CHUNK_BYTES), b"")
-    if not raw:
-        chunks = _with_plain_newlines(_without_byte_order_mark(chunks))
-    for chunk in chunks:
-        lines = (rest + chunk).split(b"\n")
+    has_ended = False
+    while not has_ended:
+        chunk = source.read1(CHUNK_BYTES)
+        has_ended = not chunk
+        data = rest + chunk
+        if not raw and b"\0" in chunk:
+            number = count + data.count(b"\n", 0, data.index(b"\0")) + 1
+            raise InvalidInput(
+                f"line {number} of the input has a NUL byte, as UTF-16 has; convert it with "
+                "`iconv -f UTF-16 -t UTF-8`, or keep its bytes with --whole or --raw"
+            )
+        lines = data.split(b"\n") if raw else data.replace(b"\r\n", b"\n").split(b"\n")
+        is_endless = len(lines[-1]) > line_bytes_max + len(codecs.BOM_UTF8 + b"\r")
+        if not (is_endless or (has_ended and rest)):
+            rest = lines.pop()
+        if lines and not raw and not count:
+            lines[0] = lines[0].removeprefix(codecs.BOM_UTF8)
+            if b"\n" not in data and b"\r" in data.rstrip(b"\r"):
+                raise InvalidInput("the input's lines end with CR alone; use `tr '\\r' '\\n'`, or pass --raw")
+            if data == codecs.BOM_UTF8:
+                return
         too_long = next((i for i, line in enumerate(lines) if len(line) > line_bytes_max), None)
-        rest = lines.pop()
         fitting = lines[:too_long]
         yield from (fitting[start : start + BATCH_RECORDS] for start in range(0, len(fitting), BATCH_RECORDS))
         if too_long is not None:
             raise TooLarge(f"line {count + too_long + 1} is longer than record_bytes_max allows")
         count += len(lines)
-    if not raw and not count and b"\r" in rest.rstrip(b"\r"):
-        raise InvalidInput("the input's lines end with CR alone; convert it with `tr '\\r' '\\n'`, or pass --raw")
-    if rest:
-        yield [rest]
-
-
-def _without_byte_order_mark(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield the chunks without a leading UTF-8 mark. Raise `InvalidInput` for a mark of UTF-16 or UTF-32."""
-    from zcluster.errors import InvalidInput
-
-    start = b""
-    for chunk in chunks:
-        start += chunk
-        if len(start) >= len(codecs.BOM_UTF32) or b"\n" in start:
-            break
-    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)):
-        raise InvalidInput(
-            "the input begins like UTF-16 or UTF-32 text, whose lines would be cut within a character; convert it "
-            "with `iconv -f UTF-16 -t UTF-8`, or keep its bytes with --whole or --raw"
-        )
-    yield start.removeprefix(codecs.BOM_UTF8)
-    yield from chunks
-
-
-def _with_plain_newlines(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Replace CRLF with LF, also where a chunk ends between the two."""
-    held_back = b""
-    for chunk in chunks:
-        text = (held_back + chunk).replace(b"\r\n", b"\n")
-        held_back = b"\r" if text.endswith(b"\r") else b""
-        yield text.removesuffix(held_back)
-    yield held_back
 
 
 # -- read -------------------------------------------------------------------------------------------------------------
