@@ -61,6 +61,11 @@ class InvalidInput(_Refusal, Error, ValueError):
 
     exit_code = 2
 
+    def __str__(self) -> str:
+        """Leave out the middle of a message that quotes an absurdly long argument."""
+        text = super().__str__()
+        return text if len(text) <= 100_000 else f"{text[:400]} … {text[-400:]}"
+
 
 class TooLarge(InvalidInput):
     """A key, value or frame exceeds its size limit. The message names the limit and its setting."""

@@ -319,15 +319,16 @@ class _Fields:
         return content
 
     def _whole(self, name: str) -> int:
-        content: int = self._typed(name, "a whole number" if name == "client" else "a whole number of ns", int)
+        content: int = self._typed(
+            name, "a whole number of ns" if name in ("call", "return") else "a whole number", int
+        )
         if content.bit_length() > 64:
             self._refuse(name, f"has at most 64 bits, not {content.bit_length():,}")
         return content
 
     def _number(self, name: str) -> str:
         """Return a field that must be a whole number, as text, which is how the store keeps numbers."""
-        content: int = self._typed(name, "a whole number", int)
-        return str(content)
+        return str(self._whole(name))
 
     def _text(self, name: str) -> str:
         content: str = self._typed(name, "a string", str)

@@ -58,7 +58,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[zcluste
     monkeypatch.chdir(tmp_path)
     Path("shop.py").write_text(SHOP)
     Path(".env").write_text("DATABASE=old")
-    with zcluster.LocalCluster(nodes=1, workers=1) as cluster:
+    with zcluster.LocalCluster(nodes=1, workers=1, data_dir=tmp_path / "data") as cluster:
         monkeypatch.setenv("ZCLUSTER_DIRECTORY", str(cluster.directory))
         yield cluster
 
@@ -163,11 +163,11 @@ def test_an_env_file_applies_from_the_start_of_python(cluster: zcluster.LocalClu
 def test_a_deployment_of_0_12_0_expands_its_env_file_from_its_next_deploy_on(cluster: zcluster.LocalCluster) -> None:
     Path(".env").write_text("ROOT=data\nDATABASE=${ROOT}/db\n")
     z("deploy", "shop", "--env-file", ".env", "--no-expand-env")
-    z("down")
+    cluster.down()
     stored = json.loads((cluster.directory / deployments.FILE).read_text())
     assert stored["deployments"][0].pop("literal_env")
     (cluster.directory / deployments.FILE).write_text(json.dumps(stored))
-    z("up")
+    cluster.up()
     with cluster.connect() as client:
         assert client.jobs.enqueue("shop:environment").result(WAIT_S)[0] == "${ROOT}/db"
         z("deploy", "shop")

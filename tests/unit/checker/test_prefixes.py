@@ -144,6 +144,7 @@ def test_records_survive_writing_and_reading():
     [
         ("count", {"output": 1}, '"prefix" is missing'),
         ("count", {"prefix": "", "output": -1}, "a number of keys"),
+        ("increment", {"key": "a", "value": 9 * 10**4299, "output": 1}, "at most 64 bits"),
         ("list", {"prefix": "", "output": ["a"]}, "an object"),
         ("list", {"prefix": "", "output": {"a": 1}}, "strings as values"),
         ("list", {"prefix": "b", "output": {"a": "1"}}, "did not ask for"),

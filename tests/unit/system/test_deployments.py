@@ -1,4 +1,4 @@
-"""The file of deployments, and environment files."""
+"""The file of deployments."""
 
 from __future__ import annotations
 
@@ -30,6 +30,12 @@ def test_a_damaged_file_is_named(tmp_path: Path, content: bytes) -> None:
     (tmp_path / deployments.FILE).write_bytes(content)
     with pytest.raises(InvalidInput, match=r"deployments\.json cannot be read"):
         deployments.read(tmp_path)
+
+
+def test_a_stored_choice_not_to_expand_is_repeated(tmp_path: Path) -> None:
+    shutil.copy(Path(__file__).parents[2] / "data/deployments-with-literal-env.json", tmp_path / deployments.FILE)
+    (stored,) = deployments.read_inactive(tmp_path)
+    assert stored.deploy_arguments()[-3:] == ("--env-file", "/srv/shop/.env", "--no-expand-env")
 
 
 def test_select_refuses_a_module_that_is_not_deployed() -> None:

@@ -45,7 +45,9 @@ RECENT_SHOWN: Final = 15
 @click.option(
     "--only", metavar="LIST", help="Inject only the faults at these positions of the schedule, to replay a shrunk run."
 )
-@click.option("--processes", type=click.IntRange(1), help="Number of parallel processes (default: the number of CPUs).")
+@click.option(
+    "--processes", type=click.IntRange(1, 1024), help="Number of parallel processes (default: the number of CPUs)."
+)
 @pass_app
 @click.pass_context
 def sim(

@@ -8,7 +8,7 @@ come from its row in the table of operations (`machines.kv.operations`).
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.base import wire
 from zcluster.base.operations import TABLE, Operation
@@ -33,6 +33,9 @@ __all__ = [
     "list_page",
     "take_page",
 ]
+
+BOUND_LENGTH_MAX: Final = 100_000
+"""The characters of a prefix or of `after`. That is above any `key_bytes_max`, and fits into a request."""
 
 
 class OperationBuilder:
@@ -193,11 +196,11 @@ class OperationBuilder:
         return (wire.OP_RENEW, key, None if ttl is None else ttl_ms(ttl)), len(key) + OP_BYTES
 
     def count(self, prefix: str) -> tuple[Op, int]:
-        prefix = text(prefix, "a prefix")
+        prefix = checked_bound(prefix)
         return (wire.OP_COUNT, prefix), len(prefix) + OP_BYTES
 
     def delete_prefix(self, prefix: str) -> tuple[Op, int]:
-        prefix = text(prefix, "a prefix")
+        prefix = checked_bound(prefix)
         return (wire.OP_DELETE_PREFIX, prefix), len(prefix) + OP_BYTES
 
 
@@ -242,11 +245,19 @@ def checked_revision(revision: Any) -> int:
     return revision
 
 
+def checked_bound(bound: Any, what: str = "a prefix") -> str:
+    """Check a text that selects keys."""
+    plain = text(bound, what)
+    if len(plain) > BOUND_LENGTH_MAX:
+        raise TooLarge(f"{what} has at most {BOUND_LENGTH_MAX:,} characters, not {len(plain):,}; no key is that long")
+    return plain
+
+
 def checked_watch(prefix: Any, since: Any, previous: Any) -> tuple[str, int | None, bool]:
     """Check the arguments of a watch."""
     if type(previous) is not bool:
         raise WrongType(f"previous must be True or False, not {previous!r}")
-    prefix = text(prefix, "a prefix")
+    prefix = checked_bound(prefix)
     if since is not None:
         since = checked_revision(since)
     return prefix, since, previous
@@ -260,9 +271,9 @@ def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None,
         if limit < 0:
             raise InvalidInput(f"limit: 0 or more keys, or None for all, not {limit}")
         limit = min(int(limit), COUNTER_MAX)
-    prefix = text(prefix, "a prefix")
+    prefix = checked_bound(prefix)
     if after is not None:
-        after = text(after, "after")
+        after = checked_bound(after, "after")
     return prefix, after, limit
 
 

@@ -19,6 +19,7 @@ from zcluster.client.channel import latest_condition
 from zcluster.client.shield import ThreadWakeup, interruptible, reentered, shielded
 from zcluster.errors import InvalidInput
 from zcluster.platform.clock import monotonic
+from zcluster.tasks.options import SECONDS_MAX
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, TaskFuture
 
 
@@ -49,7 +50,7 @@ class _Waiter:
         self._wakeup = ThreadWakeup()
         self._deadline = None
         if timeout is not None:
-            self._deadline = monotonic() + timeout
+            self._deadline = monotonic() + min(timeout, SECONDS_MAX)
 
     def add_result(self, future: Future[Any]) -> None:
         self.finished.append(future)
