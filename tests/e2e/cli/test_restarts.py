@@ -163,12 +163,11 @@ def test_an_env_file_applies_from_the_start_of_python(cluster: zcluster.LocalClu
 def test_a_deployment_of_0_12_0_expands_its_env_file_from_its_next_deploy_on(cluster: zcluster.LocalCluster) -> None:
     Path(".env").write_text("ROOT=data\nDATABASE=${ROOT}/db\n")
     z("deploy", "shop", "--env-file", ".env", "--no-expand-env")
-    cluster.down()
+    cluster.close()
     stored = json.loads((cluster.directory / deployments.FILE).read_text())
     assert stored["deployments"][0].pop("literal_env")
     (cluster.directory / deployments.FILE).write_text(json.dumps(stored))
-    cluster.up()
-    with cluster.connect() as client:
+    with zcluster.LocalCluster(data_dir=cluster.directory) as again, again.connect() as client:
         assert client.jobs.enqueue("shop:environment").result(WAIT_S)[0] == "${ROOT}/db"
         z("deploy", "shop")
         assert client.jobs.enqueue("shop:environment").result(WAIT_S)[0] == "data/db"

@@ -19,8 +19,8 @@ from zcluster.client.channel import latest_condition
 from zcluster.client.shield import ThreadWakeup, interruptible, reentered, shielded
 from zcluster.errors import InvalidInput
 from zcluster.platform.clock import monotonic
-from zcluster.tasks.options import SECONDS_MAX
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, TaskFuture
+from zcluster.tasks.options import SECONDS_MAX
 
 
 def _condition_of(future: Future[Any]) -> threading.Condition:
