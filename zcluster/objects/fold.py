@@ -217,14 +217,10 @@ class Fold:
         )
 
     # -- checksums ----------------------------------------------------------------------------------------------------
-    def _digest(self, walk: Walk) -> Digest:
-        """Return the digest of the state. An upgrade's replay overrides this to leave out new attributes."""
-        return walk.digest(self.state)
-
     def _check(self) -> None:
         """Compute and keep the checksum of the present state. If it was due, set the offset of the next one."""
         walk = Walk(type(self.state))
-        checksum, self._weight = digest = self._digest(walk)
+        checksum, self._weight = digest = walk.digest(self.state)
         self._small_digest = digest if self._weight <= SMALL_WEIGHT and not walk.is_partial else None
         offset = self.progress.offset
         self._checks[offset] = _OwnCheck(checksum, walk.has_fixed_form, self._methods)

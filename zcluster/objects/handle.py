@@ -49,7 +49,7 @@ def Replicated[T](client: StreamClient, name: str, cls: type[T], *, timeout: flo
         timeout: The seconds that each request to the cluster may take.
 
     Raises:
-        Conflict: The object has a higher version or another class.
+        Conflict: The object has a higher version or another class, or its upgrade needs `previous_class`.
 
     A call on the handle raises the method's own exception, Diverged, Unpicklable, or the errors of `kv.put`.
     The error tells whether the call was applied:
@@ -93,7 +93,7 @@ def repair(client: StreamClient, name: str, cls: type, *, skip: Iterable[int] = 
         skip: The offsets of calls to leave out, as an error has named them. They have no effect from then on.
 
     Raises:
-        Conflict: If the object does not exist or has another class or version.
+        Conflict: If the object does not exist or has another class or version, or if a new snapshot includes a call.
         InvalidInput: Raised for an offset that is not that of a call since the last snapshot.
     """
     check_client(client, "objects.repair")

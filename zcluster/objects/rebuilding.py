@@ -136,7 +136,12 @@ def repair(storage: Storage, definition: Definition, skip: set[int]) -> None:
     storage.dump(history.replay(history.records, set(skip)).state)  # a repair that fails must stop no copy
     stream_id = history.head.stream_id
     offset, _ = storage.append(encode_record(Repair(sorted(skip))), stream_id, history.head.progress.offset)
-    finish(storage, definition, stream_id, offset)
+    left_out = finish(storage, definition, stream_id, offset)  # empty if another program has finished the repair
+    if left_out and not skip <= left_out:
+        raise Conflict(
+            f"object {storage.name!r} is repaired, but the calls at offsets {sorted(skip - left_out)} keep their "
+            "effect, because another program has stored a snapshot with them meanwhile. Undo them with further calls"
+        )
 
 
 def withdraw(storage: Storage, definition: Definition, stream_id: int, offset: int) -> bool:

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from zcluster.client.shield import run_users_code
 from zcluster.coordination import values
-from zcluster.errors import Compacted, Conflict, Diverged, Unpicklable
+from zcluster.errors import Compacted, Conflict, Unpicklable
 from zcluster.objects.definition import Definition, attributes
-from zcluster.objects.digest import Digest, Walk
 from zcluster.objects.fold import Fold
-from zcluster.objects.formats import Check, Head, Upgrade, encode_record
+from zcluster.objects.formats import Call, Check, Head, Upgrade, encode_record
+from zcluster.objects.methods import Result
 from zcluster.objects.storage import Snapshot, Storage, new_attributes
 
 
@@ -30,7 +30,7 @@ def load(storage: Storage, definition: Definition, stream_id: int | None) -> tup
         stream_id: The id of the object's stream, if this program has used the object before.
 
     Raises:
-        Conflict: If the object was deleted, or has a newer version or another class.
+        Conflict: If the object was deleted, has a newer version or another class, or needs its old class.
     """
     while True:
         snapshot = storage.load()
@@ -85,48 +85,28 @@ class TrustedReplay(Fold):
         pass
 
 
-class _ReplayWithNewClass(Fold):
-    """The old calls, replayed by the new class because the old one is gone. The old checksums must still hold.
+class _WithoutOldClass(Fold):
+    """An old state whose class is gone. It takes no call, because the new class may give the call another effect."""
 
-    The methods find the attributes that the new version adds, but these are no part of the old state.
-    """
-
-    def __init__(self, name: str, definition: Definition, state: Any, head: Head) -> None:
-        self.added = attributes(definition.new()).keys() - attributes(state).keys()
-        _add_new_attributes(state, definition)
-        super().__init__(name, definition, head.version, state, head.progress)
-
-    def _digest(self, walk: Walk) -> Digest:
-        added = _take_attributes(self.state, self.added)
-        digest = super()._digest(walk)
-        _set_attributes(self.state, added)
-        return digest
-
-    def diverged(self, offset: int, methods: list[str]) -> Diverged:
-        return Diverged(self._advice(f"its {', '.join(methods) or 'state'} gives another result"))
-
-    def _unknown_method(self, method: str) -> Conflict:
-        return Conflict(self._advice(f"it has no method {method}"))
-
-    def _advice(self, problem: str) -> str:
-        return (
-            f"version {self.definition.version} of {self.definition.name} cannot repeat the calls that version "
-            f"{self.version} made on object {self.name!r}: {problem}. Keep the old class under another name, and set "
-            f"`previous_class` in {self.definition.name} to it"
+    def _call(self, call: Call) -> Result:
+        raise Conflict(
+            f"object {self.name!r} has calls of version {self.version} since its last snapshot, and only their own "
+            f"class can replay them. Keep the old class under another name, and set `previous_class` in "
+            f"{self.definition.name} to it. If the old code still runs, zcluster.objects.snapshot(handle) there helps too"
         )
 
 
 def _old_copy(name: str, definition: Definition, snapshot: Snapshot) -> Fold:
     """Load an older version's snapshot, with a class that can replay that version's calls.
 
-    That is the matching `previous_class`, else a base class of that name and version, else the new class itself.
+    That is the matching `previous_class`, else a base class of that name and version, else none.
     """
     head = snapshot.head
     if (old := definition.declared_previous(head.version)) is not None:
         return TrustedReplay(name, old, head.version, state_of(name, old, snapshot), head.progress)
     if (old := definition.base(head.class_name, head.version)) is not None:
         return Fold(name, old, head.version, state_of(name, old, snapshot), head.progress)
-    return _ReplayWithNewClass(name, definition, state_of(name, definition, snapshot), head)
+    return _WithoutOldClass(name, definition, head.version, state_of(name, definition, snapshot), head.progress)
 
 
 def _upgrade(storage: Storage, definition: Definition, snapshot: Snapshot) -> None:
@@ -164,27 +144,8 @@ def _migrated(old: Fold, definition: Definition) -> Any:
     state = values.load(
         values.dump(old.state, f"the state of {old.name!r}", without=old.definition.cls), definition.cls
     )
-    if isinstance(old, _ReplayWithNewClass):
-        _take_attributes(state, old.added)
-    _add_new_attributes(state, definition)
+    for name, value in (attributes(definition.new()) | attributes(state)).items():
+        object.__setattr__(state, name, value)
     if hasattr(state, "migrate"):
         state.migrate(old.version)
     return state
-
-
-def _add_new_attributes(state: object, definition: Definition) -> None:
-    """Give a state the initial values of the attributes that it lacks."""
-    _set_attributes(state, attributes(definition.new()) | attributes(state))
-
-
-def _set_attributes(state: object, named: dict[str, Any]) -> None:
-    for name, value in named.items():
-        object.__setattr__(state, name, value)
-
-
-def _take_attributes(state: object, names: set[str]) -> dict[str, Any]:
-    """Remove these attributes from a state, and return them."""
-    taken = {name: value for name, value in attributes(state).items() if name in names}
-    for name in taken:
-        object.__delattr__(state, name)
-    return taken

@@ -535,6 +535,7 @@ class Sum:
 
 class CountedSum:
     version = 1
+    previous_class = Sum
 
     def __init__(self):
         self.total = 0
@@ -561,7 +562,9 @@ def test_a_higher_version_migrates_once_and_stops_older_code(open_):
     assert (new.add(4), new.calls, open_(CountedSum).migrated_from) == (7, 1, (0, 3))
 
 
-def test_old_calls_keep_their_old_meaning(open_):
+@pytest.mark.parametrize("remedy", ["snapshot", "previous_class"])
+@pytest.mark.parametrize("calls", [1, 2])  # no checksum follows the last call
+def test_old_calls_keep_their_old_meaning(open_, calls, remedy):
     class Doubled:
         version = 1
         __init__ = Sum.__init__
@@ -570,13 +573,29 @@ def test_old_calls_keep_their_old_meaning(open_):
             self.total += 2 * number
 
     old = open_(Sum)
-    old.add(1)
-    old.add(1)
-    with pytest.raises(Diverged, match="previous_class"):
+    for _ in range(calls):
+        old.add(1)
+    with pytest.raises(Conflict, match="previous_class"):
         open_(Doubled)
-    assert old.add(1) == 3
-    Doubled.previous_class = Sum
-    assert open_(Doubled).total == 3
+    assert old.add(1) == calls + 1
+    if remedy == "snapshot":
+        objects.snapshot(old)
+    else:
+        Doubled.previous_class = Sum
+    assert open_(Doubled).total == calls + 1
+
+
+def test_a_repair_fails_if_a_snapshot_has_kept_a_call_that_it_should_skip(open_, store, monkeypatch):
+    def append_after_a_snapshot(*arguments, append=storage.Storage.append):
+        objects.snapshot(handle)
+        return append(*arguments)
+
+    handle = open_(Sum)
+    handle.add(1)
+    monkeypatch.setattr(storage.Storage, "append", append_after_a_snapshot)
+    with pytest.raises(Conflict, match=r"offsets \[0\] keep their effect"):
+        objects.repair(memory.Client(store), "o", Sum, skip=[0])
+    assert handle.total == 1
 
 
 def test_a_base_class_replays_its_own_calls(open_):
