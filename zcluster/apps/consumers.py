@@ -52,7 +52,7 @@ def consumer(
     backoff: Duration | None = None,
     backoff_max: Duration | None = None,
     linger: Duration = 0,
-    linger_bytes: int | None = None,
+    linger_bytes: int | None = 32 << 20,
     retry: Retry = "single",
 ) -> Callable[[F], F]:
     """Mark a function, or an `async def`, to be called with each batch of a consumer group. `zcluster deploy` runs it.

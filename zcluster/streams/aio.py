@@ -148,7 +148,7 @@ class AsyncStream(BaseStream):
         backoff: float | timedelta | None = None,
         backoff_max: float | timedelta | None = None,
         linger: float | timedelta = 0,
-        linger_bytes: int | None = None,
+        linger_bytes: int | None = 32 << 20,
         retry: Retry = "single",
     ) -> AsyncGroup:
         """See Stream.group."""

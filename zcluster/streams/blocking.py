@@ -185,7 +185,7 @@ class Stream(BaseStream):
         backoff: float | timedelta | None = None,
         backoff_max: float | timedelta | None = None,
         linger: float | timedelta = 0,
-        linger_bytes: int | None = None,
+        linger_bytes: int | None = 32 << 20,
         retry: Retry = "single",
     ) -> Group:
         """Return a handle of a consumer group, which its first use creates. See docs/streams.md.
@@ -199,8 +199,8 @@ class Stream(BaseStream):
             backoff: The seconds before a failed batch comes again, by default 0.1. They double with each failure.
             backoff_max: The limit of that pause: by default 5 seconds, or 5 minutes if `backoff` is given.
             linger: The seconds for which a partition's first fetched record waits for its batch to reach `batch_size`.
-            linger_bytes: Roughly the memory that lingering records may take, beyond which batches come smaller. A
-                member may always hold four times its largest batch. None is no limit.
+            linger_bytes: Roughly the memory that lingering records may take, beyond which batches come smaller: 32 MiB
+                by default. A member may always hold four times its largest batch. None is no limit.
             retry: How the records of a failed batch come again: one at a time, or with "split" in halves. Only a half
                 that fails is split further. That uses no further attempt, and does not lengthen the pause.
         """
