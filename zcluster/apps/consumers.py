@@ -60,27 +60,24 @@ def consumer(
     A return commits the batch, unless the function has used `batch.transaction()`. An exception uses up an attempt.
     The function can still be called directly. See docs/streams.md.
 
-    A commit or a transaction with `through=record` takes effect at once, and several may follow each other. The return
-    then commits nothing more, so the rest of the batch comes again, unless the function has called `batch.commit()`.
-    A return before the first such commit still commits all. To stop that early, raise an exception.
+    A commit or a transaction with `through=record` takes effect at once, and several may follow each other. From the
+    first one on, the function's returns commit nothing. The records come again, and use no attempt; after `attempts`
+    such returns in a row, the partition is shown as blocked. A new deploy begins anew, except for a return from inside
+    a loop over the batch.
 
     Without `through`, these rules hold for any loop, also over a copy, and for threads and `asyncio.gather`:
 
-    * `batch.commit()` takes effect when the function returns. To commit before work that must not be repeated, use an
-      empty transaction.
+    * `batch.commit()` takes effect when the function returns. To commit before work that must not be repeated, begin
+      with an empty transaction.
     * One transaction commits the whole batch, exactly once. For several records, the return costs one more write.
-    * If the function fails or dies after its only transaction, the batch stays committed, with a warning. A death after
-      a single record is logged only as a death.
-    * A second transaction takes the commit back until the function returns. If the function fails, the records come
-      again, and the writes so far are repeated. The group warns, and gets single records until the next deploy.
+    * A transaction may be meant for a part of the batch, if the function has read records before it, or only some
+      inside it. If the function then fails or dies, the partition stops; see `Group.resume`.
+    * The same holds from a second transaction on. The group then warns, and gets single records until the next deploy.
     * If the second transaction begins before the first is sent, both raise InvalidInput and write nothing. Single
       records follow in the same way. For a single record, that uses up an attempt.
-    * If the function returns without waiting for its threads or tasks, the batch is committed. Their later transactions
-      raise InvalidInput, and a warning names the offsets.
+    * A transaction of a thread or task that has outlived the function raises InvalidInput, and stops the partition.
     * If the function catches the error of a transaction, the batch has failed, unless a later transaction or `commit()`
-      succeeds. A warning then names the offsets of a batch of several records, except after a Conflict.
-
-    The warnings are logged, and survive restarts.
+      succeeds. A transaction that may be meant for a part makes up only for a Conflict.
 
     Args:
         group: the name under which the progress is stored.

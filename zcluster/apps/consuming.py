@@ -68,7 +68,7 @@ class MemberLoop:
     """Consumes until `leave` is called. It outlasts outages, and errors of the group and of the function.
 
     Args:
-        deploy_id: the group keeps its warnings and its single records for as long as its members have the same one.
+        deploy_id: the group remembers how the function commits for as long as its members have the same one.
     """
 
     def __init__(
@@ -178,10 +178,10 @@ class MemberLoop:
     @contextmanager
     def _attempt(self, batch: BaseBatch[Any]) -> Iterator[Attempt]:
         """Report a batch and its outcome. Only an interruption escapes."""
-        attempt = begin_attempt(batch)
         began = monotonic_ns()
         self._errors = 0
         self._tell(Note("began", _place(batch), len(batch)))
+        attempt = begin_attempt(batch)  # from here on, a read of the batch counts as the function's
         try:
             yield attempt
         except BaseException as error:

@@ -92,7 +92,7 @@ class _WithoutOldClass(Fold):
         raise Conflict(
             f"object {self.name!r} has calls of version {self.version} since its last snapshot, and only their own "
             f"class can replay them. Keep the old class under another name, and set `previous_class` in "
-            f"{self.definition.name} to it. If the old code still runs, zcluster.objects.snapshot(handle) there helps too"
+            f"{self.definition.name} to it. Or call zcluster.objects.snapshot(handle) with the old code first"
         )
 
 

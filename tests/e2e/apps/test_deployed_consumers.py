@@ -155,7 +155,7 @@ def bill(batch):
 """
 
 
-def test_warnings_and_single_records_outlast_a_restart_but_not_a_deploy(client: Client) -> None:
+def test_a_death_stops_the_partition_and_single_records_outlast_a_restart_but_not_a_deploy(client: Client) -> None:
     def size_of_next_batch() -> bytes | None:
         key = f"applied/{client.stream('orders').append_all([b''] * 3)[-1]}"
         until(lambda: client.kv.get(key) and not client.stream("orders").group("billing").lag())
@@ -164,13 +164,16 @@ def test_warnings_and_single_records_outlast_a_restart_but_not_a_deploy(client: 
     Path("copying.py").write_text(OVER_A_COPY)
     client.stream("orders").append_all([b"", b"crash"])
     z("deploy", "copying")
-    until(lambda: "committed offsets 0 to 1 of partition 0 before its member died" in z("status").stdout)
-    assert "committed offsets 0 to 1" in z("logs", "jobs").stdout
+    until(lambda: "offsets 0 to 1 of partition 0 may be handled only in part" in z("status").stdout)
+    until(lambda: "offsets 0 to 1" in z("logs", "jobs").stdout)
+    assert client.stream("orders").group("billing").lag() == 2
+    assert "--repeat" in z("help", "streams", "resume").stdout
+    assert z_json("streams", "resume", "orders", "billing", "0", "--skip")["records"] == 2
     assert size_of_next_batch() == b"3"
 
     z("restart", "jobs")
     assert size_of_next_batch() == b"1"
-    until(lambda: len(consumer("billing")["warnings"]) == 2)
+    until(lambda: len(consumer("billing")["warnings"]) == 1)
     assert "one record at a time until the next deploy" in z("apps").stdout
 
     z("deploy", "copying")

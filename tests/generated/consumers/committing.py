@@ -45,6 +45,7 @@ class Model:
         self.waiting: list[list[int]] = [[] for _ in range(self.options["partitions"])]
         self.suspects: set[int] = set()
         self.billed: Counter[int] = Counter()
+        self.has_named_records = False
         self.appends_left = 4
         self.append()
 
@@ -81,9 +82,10 @@ class Model:
             end = "commit"
         if end == "transaction":
             self.billed.update(offsets[count:])
-        if end in ("commit", "transaction") or (end == "return" and is_deployed and not calls):
+        self.has_named_records |= bool(calls)
+        if end in ("commit", "transaction") or (end == "return" and is_deployed and not self.has_named_records):
             count = len(offsets)
-        if end == "raise" or not count:
+        if end == "raise" or not (count or is_deployed):
             self.suspects.update(offsets[count:])
         del self.waiting[batch.partition][:count]
         return calls, end

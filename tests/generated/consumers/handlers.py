@@ -22,8 +22,9 @@ SOURCES = {
 BLOCKING_FORMS = ("loop", "catching loop", "threads")
 ASYNC_FORMS = ("async loop", "gather", "catching gather", "task group")
 PER_RECORD = ("transaction each", "sent transaction each")
-TRANSACTIONAL = (*PER_RECORD, "one transaction")
-STYLES = (*TRANSACTIONAL, "transaction each", "commit each", "commit first", "return")
+FOR_ALL = ("one transaction", "prepared transaction")
+STYLES = (*PER_RECORD, *FOR_ALL, "transaction each", "commit each", "commit first", "return")
+THROUGH = "transaction through each"
 POINTS = ("before", "inside", "after")
 PAUSE_S = 0.0002
 
@@ -44,11 +45,18 @@ class Shape(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """A "bad record" raises each time. An "error", a "death" and a "lost answer" of the store happen once."""
+    """A "bad record" raises each time. An "error", a "death" and a "lost answer" of the store happen once.
+
+    A "busy" handler returns at the record three times. With the point "after", its member dies in between.
+    """
 
     kind: str
     offset: int = -1
     point: str = ""
+
+
+class Busy(Exception):
+    """Makes the handler return."""
 
 
 @dataclass
@@ -58,16 +66,18 @@ class Call:
     offsets: list[int]
     transactions: int = 0
     mailed: list[int] = field(default_factory=list)
-    has_returned: bool = False
 
 
 def draw_shape(rng: random.Random) -> Shape:
     form = rng.choice(BLOCKING_FORMS + ASYNC_FORMS)
     # The group cannot see a caught error unless it has passed through a transaction.
     style = rng.choice(PER_RECORD if "catching" in form else STYLES)
+    source = rng.choice(list(SOURCES))
+    if form in ("loop", "async loop") and source != "sorted" and rng.random() < 0.5:
+        style = THROUGH
     records = rng.randint(2, 6)
     pauses = {(offset, point): rng.choice((0, 0, 0, 1, 4)) for offset in range(records) for point in POINTS}
-    return Shape(rng.choice(list(SOURCES)), form, style, records, rng.choice((2, 3, 256)), rng.randint(1, 2), pauses)
+    return Shape(source, form, style, records, rng.choice((2, 3, 256)), rng.randint(1, 2), pauses)
 
 
 def draw_faults(shape: Shape, rng: random.Random) -> Iterator[Fault]:
@@ -77,6 +87,8 @@ def draw_faults(shape: Shape, rng: random.Random) -> Iterator[Fault]:
         yield Fault("error", offset, rng.choice(points))
         yield Fault("death", offset, rng.choice(POINTS))
         yield Fault(rng.choice(("bad record", "lost answer")), offset, "inside")
+        if shape.style == THROUGH and offset:  # before the first commit with `through`, a return commits the batch
+            yield Fault("busy", offset, rng.choice(("before", "after")))
 
 
 class Handler:
@@ -87,6 +99,9 @@ class Handler:
         self.batch = batch
         self.call = call
         self.reach = reach
+
+    def through(self, record):
+        return record if self.shape.style == THROUGH else ...
 
     def apply(self, record, step) -> None:
         if step is None:
@@ -99,7 +114,9 @@ class BlockingHandler(Handler):
     def run(self) -> None:
         if self.shape.style == "commit first":
             self.batch.commit()
-        if self.shape.style == "one transaction":
+        if self.shape.style == "prepared transaction":
+            list(self.batch)
+        if self.shape.style in FOR_ALL:
             with self.batch.transaction() as step:
                 self.call.transactions += 1
                 self.handle_all(step)
@@ -121,8 +138,8 @@ class BlockingHandler(Handler):
 
     def handle(self, record, step) -> None:
         self.pass_point(record, "before")
-        if self.shape.style in PER_RECORD:
-            with self.batch.transaction() as own:
+        if self.shape.style in (*PER_RECORD, THROUGH):
+            with self.batch.transaction(through=self.through(record)) as own:
                 self.call.transactions += 1
                 self.pass_point(record, "inside")
                 self.apply(record, own)
@@ -146,7 +163,9 @@ class AsyncHandler(Handler):
     async def run(self) -> None:
         if self.shape.style == "commit first":
             await self.batch.commit()
-        if self.shape.style == "one transaction":
+        if self.shape.style == "prepared transaction":
+            list(self.batch)
+        if self.shape.style in FOR_ALL:
             async with self.batch.transaction() as step:
                 self.call.transactions += 1
                 await self.handle_all(step)
@@ -169,8 +188,8 @@ class AsyncHandler(Handler):
 
     async def handle(self, record, step) -> None:
         await self.pass_point(record, "before")
-        if self.shape.style in PER_RECORD:
-            async with self.batch.transaction() as own:
+        if self.shape.style in (*PER_RECORD, THROUGH):
+            async with self.batch.transaction(through=self.through(record)) as own:
                 self.call.transactions += 1
                 await self.pass_point(record, "inside")
                 self.apply(record, own)

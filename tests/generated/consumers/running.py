@@ -1,19 +1,21 @@
 """Run a handler in the real loop of a deployed member, on a store in memory.
 
-A death cuts the member off from the store and the log, and ends its lease. A new member then takes over.
+A death cuts the member off from the store and the log, and ends its lease. A new member then takes over. An operator
+resumes each partition that stops, after undoing or completing the writes of the records that it names.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from unittest.mock import patch
 
 import zcluster
-from tests.generated.consumers.handlers import ASYNC_FORMS, AsyncHandler, BlockingHandler, Call, Fault, Shape
+from tests.generated.consumers.handlers import ASYNC_FORMS, AsyncHandler, BlockingHandler, Busy, Call, Fault, Shape
 from tests.unit.groups import memory
 from zcluster.apps import consuming
 from zcluster.apps.parts import declaration_of
@@ -26,20 +28,29 @@ REQUESTS_MAX = 2_000
 
 
 @dataclass
+class Stop:
+    """A stopped partition: the records that it names and its later ones, and the group's lag and bills at that time."""
+
+    named: list[int]
+    later: list[int]
+    lag: int
+    billed: list[int]
+
+
+@dataclass
 class History:
     """What a user could see of a run. `warnings` is the text for `status`, as a restarted member reports it."""
 
     calls: list[Call] = field(default_factory=list)
     billed: list[int] = field(default_factory=list)
     dead_letters: list[int] = field(default_factory=list)
+    stops: list[Stop] = field(default_factory=list)
     lag: int = 0
-    log: str = ""
     warnings: str = ""
 
 
-class Run(logging.Handler):
+class Run:
     def __init__(self, shape: Shape, fault: Fault) -> None:
-        super().__init__()
         self.shape = shape
         self.fault = fault
         self.history = History()
@@ -49,17 +60,39 @@ class Run(logging.Handler):
         self.is_dead = False
         self.loses_answer = False
         self.is_idle = False
-        self.requests = 0
+        self.requests = self.busy_calls = 0
 
-    def emit(self, record: logging.LogRecord) -> None:
-        if not self.is_dead:
-            self.history.log += record.getMessage() + "\n"
+    def billed(self) -> list[int]:
+        return [int(self.observer.kv.get(f"billed/{offset}") or 0) for offset in range(self.shape.records)]
+
+    def resume_stopped(self) -> None:
+        for blocked in self.group.info().blocked:
+            found = re.match(r"offsets (\d+) to (\d+)", blocked.error)
+            if found is None:
+                continue
+            own = range(int(found[1]), self.shape.records, self.shape.partitions)
+            named = [offset for offset in own if offset <= int(found[2])]
+            self.history.stops.append(Stop(named, list(own[len(named) :]), self.group.lag(), self.billed()))
+            repeat = bool(sum(self.shape.pauses.values()) % 2)
+            for offset in named:
+                self.observer.kv.put(f"billed/{offset}", b"0" if repeat else b"1")
+            assert self.group.resume(blocked.partition, repeat=repeat) == len(named)
+
+    def be_busy(self) -> None:
+        self.busy_calls += 1
+        if self.busy_calls == 2 and self.fault.point == "after":
+            self.is_dead = True
+            self.loop.leave()
+        if self.busy_calls <= 3:
+            raise Busy
 
     def reach(self, offset: int, point: str) -> None:
         if self.is_dead:
             raise zcluster.Closed("dead")
         fault = self.fault
-        if (offset, point) != (fault.offset, fault.point):
+        if (fault.kind, fault.offset, point) == ("busy", offset, "before"):
+            self.be_busy()
+        if fault.kind == "busy" or (offset, point) != (fault.offset, fault.point):
             return
         if fault.kind != "bad record":
             self.fault = Fault("none")
@@ -75,6 +108,8 @@ class Run(logging.Handler):
         if self.is_dead:
             raise zcluster.Closed("dead")
         self.requests += 1
+        if self.is_idle:
+            self.resume_stopped()
         if self.requests > REQUESTS_MAX or (self.is_idle and not self.group.lag()):
             self.loop.leave()  # no note follows a dead letter
         answer = apply(operation)
@@ -94,18 +129,17 @@ class Run(logging.Handler):
 
     def make_function(self):
         def begin(batch) -> Call:
-            self.history.calls.append(Call([record.offset for record in batch[:]]))
+            """Note the call, without a read that would count as the function's."""
+            self.history.calls.append(Call([record.offset for record in batch._records]))
             return self.history.calls[-1]
 
         def consume(batch):
-            call = begin(batch)
-            BlockingHandler(self.shape, batch, call, self.reach).run()
-            call.has_returned = not self.is_dead
+            with suppress(Busy):
+                BlockingHandler(self.shape, batch, begin(batch), self.reach).run()
 
         async def consume_async(batch):
-            call = begin(batch)
-            await AsyncHandler(self.shape, batch, call, self.reach).run()
-            call.has_returned = not self.is_dead
+            with suppress(Busy):
+                await AsyncHandler(self.shape, batch, begin(batch), self.reach).run()
 
         return consume_async if self.shape.form in ASYNC_FORMS else consume
 
@@ -136,7 +170,7 @@ def run_handler(shape: Shape, fault: Fault) -> History:
     client = run.observer
     client.stream("orders").append_all([b"%d" % offset for offset in range(shape.records)])
     with (
-        patch.multiple(logging.getLogger("zcluster"), handlers=[run], propagate=False),
+        patch.multiple(logging.getLogger("zcluster"), handlers=[logging.NullHandler()], propagate=False),
         patch.multiple(member, REFRESH_S=0.001, POLL_S=0),
         patch.object(partition, "BACKOFF_S", 0),
         patch.object(consuming, "IDLE_S", 0),
@@ -145,7 +179,7 @@ def run_handler(shape: Shape, fault: Fault) -> History:
         run.run_member()
         run.run_member()
     history = run.history
-    history.billed = [int(client.kv.get(f"billed/{offset}") or 0) for offset in range(shape.records)]
+    history.billed = run.billed()
     history.dead_letters = [int(record.value) for record in client.stream("dead").read()]
     history.lag = run.group.lag()
     return history

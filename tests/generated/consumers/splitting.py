@@ -85,7 +85,7 @@ class Model:
     def plan(self, batch) -> str:
         """Check a batch, choose its fate, and note what must follow."""
         piece = self._next_piece()
-        seen = [record.offset for record in batch], batch.attempt
+        seen = [record.offset for record in batch._records], batch.attempt  # no read of the function
         if seen != (piece.offsets, piece.attempts + 1):
             self.findings.append(f"expected {piece}, but got {seen} with {self.options}")
         fate = self.rng.choices(list(FATES), FATES.values())[0]

@@ -31,15 +31,17 @@ def drain(group) -> list[int]:
 
 
 def deploy(client, function, deploy_id="first"):
-    """Run a function as a deployed consumer until the group has no lag. Return the reasons of its failures."""
+    """Run a function as a deployed consumer until the group has no lag or waits. Return the reasons of its failures."""
     consumer = declaration_of(zcluster.consumer("orders", group="billing", attempts=2, dead_letters="dead")(function))
     failures = []
 
     def tell(note):
         if note.event == "failed":
             failures.append(note.text)
-        if note.event in ("committed", "idle") and not client.stream("orders").group("billing").lag():
-            loop.leave()
+        if note.event in ("committed", "failed", "idle"):
+            info = client.stream("orders").group("billing").info()
+            if not info.lag or any(not blocked.attempts for blocked in info.blocked):
+                loop.leave()
 
     loop = MemberLoop(client, consumer, function, tell, deploy_id)
     loop.run()

@@ -218,14 +218,17 @@ def test_batch_may_be_larger_than_the_budget(backlog, partitions, full_batches):
     assert sizes.count(300) == full_batches
 
 
-def test_batches_are_full_however_large_unless_a_budget_is_set(backlog):
+@pytest.mark.parametrize(("options", "are_full"), [({"linger_bytes": None}, True), ({}, False)])
+def test_batches_are_full_however_large_only_without_a_budget(backlog, options, are_full):
     for _ in range(16):
         backlog.append_all([bytes(250_000)] * 30)
-    with backlog.group("billing", partitions=16, batch_size=30, linger=600) as group:
+    with backlog.group("billing", partitions=16, batch_size=30, linger=600, **options) as group:
+        sizes = []
         for _ in range(16):
             batch = group.next(WATCHDOG_S)
-            assert len(batch) == 30
+            sizes.append(len(batch))
             batch.commit()
+    assert (sizes == [30] * 16) == are_full
 
 
 @pytest.mark.parametrize("size", [0, -1, 1.5, "1M", True])

@@ -20,7 +20,6 @@ from zcluster.apps.parts import declaration_of
 from zcluster.coordination.steps import run
 from zcluster.errors import InvalidInput, LeaseExpired, NoQuorum, Timeout, Unknown, WrongType
 from zcluster.streams.groups import absence, admin, aio, lag, member, partition
-from zcluster.streams.groups.warnings import list_warnings
 from zcluster.text import notices
 
 KEY_OF = {0: "d", 1: "a"}
@@ -221,8 +220,8 @@ def test_transaction_that_another_commit_overtakes_writes_nothing(client, group)
     assert (client.kv.get("billed"), group.lag()) == (None, 8)
 
 
-@pytest.mark.parametrize(("is_retried", "count"), [(True, 0), (False, 1)])
-def test_deployed_retry_of_a_transaction_through_a_record_leaves_no_warning(client, orders, is_retried, count):
+@pytest.mark.parametrize("is_retried", [True, False])
+def test_deployed_commit_after_a_caught_error_stops_nothing(client, orders, is_retried):
     def consume(batch):
         with suppress(ValueError), batch.transaction(through=batch[0]):
             raise ValueError
@@ -232,7 +231,7 @@ def test_deployed_retry_of_a_transaction_through_a_record_leaves_no_warning(clie
         batch.commit()
 
     assert deploy(client, consume) == []
-    assert len(list_warnings(run(client.kv, admin.read_state(KEYS)), "first")) == count
+    assert orders.group("billing").lag() == 0
 
 
 def test_replayed_letters_can_be_committed_through(orders):
@@ -592,16 +591,10 @@ def commit_in_a_transaction(batch):
 
 
 @pytest.mark.parametrize(
-    ("for_rest", "count"),
-    [
-        (len, 1),
-        (stop_at_3, 1),
-        (lambda batch: batch.commit(), 0),
-        (commit_in_a_transaction, 0),
-        (skip_on_purpose, 0),
-    ],
+    ("for_rest", "lag_left"),
+    [(len, 8), (stop_at_3, 8), (lambda batch: batch.commit(), 0), (commit_in_a_transaction, 0), (skip_on_purpose, 0)],
 )
-def test_deployed_return_in_place_of_a_commit_through_gets_one_notice(client, orders, capsys, for_rest, count):
+def test_deployed_return_commits_nothing_after_a_commit_through(client, orders, for_rest, lag_left):
     def consume(batch):
         if batch[0].offset == 0:
             batch.commit(through=batch[1])
@@ -609,8 +602,19 @@ def test_deployed_return_in_place_of_a_commit_through_gets_one_notice(client, or
             for_rest(batch)
 
     assert deploy(client, consume) == []
-    written = capsys.readouterr().err
-    assert written.count("zcluster: ") == written.count("offsets 2 to 9. To get a batch again, raise") == count
+    info = orders.group("billing").info()
+    assert (info.lag, client.stream("dead").info().end) == (lag_left, 0)
+    assert ["call batch.commit()" in blocked.error for blocked in info.blocked] == [True] * bool(lag_left)
+
+
+@pytest.mark.parametrize(
+    ("deploy_id", "function", "lag_left"), [("first", list, 10), ("second", list, 0), ("second", stop_at_3, 10)]
+)
+def test_later_member_knows_that_the_function_commits_through(client, orders, deploy_id, function, lag_left):
+    deploy(client, copy_of(skip_on_purpose))
+    orders.group("billing").seek("start")
+    deploy(client, copy_of(function), deploy_id)
+    assert orders.group("billing").lag() == lag_left
 
 
 def test_deployed_consumer_without_a_handled_record_is_told_to_raise(client, orders):

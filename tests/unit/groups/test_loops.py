@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import math
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -12,7 +13,7 @@ import pytest
 import zcluster
 from tests.polling import until
 from tests.unit.groups import memory
-from tests.unit.groups.consuming import deploy
+from tests.unit.groups.consuming import KEYS, deploy, drain
 from zcluster.apps.consuming import MemberLoop
 from zcluster.apps.parts import declaration_of
 from zcluster.errors import InvalidInput, WrongType
@@ -71,32 +72,120 @@ def test_a_transaction_for_each_record_applies_each_once(client, function, caplo
     assert not client.stream("dead").info().end
 
 
-def test_a_failure_in_a_loop_over_a_copy_skips_no_record(client):
-    def consume(batch):
+@pytest.fixture
+def stopped(client):
+    def fail_at_1(batch):
         for record in list(batch):
             with batch.transaction() as step:
                 step.increment(f"billed/{record.offset}")
                 if record.offset == 1:
-                    raise ValueError
+                    raise ValueError("no such customer")
 
-    deploy(client, consume)
-    assert billed(client) == [2, 0, 1, 1, 1]
-    assert client.stream("dead").info().end == 1
+    deploy(client, fail_at_1)
+    return client.stream("orders").group("billing")
 
 
-def test_an_exception_after_the_transaction_is_reported(client, caplog):
-    def consume(batch):
+def test_a_failure_in_a_loop_over_a_copy_stops_the_partition(client, stopped):
+    client.stream("orders").append(b"")
+    with stopped, pytest.raises(zcluster.Timeout):
+        stopped.next(0)
+    info = stopped.info()
+    assert (billed(client), info.lag, info.offset) == ([1, 0, 0, 0, 0], 6, 0)
+    (blocked,) = info.blocked
+    assert blocked[:3] == (0, 0, 0)
+    assert "offsets 0 to 4 of partition 0" in blocked.error and "ValueError: no such customer" in blocked.error
+    assert client.kv.store.logs["orders"].holds["billing", 0] == 0
+    with pytest.raises(zcluster.Conflict, match="stopped"), client.stream("orders").group("billing", partitions=2):
+        pass
+
+
+@pytest.mark.parametrize(("repeat", "records"), [(True, [0, 1, 2, 3, 4, 5]), (False, [5])])
+def test_a_stopped_partition_resumes_before_or_after_its_batch(client, stopped, repeat, records):
+    client.stream("orders").append(b"")
+    with stopped:
+        with pytest.raises(zcluster.Timeout):
+            stopped.next(0)
+        assert stopped.resume(0, repeat=repeat) == 5
+        assert drain(stopped) == records
+
+
+def test_resume_needs_a_stopped_partition_and_a_decision(stopped):
+    assert stopped.resume(1, repeat=False) == 0
+    with pytest.raises(WrongType, match="repeat"):
+        stopped.resume(0, repeat="no")
+    assert stopped.lag() == 5
+
+
+def test_replayed_letters_stop_and_resume_too(client):
+    def fail_after_the_first(batch):
         bill(batch, batch[0])
-        if batch[0].offset == 0:
-            client.stream("orders").append(b"")
-            raise ValueError("late")
+        raise ValueError
+
+    group = client.stream("orders").group("billing", attempts=1, dead_letters="dead")
+    with group:
+        while client.stream("dead").info().end < 5:
+            with suppress(zcluster.Timeout):
+                group.next(0)
+    group.replay_dead()
+    deploy(client, fail_after_the_first)
+    assert (group.lag(), [blocked.offset for blocked in group.info().blocked]) == (5, [-1])
+    assert group.resume(0, repeat=True) == 5
+    with group:
+        assert drain(group) == [-1, -2, -3, -4, -5]
+
+
+def loop_inside(batch):
+    with batch.transaction():
+        list(batch)
+
+
+def count_only(batch):
+    with batch.transaction() as step:
+        step.increment("count", len(batch))
+
+
+def prepared(batch, through=...):
+    rows = list(batch)
+    with batch.transaction(through=through) as step:
+        step.increment("count", len(rows))
+
+
+def index_inside(batch):
+    with batch.transaction() as step:
+        step.put(batch[0].key, b"")
+
+
+@pytest.mark.parametrize(
+    ("write", "lag"),
+    [
+        (loop_inside, 0),
+        (count_only, 0),
+        (lambda batch: prepared(batch, batch[-1]), 0),
+        (prepared, 5),
+        (index_inside, 5),
+    ],
+)
+def test_a_failure_stops_the_partition_only_after_a_transaction_that_may_be_for_a_part(client, write, lag):
+    def consume(batch):
+        write(batch)
+        raise ValueError("late")
 
     assert deploy(client, consume) == ["ValueError: late"]
-    assert "committed offsets 0 to 4 of partition 0 before its function failed with ValueError: late" in caplog.text
-    assert billed(client)[0] == 1
+    assert client.stream("orders").group("billing").lag() == lag
 
 
-def test_a_transaction_after_the_function_has_returned_is_reported(client, caplog):
+def test_an_unconfirmed_commit_of_0_12_0_stays_committed_and_is_logged(client, caplog):
+    group = client.stream("orders").group("billing")
+    group.seek("start")
+    generation = json.loads(client.kv.get(KEYS.settings))["generation"]
+    stored = {"generation": generation, "offset": 3, "done": 3, "held": True, "fetched": 3, "unconfirmed": [0, 2]}
+    client.kv.put(KEYS.position(0), json.dumps(stored).encode())
+    with group:
+        assert drain(group) == [3, 4]
+    assert "offsets 0 to 2 of partition 0" in caplog.text
+
+
+def test_a_transaction_after_the_function_has_returned_stops_the_partition(client, caplog):
     batches = []
     notes = []
 
@@ -113,7 +202,9 @@ def test_a_transaction_after_the_function_has_returned_is_reported(client, caplo
                 with pytest.raises(InvalidInput):
                     bill(batches[0], record)
             assert caplog.text.count("wait for its threads and tasks") == 1
-            until(lambda: any("committed offsets 0 to 4 of partition 0" in note.text for note in notes))
+            group = client.stream("orders").group("billing")
+            until(lambda: group.info().blocked)
+            assert group.lag() == 5
         finally:
             loop.leave()
 
@@ -139,7 +230,7 @@ def test_two_transactions_for_a_single_record_are_both_applied(client):
     assert billed(client) == [2] * 5
 
 
-def test_a_conflict_in_a_later_transaction_is_raised_and_repeats_nothing(client, caplog):
+def test_a_conflict_in_a_later_transaction_is_raised_and_repeats_nothing(client):
     def consume(batch):
         for record in list(batch):
             with pytest.raises(zcluster.Conflict), batch.transaction() as step:
@@ -148,7 +239,7 @@ def test_a_conflict_in_a_later_transaction_is_raised_and_repeats_nothing(client,
 
     assert deploy(client, consume) == []
     assert billed(client) == [1] * 5
-    assert "committed offsets" not in caplog.text
+    assert client.stream("orders").group("billing").lag() == 0
 
 
 def test_transactions_that_always_overlap_use_up_the_attempts(client):

@@ -136,6 +136,13 @@ def pending_put(transaction: _Transaction, key: str) -> bytes | None:
     return None
 
 
+def amend_put(transaction: _Transaction, key: str, value: bytes) -> None:
+    """Give the first `put` of a key another value of about the same size, in a transaction that is not committed."""
+    transaction._capacity.check_open()
+    index = next(index for index, op in enumerate(transaction._ops) if op[0] == wire.OP_PUT and op[1] == key)
+    transaction._ops[index] = transaction._builder.put(key, value)[0]
+
+
 class Transaction(_Transaction):
     """Comparisons, and operations that are applied atomically if they hold. Create one with `KV.transaction()`.
 

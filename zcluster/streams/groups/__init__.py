@@ -11,7 +11,7 @@ The members of a busy group poll these keys, because a watch would wake every me
     partition    one held partition: its buffered records, attempts and next position    pure
     balance      which partitions a member takes and gives up                            pure
     info         the summary for users, the command line and the metrics                 pure
-    warnings     the texts about single records and doubtful commits                     pure
+    warnings     the texts about a consumer's habits                                     pure
     blame        whether a batch's failure counts as a failed attempt of its records
     letters      dead letters that wait in the store while the streams are full          steps
     admin        creating, repartitioning, seeking, describing and deleting a group      steps

@@ -14,19 +14,18 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
-from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import CALL_S, EitherKV, Steps
-from zcluster.errors import Compacted, Conflict, Error, InvalidInput
+from zcluster.errors import Compacted, Conflict, Error, InvalidInput, WrongType
 from zcluster.machines.streams.records import StreamInfo, compacted
 from zcluster.platform import Life
+from zcluster.streams.arguments import checked_number
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import origins
 from zcluster.streams.groups.blame import Host
-from zcluster.streams.groups.info import GroupInfo, describe
+from zcluster.streams.groups.info import GroupInfo, describe, stops
 from zcluster.streams.groups.layout import (
     ROOT,
-    Doubt,
     GroupState,
     Keys,
     Position,
@@ -37,7 +36,6 @@ from zcluster.streams.groups.layout import (
     split,
     stream_prefix,
 )
-from zcluster.streams.groups.warnings import MEMBER_LOST, describe_doubt
 
 SeekTarget = int | datetime | Literal["start", "end"]
 DELETED_AT_ONCE: Final = 100
@@ -56,7 +54,7 @@ def open_group(backend: StreamBackend, keys: Keys, partitions: int | None) -> St
     """Create the stream and the group if needed, and give the group this number of partitions.
 
     Raises:
-        Conflict: If the number differs and the group has members.
+        Conflict: If the number differs and the group has members or a stopped partition.
     """
     while True:
         state = yield from read_state(keys)
@@ -67,15 +65,9 @@ def open_group(backend: StreamBackend, keys: Keys, partitions: int | None) -> St
             return state
         else:
             _check_stopped(state, f"change its partitions from {state.settings.partitions} to {partitions}")
-            _log_unconfirmed(state)
+            for stop in (stop for source in state.sources for stop in stops(source)):
+                raise Conflict(f"{keys} cannot change its partitions while one is stopped: {stop.error}")
             yield from _replace(backend, state, state.repartitioned(partitions or 1, random_number()))
-
-
-def _log_unconfirmed(state: GroupState) -> None:
-    """Name the unconfirmed commits in positions that no member will take again."""
-    for number, position in enumerate(state.positions):
-        if position.unconfirmed is not None:
-            LOGGER.warning("%s", describe_doubt(state.keys, number, Doubt("", *position.unconfirmed, MEMBER_LOST)))
 
 
 def _existing_stream(backend: StreamBackend, keys: Keys) -> Steps[StreamInfo]:
@@ -195,6 +187,35 @@ def seek(backend: StreamBackend, keys: Keys, target: SeekTarget, partitions: int
         settings = replace(_starting_at(stream, offset, count), witness=Witness(offset, seen_ms) if seen_ms else None)
         if (yield from _replace(backend, state, settings)):
             return offset
+
+
+def resume(backend: StreamBackend, keys: Keys, partition: int, repeat: bool) -> Steps[int]:
+    """Let a stopped partition go on, before or after its doubted records. Return their number, or 0 if it runs."""
+    checked_number(partition, "partition")
+    if not isinstance(repeat, bool):
+        raise WrongType(f"repeat must be True or False, not {repeat!r}")
+
+    def write(state: GroupState, position: Position, kv: EitherKV, seconds: float) -> object:
+        transaction = kv.transaction()
+        for key in (state.keys.settings, state.keys.position(partition)):
+            transaction.compare(key, state.values[key])
+        transaction.put(state.keys.position(partition), encode(position))
+        backend.hold(transaction, state.keys.stream, state.settings.stream_id, keys.group, partition, position.offset)
+        return transaction.commit(seconds)
+
+    while True:
+        sources = (yield from read_state(keys)).sources
+        stopped = [state for state in sources for stop in stops(state) if stop.partition == partition]
+        if not stopped:
+            return 0
+        old = stopped[0].positions[partition]
+        assert old.unconfirmed is not None and old.doubted is not None
+        position = Position(old.generation, old.offset, old.done, seen_ms=old.seen_ms)
+        if repeat:  # as suspects, so that the same failure does not stop the partition again
+            first, last = old.unconfirmed
+            position = replace(position, offset=first, done=old.done - old.doubted, suspect_until=last + 1)
+        if (yield partial(write, stopped[0], position)):
+            return old.doubted
 
 
 def skip_lost(backend: StreamBackend, keys: Keys) -> Steps[int]:

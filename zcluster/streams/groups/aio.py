@@ -155,6 +155,12 @@ class AsyncGroup(BaseGroup):
         """See Group.skip_lost."""
         return await run_async(self._stream.client.kv, admin.skip_lost(self._stream.backend, self._keys))
 
+    async def resume(self, partition: int, *, repeat: bool) -> int:
+        """See Group.resume."""
+        return await run_async(
+            self._stream.client.kv, admin.resume(self._stream.backend, self._keys, partition, repeat)
+        )
+
     async def replay_dead(
         self, source: str | None = None, *, progress: Callable[[int], object] | None = None
     ) -> Replayed:

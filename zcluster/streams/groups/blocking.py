@@ -250,6 +250,16 @@ class Group(BaseGroup):
         """
         return run(self._stream.client.kv, admin.skip_lost(self._stream.backend, self._keys))
 
+    def resume(self, partition: int, *, repeat: bool) -> int:
+        """Let a partition go on that a deployed consumer has stopped. Return the number of records that were in doubt.
+
+        `info().blocked` names the stopped partitions. For any other, the call does nothing and returns 0.
+
+        Args:
+            repeat: These records come again, so undo their writes first. With False, they count as processed.
+        """
+        return run(self._stream.client.kv, admin.resume(self._stream.backend, self._keys, partition, repeat))
+
     def replay_dead(self, source: str | None = None, *, progress: Callable[[int], object] | None = None) -> Replayed:
         """Give this group its dead letters again, each once, with new attempts. No other group gets them.
 

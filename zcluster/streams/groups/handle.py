@@ -27,7 +27,7 @@ from zcluster.streams.groups.member import Commit, Delivery, Member, Options, Re
 from zcluster.streams.groups.notices import AnyWakeup
 from zcluster.streams.groups.replay import Replayed, Replayer
 from zcluster.streams.groups.replaying import ReplayingMember
-from zcluster.streams.groups.warnings import NOT_NAMED, NOT_REACHED
+from zcluster.streams.groups.warnings import NOT_REACHED
 from zcluster.streams.handle import BaseStream
 from zcluster.text.notices import notify_once
 from zcluster.transport import liveness
@@ -113,9 +113,18 @@ def checked_target(target: SeekTarget) -> SeekTarget:
 class _Loop:
     """One iteration over a batch. The iterator is held weakly, so a loop that was left by `break` has ended."""
 
-    def __init__(self, iterator: Generator[Record], records: Iterator[Record]) -> None:
+    def __init__(self, records: list[Record]) -> None:
+        self.is_finished = False
+        self._records = iter(records)
+
+    def begin(self) -> Iterator[Record]:
+        iterator = self._iterate()
         self._iterator = weakref.ref(iterator)
-        self._records = records
+        return iterator
+
+    def _iterate(self) -> Generator[Record]:
+        yield from self._records
+        self.is_finished = True
 
     @property
     def is_running(self) -> bool:
@@ -129,11 +138,6 @@ class _Loop:
     @property
     def has_records_left(self) -> bool:
         return self.is_running and self.left > 0
-
-
-def _iterate(records: Iterator[Record]) -> Generator[Record]:
-    """Wrap an iterator in a generator, which `_Loop` can refer to weakly and ask whether it is suspended."""
-    yield from records
 
 
 class BaseBatch[G](Sequence[Record]):
@@ -173,6 +177,8 @@ class BaseBatch[G](Sequence[Record]):
     def __getitem__(self, index: slice) -> list[Record]: ...
     def __getitem__(self, index: int | slice) -> Record | list[Record]:
         found = self._records[index]
+        if self._attempt is not None:
+            self._attempt.note_reading(found if isinstance(found, list) else [found])
         self._indexed += len(found) if isinstance(found, list) else 1
         return found
 
@@ -181,10 +187,10 @@ class BaseBatch[G](Sequence[Record]):
 
     def __iter__(self) -> Iterator[Record]:
         self._indexed = 0
-        records = iter(self._records)
-        iterator = _iterate(records)
-        self._loop = _Loop(iterator, records)
-        return iterator
+        if self._attempt is not None:
+            self._attempt.note_reading([])
+        self._loop = _Loop(self._records)
+        return self._loop.begin()
 
     def _offset_of(self, through: object) -> int:
         """Return the offset under which the member knows one of this batch's records.
@@ -196,7 +202,7 @@ class BaseBatch[G](Sequence[Record]):
         if through is None:
             advice = "do not commit"
             if self._attempt is not None:
-                advice = "raise an exception, because a return would commit the whole batch"
+                advice = "raise an exception, because a return may commit the whole batch"
             raise WrongType(f"through is None, so nothing was committed; if no record is handled, {advice}")
         if not isinstance(through, Record):
             raise WrongType(f"through must be a record of the batch, such as batch[-1], not {type(through).__name__}")
@@ -359,7 +365,8 @@ class BaseBatch[G](Sequence[Record]):
             self._attempt.check_running()
             if is_inside_loop:
                 self._attempt.divide()
-            yield from self._attempt.finish(commit, timeout)
+            has_left_loop = self._loop is not None and self._loop.left > 0
+            yield from self._attempt.finish(commit, timeout, has_left_loop=has_left_loop)
             return
         may_refuse = is_whole and not commit.is_applied
         if is_inside_loop and may_refuse:
@@ -387,7 +394,7 @@ class BaseBatch[G](Sequence[Record]):
         raise WrongType("a batch belongs to the member that received it; pass list(batch), and commit in that member")
 
     def __repr__(self) -> str:
-        offsets = f"offsets {self[0].offset} to {self[-1].offset}"
+        offsets = f"offsets {self._records[0].offset} to {self._records[-1].offset}"
         return f"<{type(self).__name__} of {len(self)} records of partition {self.partition}, {offsets}>"
 
 
@@ -460,9 +467,11 @@ def begin_attempt(batch: BaseBatch[Any]) -> Attempt:
 def settle_attempt(batch: BaseBatch[Any]) -> Any:
     """Carry out `Attempt.settle`. The result for an `AsyncBatch` must be awaited."""
     assert batch._attempt is not None
-    if batch._attempt.is_committed_by_return and batch._member.has_named_records:
-        notify_once(NOT_NAMED, group=batch._member.keys, first=batch[0].offset, last=batch[-1].offset)
-    elif batch._attempt.commits_all:
+    deploy, loop = batch._member.deploy, batch._loop
+    # A new deploy may have the same function, which has not come to its first commit yet.
+    if deploy.names_records or (deploy.follows_naming and loop is not None and not loop.is_finished):
+        batch._attempt.put_off()
+    if batch._attempt.commits_all:
         batch._notify_of_unread()
     return batch._group._run(batch._attempt.settle(CALL_S))
 
@@ -470,7 +479,7 @@ def settle_attempt(batch: BaseBatch[Any]) -> Any:
 def join_deploy(group: BaseGroup, deploy_id: str, on_warnings: Callable[[list[str]], None]) -> str:
     """Make a group's member part of a deploy (see `Member`), and return its name in the group's keys."""
     member = group._own_member()
-    member.unconfirmed.deploy_id = deploy_id
+    member.deploy.id = deploy_id
     member.on_warnings = on_warnings
     member.lingers_past_timeouts = True
     return member.consumer

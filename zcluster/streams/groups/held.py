@@ -184,38 +184,35 @@ class HeldPartitions:
             partition.move_to(position, encode(position))
         return True
 
-    def swap(
-        self, partition: Partition, expected: list[bytes | None], position: Position, notes: dict[str, bytes]
-    ) -> Steps[bytes | None]:
-        """Replace a partition's position, and put `notes` with it unless the store is full.
+    def swap(self, partition: Partition, changes: dict[bytes | None, Position], notes: dict[str, bytes]) -> Steps[bool]:
+        """Replace a partition's position, and put `notes` with it unless the store is full. False: it is lost.
 
         Unlike `apply`, it keeps the partition after an error, because a repeat also accepts the new position.
 
         Args:
-            expected: The values that the position may have, in the order in which they could follow each other.
-
-        Returns:
-            The value that was replaced, or None if the partition is lost.
+            changes: The values that the position may have, in the order in which they could follow each other, each
+                with the position that replaces it.
         """
 
-        def replace_value(old: bytes | None, puts: dict[str, bytes], kv: EitherKV, seconds: float) -> object:
+        def replace_value(
+            old: bytes | None, new: Position, puts: dict[str, bytes], kv: EitherKV, seconds: float
+        ) -> object:
             transaction = self.fenced(())
             transaction.compare(self._keys.position(partition.number), old)
-            self.put_position(transaction, partition, position)
+            self.put_position(transaction, partition, new)
             for key, value in puts.items():
                 transaction.put(key, value)
             return transaction.commit(seconds)
 
-        for old in (*expected, encode(position)):
+        for old, new in (*changes.items(), *((encode(new), new) for new in changes.values())):
             if not self.holds(partition):
                 break
             try:
-                is_replaced = yield partial(replace_value, old, notes)
+                is_replaced = yield partial(replace_value, old, new, notes)
             except LimitReached:
-                is_replaced = yield partial(replace_value, old, {})
+                is_replaced = yield partial(replace_value, old, new, {})
             if is_replaced:
-                partition.position = position
-                partition.stored = encode(position)
-                return old
+                partition.move_to(new, encode(new))
+                return True
         self.forget([partition])
-        return None
+        return False

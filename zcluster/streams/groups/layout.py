@@ -10,7 +10,7 @@
                                   joined         the id of the member that joined last
                                   letters/NAME   empty; the group has sent dead letters to the stream of this name
                                   single         the id of the deploy whose members hand out single records
-                                  doubt/N        Doubt about the commits of partition N
+                                  through        the id of the latest deploy whose function has committed with `through`
                                   replay         Replay, once dead letters have been given back to the group
                                   replays/...    the keys above, for the group's progress in its replay stream
 
@@ -100,6 +100,8 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
         timed_out: One of these was a timeout, so further timeouts count.
         retry_ms: The time of day at which the pause after the last failure ends.
         unconfirmed: The first and last offset of a committed batch whose deployed function has not returned yet.
+        doubted: How many of its records count as lag until then, because the commit may have covered only some. With an
+            `error`, the partition is stopped. None beside `unconfirmed` was stored by 0.12.0.
         seen_ms: The time of the newest record that was fetched, or 0; see `restores`.
         unsupported: The reason for the last setback, if the consumer needs something that the backend lacks.
         cuts: Under `retry="split"`, the offsets at which the next batches of suspects end.
@@ -129,6 +131,14 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
     unsupported: str = ""
     cuts: tuple[int, ...] = ()
     middle: int = 0
+    doubted: int | None = None
+
+    def confirmed(self) -> Position:
+        return msgspec.structs.replace(self, unconfirmed=None, doubted=None)
+
+    @property
+    def is_stopped(self) -> bool:
+        return bool(self.doubted and self.error)
 
     @property
     def attempts(self) -> int:
@@ -161,29 +171,6 @@ class SlowBatch(msgspec.Struct, frozen=True):
     def fence(self, keys: Keys) -> dict[str, bytes | None]:
         """Return the keys and the values that they must still have for this notice to count."""
         return {keys.holder(self.partition): self.holder, keys.position(self.partition): self.position}
-
-
-class Doubt(msgspec.Struct, frozen=True):
-    """Batches that a deployed consumer has committed, but may not have handled in full.
-
-    Attributes:
-        deploy_id: The doubt is reported until another deploy follows this one.
-        first, last: The offsets between which the batches lie.
-        reason: That of the latest batch.
-    """
-
-    deploy_id: str
-    first: int
-    last: int
-    reason: str
-    batches: int = 1
-
-    def added_to(self, earlier: Doubt | None) -> Doubt:
-        if earlier is None:
-            return self
-        first = min(self.first, earlier.first)
-        last = max(self.last, earlier.last)
-        return Doubt(self.deploy_id, first, last, self.reason, self.batches + earlier.batches)
 
 
 class Replay(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -225,6 +212,7 @@ class Keys:
         self.joined = self.prefix + "joined"
         self.replay = self.prefix + "replay"
         self.single = self.prefix + "single"
+        self.through = self.prefix + "through"
 
     @cached_property
     def replays(self) -> Keys:
@@ -242,9 +230,6 @@ class Keys:
 
     def holder(self, partition: int) -> str:
         return f"{self.prefix}holder/{partition}"
-
-    def doubt(self, partition: int) -> str:
-        return f"{self.prefix}doubt/{partition}"
 
     def returned(self, partition: int) -> str:
         return f"{self.prefix}returned/{partition}"
@@ -322,22 +307,11 @@ class GroupState:
         """The number of replayed letters that the group has not committed."""
         if not self.replay.is_pending or self.keys.replays.settings not in self.values:
             return 0
-        return max(0, self.replay.end - self.replays.done)
+        return max(0, self.replay.end - self.replays.done + self.replays.doubted)
 
     def has_single_records(self, deploy_id: str) -> bool:
         """Whether the members of this deploy hand out one record at a time."""
         return self._decode(self.keys.single, str) == deploy_id
-
-    def doubts(self, deploy_id: str) -> dict[int, Doubt]:
-        """Return the doubts of this deploy, by partition."""
-        doubts = {}
-        prefix = self.keys.prefix + "doubt/"
-        for key in self.values:
-            number = key.removeprefix(prefix)
-            doubt = self._decode(key, Doubt) if number.isdecimal() else None
-            if doubt is not None and doubt.deploy_id == deploy_id:
-                doubts[int(number)] = doubt
-        return doubts
 
     def slow_batch(self, member_id: int) -> SlowBatch | None:
         """The slow batch that this member is still working on, if any."""
@@ -362,8 +336,18 @@ class GroupState:
 
     @cached_property
     def done(self) -> int:
-        """The number of records that are committed or were skipped. The stream's end minus this is the lag."""
+        """The number of records that are committed or were skipped. Those above it, and `doubted`, are the lag."""
         return self.settings.done + sum(position.done for position in self.positions)
+
+    @property
+    def doubted(self) -> int:
+        """The number of records in `done` that may not have been handled."""
+        return sum(position.doubted or 0 for position in self.positions)
+
+    @property
+    def sources(self) -> list[GroupState]:
+        """This state, and that in the replay stream if the group has one."""
+        return [state for state in (self, self.replays) if state.keys.settings in self.values]
 
     @cached_property
     def offsets(self) -> list[int]:

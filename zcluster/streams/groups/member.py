@@ -56,7 +56,7 @@ from zcluster.streams.groups.membership import GroupMembership
 from zcluster.streams.groups.notices import AnyWakeup, IdleNotices
 from zcluster.streams.groups.partition import Partition, backoff_s, pause_s
 from zcluster.streams.groups.unconfirmed import UnconfirmedCommits
-from zcluster.streams.groups.warnings import NOT_COMMITTED, SINGLE_RECORDS, list_warnings
+from zcluster.streams.groups.warnings import NOT_COMMITTED, NOTHING_COMMITTED, SINGLE_RECORDS
 from zcluster.streams.handle import StreamClient
 from zcluster.text.notices import notify_once
 
@@ -90,6 +90,21 @@ class Options(NamedTuple):
     linger_bytes: int | None = None
 
 
+@dataclass
+class Deploy:
+    """The deploy that has started a member.
+
+    Attributes:
+        id: Empty if the member is not deployed.
+        names_records: Its function has committed with `through`, in any member.
+        follows_naming: The function of an earlier deploy has.
+    """
+
+    id: str = ""
+    names_records: bool = False
+    follows_naming: bool = False
+
+
 @dataclass(eq=False)
 class Delivery:
     """A batch that was handed out. After a commit of its first records, it stands for the rest.
@@ -110,6 +125,8 @@ class Delivery:
             records, and uses no attempt.
         is_rest: Earlier records of the batch are committed. Without an error, these come again at once.
         is_excused: The latest transaction's block has raised after its commit, so an error does not concern the rest.
+        is_shared: It is committed, and takes further transactions of its deployed function.
+        is_put_off: That function has returned, which has committed nothing.
     """
 
     member: Member
@@ -129,6 +146,8 @@ class Delivery:
     is_split: bool = False
     is_rest: bool = False
     is_excused: bool = False
+    is_shared: bool = False
+    is_put_off: bool = False
 
 
 class Commit(NamedTuple):
@@ -178,7 +197,6 @@ class Member:
         unconfirmed: The commits that an `Attempt` has yet to confirm.
         on_warnings: Is called with the deploy's warnings whenever the member has read the group's keys.
         lingers_past_timeouts: The timeout of `next_batch` does not end the wait for a fuller batch.
-        has_named_records: The consumer has committed with `through`.
     """
 
     def __init__(
@@ -193,7 +211,7 @@ class Member:
         self.wakeup: AnyWakeup = wakeup or ThreadWakeup()
         self.rests = 0
         self.lingers_past_timeouts = False
-        self.has_named_records = False
+        self.deploy = Deploy()
         self.on_warnings: Callable[[list[str]], None] = lambda warnings: None
         self._client = client
         self._keys = keys
@@ -207,7 +225,7 @@ class Member:
             self._held, keys, self._host, options.ttl, clock, self._pause_s, halves=options.retry == "split"
         )
         self._letters = DeadLetters(client, self._held, keys, self._host, clock, REFRESH_S)
-        self.unconfirmed = UnconfirmedCommits(self._held, keys, self.wakeup, self._timer.make_due)
+        self.unconfirmed = UnconfirmedCommits(self._held, keys, self.wakeup)
         self._absence = Absence(keys, clock)
         self._balancer = Balancer()
         self._errors = 0  # raised by next_batch since the last commit
@@ -315,6 +333,7 @@ class Member:
             self._has_moved = False
             self._held.reset()
         yield from self._settle()
+        yield from self.unconfirmed.stop_doubted()
         yield from self.open()
         if self._membership.lease is None or not self._membership.lease.alive:
             yield from self._membership.renew_lease(self._adopt)
@@ -366,7 +385,9 @@ class Member:
         return partition.ready_at(self._options.batch_size, deadline)
 
     def _needs_records(self, partition: Partition) -> bool:
-        """Whether a partition has no records, or with `linger` no full batch."""
+        """Whether a partition has no records, or with `linger` no full batch. A stopped one fetches none."""
+        if partition.position.is_stopped:
+            return False
         if self._lingers(partition):
             return len(partition.pending) < self._options.batch_size
         return not partition.pending
@@ -565,8 +586,6 @@ class Member:
         forgotten = [number for number, holder in enumerate(state.holders) if holder == me and number not in partitions]
         if not (yield from self._membership.take(state, forgotten + plan.take)):
             return False
-        if (yield from self.unconfirmed.store_next_doubt()):
-            return False
         yield from self._held.release([partitions[number] for number in plan.give_up])
         yield from self._held.store(
             {held: held.current() for held in partitions.values() if held.current().offset > held.position.offset}
@@ -582,13 +601,16 @@ class Member:
         return True
 
     def _adopt(self, state: GroupState) -> None:
-        """Forget the partitions whose keys differ from what this member has written, and follow the warnings."""
+        """Forget the partitions whose keys differ from what this member has written, and follow the deploy."""
         self._held.adopt(state)
-        deploy_id = self.unconfirmed.deploy_id
-        if deploy_id:
-            if state.has_single_records(deploy_id):
+        if self.deploy.id and not self.is_replay:
+            warnings = []
+            if state.has_single_records(self.deploy.id):
                 self._use_single_records()
-            self.on_warnings(list_warnings(state, deploy_id))
+                warnings.append(f"{self._keys} {SINGLE_RECORDS}")
+            self.on_warnings(warnings)
+            self.deploy.names_records |= state.values.get(self._keys.through) == encode(self.deploy.id)
+            self.deploy.follows_naming = self._keys.through in state.values
 
     def _deletion_error(self) -> Steps[Error]:
         """Return the error for a group that is gone: Compacted if its stream was deleted, and else Conflict."""
@@ -645,6 +667,15 @@ class Member:
         count = bisect_right(delivery.records, offset, key=attrgetter("offset"))
         return self.begin(delivery, delivery.partition.committed(count))._replace(through=offset)
 
+    def note_naming(self) -> Steps[None]:
+        """Tell the deploy's other and later members that its function commits with `through`."""
+        if not self.deploy.names_records:
+            transaction = self._held.fenced(())
+            transaction.put((self._keys.owner or self._keys).through, encode(self.deploy.id))
+            with suppress(LimitReached):  # a full store must still take commits
+                yield lambda kv, seconds: transaction.commit(seconds)
+            self.deploy.names_records = True
+
     def begin_void(self, delivery: Delivery) -> Any:
         """Start a transaction that never applies. No position is empty."""
         transaction = self._client.kv.transaction()
@@ -667,13 +698,13 @@ class Member:
 
     def _check_outstanding(self, delivery: Delivery) -> None:
         """Raise InvalidInput if a batch is committed or given up, and LeaseExpired if its partition is lost."""
-        if delivery.committed:
+        if delivery.committed and not delivery.is_shared:
             raise InvalidInput(
                 f"this batch is already committed, with all its records from offset {delivery.records[0].offset} to "
                 f"{delivery.records[-1].offset}; put all of its writes into one batch.transaction(), or set "
                 "batch_size=1. To get records again, use group.seek()"
             )
-        if delivery is not self._outstanding and not delivery.lost:
+        if delivery is not self._outstanding and not delivery.lost and not delivery.is_shared:
             raise InvalidInput(
                 "this batch was given up when the next one was requested or the group was closed, and its records come "
                 "again. Commit each batch before that. For larger batches, set linger; for parallel work, open the "
@@ -686,7 +717,6 @@ class Member:
         """Commit a batch or its first records with `send`, and move on."""
         yield from self.send(delivery, commit, timeout)
         self._errors = 0
-        self.has_named_records |= commit.through is not None
         self._absence.begin()
         partition = delivery.partition
         count = commit.position.done - partition.position.done
@@ -756,23 +786,23 @@ class Member:
         self._held.forget([partition])
         raise self._lost(delivery)
 
-    def take_back(self, delivery: Delivery) -> Steps[bool]:
-        """Store the position before a batch, and give the whole group single records. Safe to repeat.
-
-        Return whether the batch was certainly committed. A commit that is still under way can no longer apply.
+    def divide(self, delivery: Delivery) -> Steps[None]:
+        """Doubt a batch if it is committed, and else fence its commit. Give the group single records. Safe to repeat.
 
         Raises:
             LeaseExpired: The member has lost the partition.
         """
-        was_committed = yield from self.unconfirmed.take_back(delivery, self._options.batch_size)
-        if was_committed is None:
-            raise self._lost(delivery)
-        self._outstanding = delivery
+        notes = {}
         if self._options.batch_size > 1:
+            notes[(self._keys.owner or self._keys).single] = encode(self.deploy.id)
+        if not (yield from self.unconfirmed.divide(delivery, notes)):
+            raise self._lost(delivery)
+        if delivery.committed:
+            self._outstanding = None
+        if notes:
             self._use_single_records()
             self._timer.make_due()
             LOGGER.warning("%s %s", self._keys, SINGLE_RECORDS)
-        return was_committed
 
     def _lost(self, delivery: Delivery) -> LeaseExpired:
         """Mark a batch as lost with its partition, and return the error for the consumer."""
@@ -797,7 +827,11 @@ class Member:
             return
         cause = cause_of(delivery.error, has_adapter=self.has_adapter)
         reason = reason_of(delivery.error)
-        if delivery.error is None and self._backend.refusals != delivery.refusals:
+        if delivery.is_put_off:
+            cause, reason = Cause.CLUSTER, NOTHING_COMMITTED
+            if partition.position.setbacks + 1 >= self._options.attempts:
+                cause = Cause.UNSUPPORTED  # shows the partition as blocked
+        elif delivery.error is None and self._backend.refusals != delivery.refusals:
             if not self._backend.unsupported:
                 cause, reason = Cause.CLUSTER, "an append was refused, and the batch was not committed"
             elif self.has_adapter:

@@ -161,6 +161,9 @@ class GroupMembership:
         """Make the holder's view of a partition that is free, already its own, or waiting behind a slow batch."""
         stalled, died = self._judge_holders(state, number)
         old = state.positions[number]
+        if old.unconfirmed is not None and old.doubted != 0:  # a position of 0.12.0 has no count, and does not stop
+            message = "%s may have handled only a part of offsets %d to %d of partition %d; check each of them"
+            LOGGER.warning(message, self._keys, *old.unconfirmed, number)
         stored = state.values.get(state.keys.position(number))
         # `fetched` describes the last holder only, and the stored positions of earlier releases lack it.
         seen = UNKNOWN

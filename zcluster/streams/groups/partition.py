@@ -29,6 +29,7 @@ BACKOFF_S_MAX: Final = 5.0
 CHOSEN_BACKOFF_S_MAX: Final = 300.0
 """The default limit of a group that has chosen its first pause."""
 DIED: Final = "its consumer died or lost its lease"
+MEMBER_LOST: Final = "its member ended or lost the partition before it could confirm the batch"
 UNKNOWN: Final = 2**63
 RECORD_BYTES: Final = 200
 """Roughly the memory of a record besides its key and value."""
@@ -90,6 +91,10 @@ class Partition:
             position = replace(position, cuts=(position.middle, *position.cuts), error=DIED)
         if position.running:
             position = replace(position, running=False, error=DIED) if died else _excused(position)
+        if position.doubted:
+            position = replace(position, error=position.error or MEMBER_LOST)
+        else:
+            position = position.confirmed()
         self.position = replace(position, held=True, holder=holder, fetched=position.offset, middle=0)
 
     def skip_to(self, offset: int, witness: Witness) -> None:

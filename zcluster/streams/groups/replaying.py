@@ -38,7 +38,7 @@ class _SecondMember(Member):
     def __init__(self, first: Member) -> None:
         options = first._options._replace(partitions=first._held.settings.partitions, linger=0)
         super().__init__(first._client, first._keys.replays, options, first._clock, first._host)
-        self.unconfirmed.deploy_id = first.unconfirmed.deploy_id
+        self.deploy = first.deploy
         self._allowed = first._held.partitions
         self._balancer = _Follower(self._allowed.keys)
 
@@ -101,7 +101,9 @@ class ReplayingMember(Member):
         """Mark the replay as no longer pending in the store, if the group has committed all of its replay stream."""
         state = yield from admin.read_state(self._keys)
         stream = yield from self._backend.info(self._keys.replays.stream, CALL_S)
-        if not state.replay.is_pending or not state.replays.belongs_to(stream.id) or state.replays.done < stream.end:
+        if not state.replay.is_pending or not state.replays.belongs_to(stream.id):
+            return
+        if state.replays.done - state.replays.doubted < stream.end:
             return
         transaction = self._held.fenced(())
         transaction.compare(self._keys.replay, state.values[self._keys.replay])
