@@ -19,7 +19,7 @@ from zcluster.client.kv import lease
 from zcluster.coordination.steps import Sleep, run
 from zcluster.errors import Conflict, Error, NoQuorum, Timeout, Unknown
 from zcluster.machines.streams.records import NewRecords
-from zcluster.streams.groups import admin, blame
+from zcluster.streams.groups import admin, balance, blame
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import SLOW_S, Member, Options
 
@@ -303,6 +303,51 @@ def test_members_reach_even_shares_and_then_keep_them(seed, monkeypatch):
         assert len(set(before)) == min(members, partitions)
         world.run_until(lambda settled_at=settled_at, before=before: world.now > settled_at + 3 or holders() != before)
         assert holders() == before
+
+
+def holders_of(world: World) -> list[int | None]:
+    return run(world.client.kv, admin.read_state(KEYS)).holders
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(2)))
+@pytest.mark.parametrize("is_running", [False, True])
+def test_balancing_takes_each_member_a_few_listings_however_many_there_are(seed, monkeypatch, is_running):
+    """With `is_running`, one member holds all partitions before the others start."""
+    members = 60
+    world = World(seed, monkeypatch)
+    world.repartition(members)
+    world.run_until(lambda: not is_running or world.now > 1)
+    listings = []
+    monkeypatch.setattr(admin, "_list", lambda prefix, list_keys=admin._list: listings.append(0) or list_keys(prefix))
+
+    world.run_until(lambda: sum(bool(one.member._held.partitions) for one in world.consumers) == members, members, 5)
+    assert len(listings) <= 6 * members
+    assert len(set(holders_of(world))) == members
+
+
+class LowestFirst(balance.Balancer):
+    """Takes the lowest free partitions, as the members of 0.12.0 do."""
+
+    def plan(self, me, requests, holders, now):
+        plan = super().plan(me, requests, holders, now)
+        share = balance.shares(len(holders), {member: holders.count(member) for member in requests})[me]
+        missing = max(0, share - holders.count(me))
+        take = [number for number, holder in enumerate(holders) if holder is None][:missing]
+        return balance.Plan(take, plan.give_up, ask=missing > len(take))
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(4)))
+def test_members_reach_even_shares_beside_those_of_0_12_0(seed, monkeypatch):
+    world = World(seed, monkeypatch)
+    world.repartition(12)
+    for members in (2, 6):
+        while len(world.consumers) < members:
+            world.consumers.append(Consumer(world))
+        for consumer in world.consumers[::2]:
+            consumer.member._balancer = LowestFirst()
+        settled_at = world.now + 4
+        world.run_until(lambda settled_at=settled_at: world.now > settled_at)
+        assert Counter(holders_of(world)) == {one.leases[0].id: 12 // members for one in world.consumers}
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))

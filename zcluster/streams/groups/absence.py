@@ -70,7 +70,7 @@ def explain_absence(backend: StreamBackend, state: GroupState, stream: StreamInf
             continue
         if not state.replay_lag and not (yield from _may_have_records(backend, state, held)):
             continue
-        batch = state.slow_batch(member_id)
+        batch = state.slow_batches.get(member_id)
         if batch is not None:
             return f"the member {member.name} has had one batch of partition {batch.partition} for over {BUSY_S:g} s"
         return f"the member {member.name} has stopped asking for batches, and keeps {plural(len(held), 'partition')}"

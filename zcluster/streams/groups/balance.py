@@ -1,8 +1,9 @@
 """Sharing partitions among members, without a coordinator and without a moment in which all of them stop.
 
-Each member reads the group's keys between batches and decides for itself. It takes free partitions up to its share. If
-that is not enough, it asks for more, and members above their share give partitions up. A member can be busy with one
-batch for any time, so two rules keep partitions from waiting for it:
+Each member reads the group's keys between batches and decides for itself. The free partitions are dealt to the members
+below their share, oldest first, so that no two compete for one while others join. A member that stays below its share asks
+for more, and members above theirs give partitions up. A member can be busy with one batch for any time, so two rules
+keep partitions from waiting for it:
 
   * Each request is answered once. A member that has stopped asking gets nothing more.
   * A partition that stays free for `GRACE_S` goes to any member, whatever its share.
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 GRACE_S: Final = 2.0
@@ -49,7 +51,7 @@ class Balancer:
         """Decide what the member `me` does.
 
         Args:
-            requests: The request counter of each live member, including this one.
+            requests: The request counter of each live member, including this one, oldest first.
             holders: The member of each partition.
         """
         counts = Counter(holders)
@@ -62,15 +64,17 @@ class Balancer:
             for member, request in requests.items()
         }
 
-        take = [
-            number
-            for rank, number in enumerate(free)
-            if rank < missing[me] or now - self._free_since[number] >= GRACE_S
-        ]
+        dealt = {member: count for member, count in missing.items() if count > 0}
+        newcomers = [member for member in dealt if not counts[member] and not requests[member]]
+        if len(newcomers) > 1:  # more may be on their way, and would have to ask for what these take now
+            dealt.update(dict.fromkeys(newcomers, 1))
+        first = sum(dealt[member] for member in takewhile(lambda member: member != me, dealt))
+        mine = range(first, first + dealt.get(me, 0))
+        take = [number for rank, number in enumerate(free) if rank in mine or now - self._free_since[number] >= GRACE_S]
         asking = [member for member in requests if missing[member] > 0 and self._answered[member] != requests[member]]
         surplus = min(-missing[me], sum(missing[member] for member in asking) - len(free))
         if take or surplus <= 0:
-            return Plan(take, [], ask=missing[me] > len(take))
+            return Plan(take, [], ask=dealt.get(me, 0) > len(take))
         self._answered.update({member: requests[member] for member in asking})
-        mine = [number for number, holder in enumerate(holders) if holder == me]
-        return Plan([], mine[-surplus:], ask=False)
+        held = [number for number, holder in enumerate(holders) if holder == me]
+        return Plan([], held[-surplus:], ask=False)

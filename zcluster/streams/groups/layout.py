@@ -21,9 +21,11 @@ proves that a stopped group has stayed stopped.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
-from functools import cached_property
-from typing import Final, NamedTuple, TypeVar
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import cache, cached_property
+from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -149,12 +151,13 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
 class Presence(msgspec.Struct, frozen=True):
     """A live member. It raises `requests` each time that it asks the others for partitions.
 
-    `consumer` is as in a Holder. It is empty where an earlier release has stored the key.
+    `consumer` is as in a Holder, and `joined_ms` is a time of day. Earlier releases have stored keys without them.
     """
 
     name: str
     requests: int = 0
     consumer: str = ""
+    joined_ms: int = 0
 
 
 class SlowBatch(msgspec.Struct, frozen=True):
@@ -186,6 +189,11 @@ class Replay(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 encode: Final = msgspec.json.Encoder().encode
+
+
+@cache
+def _decoder(kind: type) -> Callable[[bytes], list[Any]]:
+    return msgspec.json.Decoder(kind).decode_lines
 
 
 def stream_prefix(stream: str) -> str:
@@ -271,6 +279,22 @@ class GroupState:
                 f"keys with the prefix {self.keys.prefix!r} to start the group again"
             ) from None
 
+    def _numbered(self, name: str, kind: type[T]) -> dict[int, T]:
+        """Decode the values of the keys `name/NUMBER`. Each member does this often, so it is one call of the decoder."""
+        prefix = f"{self.keys.prefix}{name}/"
+        below = self._sorted_keys[bisect_left(self._sorted_keys, prefix) : bisect_left(self._sorted_keys, prefix + ":")]
+        ends = [key[len(prefix) :] for key in below]
+        with suppress(ValueError):
+            return dict(
+                zip(map(int, ends), _decoder(kind)(b"\n".join(map(self.values.__getitem__, below))), strict=True)
+            )
+        # A key or a value is foreign.
+        return {int(end): value for end in ends if end.isdecimal() and (value := self._decode(prefix + end, kind))}
+
+    @cached_property
+    def _sorted_keys(self) -> list[str]:
+        return sorted(self.values)
+
     def belongs_to(self, stream_id: int) -> bool:
         """Whether the group exists, and on this stream rather than on a deleted one of the same name."""
         return self.keys.settings in self.values and self.settings.stream_id == stream_id
@@ -283,9 +307,7 @@ class GroupState:
 
     @cached_property
     def members(self) -> dict[int, Presence]:
-        prefix = self.keys.prefix + "member/"
-        ids = [key.removeprefix(prefix) for key in self.values if key.startswith(prefix)]
-        return {int(id_): member for id_ in ids if id_.isdecimal() and (member := self._decode(prefix + id_, Presence))}
+        return self._numbered("member", Presence)
 
     @cached_property
     def letter_streams(self) -> list[str]:
@@ -313,10 +335,11 @@ class GroupState:
         """Whether the members of this deploy hand out one record at a time."""
         return self._decode(self.keys.single, str) == deploy_id
 
-    def slow_batch(self, member_id: int) -> SlowBatch | None:
-        """The slow batch that this member is still working on, if any."""
-        batch = self._decode(self.keys.slow(member_id), SlowBatch)
-        return batch if batch is not None and self.matches(batch.fence(self.keys)) else None
+    @cached_property
+    def slow_batches(self) -> dict[int, SlowBatch]:
+        """The slow batches that members are still working on, by member."""
+        batches = self._numbered("slow", SlowBatch)
+        return {member_id: batch for member_id, batch in batches.items() if self.matches(batch.fence(self.keys))}
 
     def matches(self, fence: Mapping[str, bytes | None]) -> bool:
         """Return whether each key of `fence` had that value when this state was read. None means absent."""
@@ -325,13 +348,13 @@ class GroupState:
     @cached_property
     def holders(self) -> list[int | None]:
         """The id of each partition's member."""
-        holders = (self._decode(self.keys.holder(number), Holder) for number in range(self.settings.partitions))
-        return [None if holder is None else holder.member for holder in holders]
+        holders = self._numbered("holder", Holder)
+        return [holders[number].member if number in holders else None for number in range(self.settings.partitions)]
 
     @cached_property
     def positions(self) -> list[Position]:
         initial = Position(self.settings.generation, self.settings.start)
-        stored = (self._decode(self.keys.position(number), Position) for number in range(self.settings.partitions))
+        stored = map(self._numbered("position", Position).get, range(self.settings.partitions))
         return [position if position and position.generation == initial.generation else initial for position in stored]
 
     @cached_property

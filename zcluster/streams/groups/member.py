@@ -28,7 +28,6 @@ from msgspec.structs import replace
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.log import LOGGER
 from zcluster.client.shield import ThreadWakeup
-from zcluster.coordination.claims import holder_name
 from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, current_revision, is_outage
 from zcluster.errors import (
     Closed,
@@ -51,7 +50,7 @@ from zcluster.streams.groups.balance import Balancer
 from zcluster.streams.groups.blame import Cause, Host, cause_of, reason_of
 from zcluster.streams.groups.dead_letters import DeadLetters
 from zcluster.streams.groups.held import HeldPartitions
-from zcluster.streams.groups.layout import GroupState, Keys, Position, Presence, SlowBatch, encode, split
+from zcluster.streams.groups.layout import GroupState, Keys, Position, SlowBatch, encode, split
 from zcluster.streams.groups.membership import GroupMembership
 from zcluster.streams.groups.notices import AnyWakeup, IdleNotices
 from zcluster.streams.groups.partition import Partition, backoff_s, pause_s
@@ -338,6 +337,7 @@ class Member:
         if self._membership.lease is None or not self._membership.lease.alive:
             yield from self._membership.renew_lease(self._adopt)
             self._membership.lease.on_lost(self.wakeup.set)
+            yield from self._membership.join()
         while self._clock() >= self._timer.due_at:
             if (yield from self._refresh()):
                 break
@@ -572,8 +572,7 @@ class Member:
         self._adopt(state)
         me = self._membership.lease.id
         if me not in state.members:
-            presence = Presence(holder_name(None), consumer=self._host.consumer)
-            yield from self._membership.announce(presence, joining=True)
+            yield from self._membership.join()
             return False
         yield from self._absence.withdraw(state, me)
         partitions = self._held.partitions
@@ -581,7 +580,8 @@ class Member:
             held.skip_to(state.offsets[held.number], state.witness)
         if not self._was_slow and not (yield from self._membership.relieve_slow_members(state)):
             return False
-        requests = {member_id: member.requests for member_id, member in state.members.items()}
+        by_age = sorted(state.members.items(), key=lambda item: item[1].joined_ms)
+        requests = {member_id: member.requests for member_id, member in by_age}
         plan = self._balancer.plan(me, requests, state.holders, self._clock())
         forgotten = [number for number, holder in enumerate(state.holders) if holder == me and number not in partitions]
         if not (yield from self._membership.take(state, forgotten + plan.take)):

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from zcluster.base.wire import TTL_MS_MAX
 from zcluster.client.log import LOGGER
+from zcluster.coordination.claims import holder_name
 from zcluster.coordination.steps import Steps
 from zcluster.streams.groups import admin, restores
 from zcluster.streams.groups.blame import Cause, Host, cause_of
@@ -84,6 +85,10 @@ class GroupMembership:
         self.lease = None
         return lease
 
+    def join(self) -> Steps[None]:
+        presence = Presence(holder_name(None), consumer=self._host.consumer, joined_ms=self._host.time_ms())
+        return self.announce(presence, joining=True)
+
     def announce(self, presence: Presence, *, joining: bool = False) -> Steps[None]:
         """Write the key by which the other members know this one. It ends with the lease."""
         transaction = self._held.fenced(())
@@ -116,9 +121,8 @@ class GroupMembership:
 
     def relieve_slow_members(self, state: GroupState) -> Steps[bool]:
         """Take the partitions that wait behind another member's slow batch. Return False if `state` is outdated."""
-        for member_id in state.members.keys() - {self.lease.id}:
-            batch = state.slow_batch(member_id)
-            if batch is None:
+        for member_id, batch in state.slow_batches.items():
+            if member_id == self.lease.id:
                 continue
             held = {number for number, holder in enumerate(state.holders) if holder == member_id}
             waiting = sorted(held - {batch.partition})
