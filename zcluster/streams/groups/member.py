@@ -390,7 +390,7 @@ class Member:
             return False
         if self._lingers(partition):
             return len(partition.pending) < self._options.batch_size
-        return not partition.pending
+        return partition.lacks_records(self._options.batch_size)
 
     def _lingers(self, partition: Partition) -> bool:
         return self._options.linger > 0 and partition.number not in self._hurried

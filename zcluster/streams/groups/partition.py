@@ -117,7 +117,9 @@ class Partition:
         self.pending += records[bisect_left(records, self.cursor, key=attrgetter("offset")) :]
         self.cursor = page_end
         self.seen_ms = max(self.seen_ms, newest_ms)
-        if self._offset_after(0) >= self._seen or (not self.pending and page_end >= page.end):
+        if page_end >= page.end:
+            self._seen = min(self._seen, page_end)
+        if self._offset_after(0) >= self._seen:
             self._orphaned = False
 
     def move_to(self, position: Position, stored: bytes) -> None:
@@ -136,9 +138,15 @@ class Partition:
         self._weighed = len(self.pending)
         return self._weighed_bytes
 
+    def lacks_records(self, batch_size: int) -> bool:
+        """Whether no batch can be formed yet. That of a dead member must be fetched whole, to be suspected whole."""
+        if self._orphaned and self.cursor < self._seen:
+            return len(self.pending) < batch_size
+        return not self.pending
+
     def ready_at(self, batch_size: int, deadline: float) -> float:
         """Return when the next batch may be handed out. The wait for a fuller batch ends at the caller's `deadline`."""
-        if not self.pending:
+        if self.lacks_records(batch_size):
             return math.inf
         if len(self.pending) >= batch_size or self._has_all_suspects:
             return self.retry_at
