@@ -178,7 +178,11 @@ class Fold:
         if check is not None and self.origin in (call.origin, None):
             self._compare(check, call.format)
         if call.method not in self.definition.methods:
-            raise self._stuck(self._unknown_method(call.method))
+            text = (
+                f"another program has called {call.method} on object {self.name!r}, and this program's "
+                f"{self.definition.name} has no such method; run the same class everywhere"
+            )
+            raise self._stuck(Conflict(f"{text}. {self.way_past(self.progress.offset)}"))
         try:
             return run_users_code(values.load, call.arguments)
         except Exception as error:
@@ -202,12 +206,6 @@ class Fold:
         self.is_stuck = True
         self.applying = None
         return self._refused(error)
-
-    def _unknown_method(self, method: str) -> Conflict:
-        return Conflict(
-            f"another program has called {method} on object {self.name!r}, and this program's {self.definition.name} "
-            f"has no such method; run the same class everywhere. {self.way_past(self.progress.offset)}"
-        )
 
     def way_past(self, offset: int) -> str:
         """Return the advice on how to get past the call at `offset`, for an error message."""

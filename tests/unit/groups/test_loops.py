@@ -185,6 +185,19 @@ def test_an_unconfirmed_commit_of_0_12_0_stays_committed_and_is_logged(client, c
     assert "offsets 0 to 2 of partition 0" in caplog.text
 
 
+@pytest.mark.parametrize(("deploy_id", "count"), [("first", 1), ("second", 0)])
+def test_a_doubt_of_0_12_0_is_reported_until_the_next_deploy(client, deploy_id, count):
+    @zcluster.consumer("orders", group="billing")
+    def consume(batch):
+        loop.leave()
+
+    notes = []
+    client.kv.put(f"{KEYS.prefix}doubt/0", b'{"deploy_id":"first","first":0,"last":2,"reason":"early","batches":1}')
+    loop = MemberLoop(client, declaration_of(consume), consume, notes.append, deploy_id)
+    loop.run()
+    assert sum("committed offsets 0 to 2 of partition 0 early" in note.text for note in notes) == count
+
+
 def test_a_transaction_after_the_function_has_returned_stops_the_partition(client, caplog):
     batches = []
     notes = []

@@ -189,20 +189,22 @@ def seek(backend: StreamBackend, keys: Keys, target: SeekTarget, partitions: int
             return offset
 
 
+def _move(backend: StreamBackend, state: GroupState, number: int, to: Position, kv: EitherKV, seconds: float) -> object:
+    """Replace a partition's position, unless it or the settings have changed since `state` was read."""
+    keys = state.keys
+    transaction = kv.transaction()
+    for key in (keys.settings, keys.position(number)):
+        transaction.compare(key, state.values.get(key))
+    transaction.put(keys.position(number), encode(to))
+    backend.hold(transaction, keys.stream, state.settings.stream_id, keys.group, number, to.offset)
+    return transaction.commit(seconds)
+
+
 def resume(backend: StreamBackend, keys: Keys, partition: int, repeat: bool) -> Steps[int]:
     """Let a stopped partition go on, before or after its doubted records. Return their number, or 0 if it runs."""
     checked_number(partition, "partition")
     if not isinstance(repeat, bool):
         raise WrongType(f"repeat must be True or False, not {repeat!r}")
-
-    def write(state: GroupState, position: Position, kv: EitherKV, seconds: float) -> object:
-        transaction = kv.transaction()
-        for key in (state.keys.settings, state.keys.position(partition)):
-            transaction.compare(key, state.values[key])
-        transaction.put(state.keys.position(partition), encode(position))
-        backend.hold(transaction, state.keys.stream, state.settings.stream_id, keys.group, partition, position.offset)
-        return transaction.commit(seconds)
-
     while True:
         sources = (yield from read_state(keys)).sources
         stopped = [state for state in sources for stop in stops(state) if stop.partition == partition]
@@ -214,7 +216,7 @@ def resume(backend: StreamBackend, keys: Keys, partition: int, repeat: bool) -> 
         if repeat:  # as suspects, so that the same failure does not stop the partition again
             first, last = old.unconfirmed
             position = replace(position, offset=first, done=old.done - old.doubted, suspect_until=last + 1)
-        if (yield partial(write, stopped[0], position)):
+        if (yield partial(_move, backend, stopped[0], partition, position)):
             return old.doubted
 
 
@@ -244,20 +246,11 @@ def _count_committed(backend: StreamBackend, state: GroupState, stream: StreamIn
 
 def _move_to_start(backend: StreamBackend, state: GroupState, first: int, lost: int) -> Steps[bool]:
     """Move the partitions one by one. The last one counts the lost records, so an interrupted call can be repeated."""
-    keys = state.keys
     behind = [number for number, offset in enumerate(state.offsets) if offset < first]
-
-    def move(number: int, kv: EitherKV, seconds: float) -> object:
-        transaction, old = kv.transaction(), state.positions[number]
-        for key in (keys.settings, keys.position(number)):
-            transaction.compare(key, state.values.get(key))
-        done = old.done + (lost if number == behind[-1] else 0)
-        transaction.put(keys.position(number), encode(Position(old.generation, first, done)))
-        backend.hold(transaction, keys.stream, state.settings.stream_id, keys.group, number, first)
-        return transaction.commit(seconds)
-
     for number in behind:
-        if not (yield partial(move, number)):
+        old = state.positions[number]
+        done = old.done + (lost if number == behind[-1] else 0)
+        if not (yield partial(_move, backend, state, number, Position(old.generation, first, done))):
             return False
     return True
 

@@ -1,9 +1,9 @@
 """Sharing partitions among members, without a coordinator and without a moment in which all of them stop.
 
 Each member reads the group's keys between batches and decides for itself. The free partitions are dealt to the members
-below their share, oldest first, so that no two compete for one while others join. A member that stays below its share asks
-for more, and members above theirs give partitions up. A member can be busy with one batch for any time, so two rules
-keep partitions from waiting for it:
+below their share, oldest first, so that no two compete for one while others join. A member that stays below its share
+asks for more, and members above theirs give partitions up. A member can be busy with one batch for any time, so two
+rules keep partitions from waiting for it:
 
   * Each request is answered once. A member that has stopped asking gets nothing more.
   * A partition that stays free for `GRACE_S` goes to any member, whatever its share.

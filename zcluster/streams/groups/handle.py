@@ -177,7 +177,7 @@ class BaseBatch[G](Sequence[Record]):
     def __getitem__(self, index: slice) -> list[Record]: ...
     def __getitem__(self, index: int | slice) -> Record | list[Record]:
         found = self._records[index]
-        if self._attempt is not None:
+        if self._attempt is not None and found != []:
             self._attempt.note_reading(found if isinstance(found, list) else [found])
         self._indexed += len(found) if isinstance(found, list) else 1
         return found

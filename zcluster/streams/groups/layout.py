@@ -11,6 +11,7 @@
                                   letters/NAME   empty; the group has sent dead letters to the stream of this name
                                   single         the id of the deploy whose members hand out single records
                                   through        the id of the latest deploy whose function has committed with `through`
+                                  doubt/N        a Doubt that 0.12.0 has stored about partition N
                                   replay         Replay, once dead letters have been given back to the group
                                   replays/...    the keys above, for the group's progress in its replay stream
 
@@ -22,10 +23,10 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from functools import cache, cached_property
-from typing import Any, Final, NamedTuple, TypeVar
+from functools import cached_property
+from typing import Final, NamedTuple, TypeVar
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -176,6 +177,16 @@ class SlowBatch(msgspec.Struct, frozen=True):
         return {keys.holder(self.partition): self.holder, keys.position(self.partition): self.position}
 
 
+class Doubt(msgspec.Struct, frozen=True):
+    """Batches between two offsets that a consumer of 0.12.0 has committed, but may not have handled in full."""
+
+    deploy_id: str
+    first: int
+    last: int
+    reason: str
+    batches: int = 1
+
+
 class Replay(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state of a group's replay stream; see `replay`.
 
@@ -189,11 +200,6 @@ class Replay(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 encode: Final = msgspec.json.Encoder().encode
-
-
-@cache
-def _decoder(kind: type) -> Callable[[bytes], list[Any]]:
-    return msgspec.json.Decoder(kind).decode_lines
 
 
 def stream_prefix(stream: str) -> str:
@@ -280,14 +286,13 @@ class GroupState:
             ) from None
 
     def _numbered(self, name: str, kind: type[T]) -> dict[int, T]:
-        """Decode the values of the keys `name/NUMBER`. Each member does this often, so it is one call of the decoder."""
+        """Decode the values of the keys `name/NUMBER`. Each member does this often, so it decodes them in bulk."""
         prefix = f"{self.keys.prefix}{name}/"
         below = self._sorted_keys[bisect_left(self._sorted_keys, prefix) : bisect_left(self._sorted_keys, prefix + ":")]
         ends = [key[len(prefix) :] for key in below]
         with suppress(ValueError):
-            return dict(
-                zip(map(int, ends), _decoder(kind)(b"\n".join(map(self.values.__getitem__, below))), strict=True)
-            )
+            values = msgspec.json.Decoder(kind).decode_lines(b"\n".join([self.values[key] for key in below]))
+            return dict(zip(map(int, ends), values, strict=True))
         # A key or a value is foreign.
         return {int(end): value for end in ends if end.isdecimal() and (value := self._decode(prefix + end, kind))}
 
@@ -335,6 +340,16 @@ class GroupState:
         """Whether the members of this deploy hand out one record at a time."""
         return self._decode(self.keys.single, str) == deploy_id
 
+    def doubt_warnings(self, deploy_id: str) -> list[str]:
+        """Describe the doubts that 0.12.0 has stored during this deploy."""
+        return [
+            f"{source.keys} committed offsets {doubt.first} to {doubt.last} of partition {number} {doubt.reason}. "
+            "These records do not come again; check that each was handled"
+            for source in self.sources
+            for number, doubt in source._numbered("doubt", Doubt).items()
+            if doubt.deploy_id == deploy_id
+        ]
+
     @cached_property
     def slow_batches(self) -> dict[int, SlowBatch]:
         """The slow batches that members are still working on, by member."""
@@ -359,7 +374,7 @@ class GroupState:
 
     @cached_property
     def done(self) -> int:
-        """The number of records that are committed or were skipped. Those above it, and `doubted`, are the lag."""
+        """The number of records that are committed or were skipped. The others, and `doubted`, are the lag."""
         return self.settings.done + sum(position.done for position in self.positions)
 
     @property

@@ -604,7 +604,7 @@ class Member:
         """Forget the partitions whose keys differ from what this member has written, and follow the deploy."""
         self._held.adopt(state)
         if self.deploy.id and not self.is_replay:
-            warnings = []
+            warnings = state.doubt_warnings(self.deploy.id)
             if state.has_single_records(self.deploy.id):
                 self._use_single_records()
                 warnings.append(f"{self._keys} {SINGLE_RECORDS}")
