@@ -34,6 +34,7 @@ FOR_DATA = {
     "streams": ("", "billing"),
     "streams trend": ("", "billing"),
     "streams skip-lost": ("orders billing", ""),
+    "streams resume": ("orders billing 0 --skip", ""),
     "streams configure": ("orders", ""),
     "streams trim": ("orders --before 1", ""),
     "streams delete": ("spare", ""),

@@ -122,6 +122,7 @@ streams seek a group end
 status
 streams trend --for 1ms
 streams skip-lost a group
+streams resume a group 0 --skip
 streams replay-dead a group
 streams configure a
 streams trim a --before 1

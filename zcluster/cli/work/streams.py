@@ -1,4 +1,4 @@
-"""The `streams` commands: the overview, append, read, configure, trim, seek, skip-lost, replay-dead and delete.
+"""The `streams` commands: the overview, append, read, configure, trim, seek, skip-lost, resume, replay-dead and delete.
 
 STREAM  FIRST  NEXT    RECORDS  SIZE  RETENTION
 orders  0      18,204  18,204   4.1M  1d, 1.0G
@@ -551,6 +551,32 @@ def skip_lost(app: App, name: str, group: str) -> None:
     app.clear_transient()
     app.emit({"stream": name, "group": group, "skipped": skipped})
     app.explain(escape(f"Group {group} of {name} has skipped {plural(skipped, 'lost record')}"))
+
+
+@streams.command("resume", context_settings=LITERAL)
+@stream_argument
+@click.argument("group")
+@click.argument("partition", type=click.IntRange(0))
+@click.option("--repeat", is_flag=True, help="Hand out the records that are in doubt again.")
+@click.option("--skip", is_flag=True, help="Count them as processed.")
+@pass_app
+def resume(app: App, name: str, group: str, partition: int, repeat: bool, skip: bool) -> None:
+    """Let a partition go on that has stopped, because its consumer may have handled only a part of a batch.
+
+    At least one transaction of that batch is applied. Undo its writes before --repeat, or add the missing ones before
+    --skip. A transaction with `through=` stops no partition.
+    """
+    if repeat == skip:
+        raise click.UsageError("choose either --repeat or --skip for the records that are in doubt")
+    with app.connect() as client:
+        stream, _ = _existing(app, client, name)
+        _require_group(app, stream, group)
+        count = stream.group(group).resume(partition, repeat=repeat)
+    app.emit({"stream": name, "group": group, "partition": partition, "records": count})
+    if count:
+        app.explain(escape(f"Group {group} of {name} {'repeats' if repeat else 'skips'} {plural(count, 'record')}"))
+    else:
+        app.explain(escape(f"Partition {partition} of group {group} is not stopped, so nothing was changed"))
 
 
 @streams.command("replay-dead", context_settings=LITERAL)
