@@ -33,8 +33,9 @@ def gate():
 
 @pytest.fixture
 def no_hold(monkeypatch):
-    """Leave the rules that also apply after a saga's hold."""
-    monkeypatch.setenv("ZCLUSTER_SAGAS_WAIT", "0")
+    """Let each hold be over at once, which leaves the rules that apply after it."""
+    monkeypatch.setattr(threads, "_hold", lambda journal, start: None)
+    monkeypatch.setattr(threads, "_begin_hold", lambda journal, key, stored, note: journal.abandoned.update(note.steps))
 
 
 def give_up_on(function):
@@ -260,28 +261,6 @@ def test_other_steps_go_on_with_one_warning_although_they_share_a_helper(gate, n
     life.run()
     assert (life.run().state, effects) == ("done", ["ship", "mail"])
     assert caplog.text.count("the abandoned step 'recommend'") == 1
-
-
-@pytest.mark.parametrize("outlasts_its_run", [False, True])
-def test_a_saga_that_is_told_to_wait_finds_its_abandoned_payment(gate, outlasts_its_run, monkeypatch):
-    def flow():
-        run = current_job()
-        run.undo("card", note, "refund")
-        give_up_on(lambda: gate.wait() and note("pay"))
-        run.sleep("pause", 1)
-        if not run.step("was it paid", lambda: "pay" in effects):
-            run.step("pay again", note, "pay")
-
-    pauses = threads.pauses
-    monkeypatch.setenv("ZCLUSTER_SAGAS_WAIT", "1")
-    monkeypatch.setattr(threads, "PATIENCE_S", 0 if outlasts_its_run else 60)
-    monkeypatch.setattr(threads, "pauses", lambda journal: (gate.set() or one for one in pauses(journal)))
-    life = Flow(flow)
-    life.run()
-    assert effects == ([] if outlasts_its_run else ["pay"])
-    assert life.run().state == ("waiting" if outlasts_its_run else "done")
-    finish(life, gate)
-    assert (life.info().state, effects) == ("done", ["pay"])
 
 
 def test_a_failed_saga_keeps_its_place_in_a_concurrency_limit_until_its_step_ends(gate, monkeypatch):

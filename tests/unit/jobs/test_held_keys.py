@@ -98,12 +98,10 @@ def test_the_calls_of_a_deleted_job_hold_its_key_once_for_30_seconds(fails, is_s
         assert [line.seconds_held(line.following()) for _ in range(2)] == [30, 0]
 
 
-@pytest.mark.parametrize("reason", ["key", "no key", "first alone", "next alone", "threads", "in service", "setting"])
-def test_nothing_else_holds_a_job(reason, monkeypatch):
+@pytest.mark.parametrize("reason", ["key", "no key", "first alone", "next alone", "threads", "in service"])
+def test_nothing_else_holds_a_job(reason):
     if reason == "in service":
         retiring.causes.clear()
-    if reason == "setting":
-        monkeypatch.setenv("ZCLUSTER_SAGAS_WAIT", "0")
     with Line(size=2 if reason == "threads" else 1) as line:
         line.abandon(overlap=1 if reason == "first alone" else 2)
         run = line.following({"key": "ada/x", "no key": ""}.get(reason, "ada"), 1 if reason == "next alone" else 2)

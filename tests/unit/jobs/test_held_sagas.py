@@ -157,16 +157,6 @@ def test_a_saga_finds_its_abandoned_payment(saga):
     assert (live(Flow(copy(saga)), 5, ask), effects) == (None, ["paid"])
 
 
-@pytest.mark.parametrize(("setting", "payments"), [("0", 2), ("", 1), ("1", 1)])
-def test_only_the_setting_0_turns_the_hold_off(setting, payments, monkeypatch):
-    monkeypatch.setenv("ZCLUSTER_SAGAS_WAIT", setting)
-    life = Flow(copy(check_outside_steps))
-    monkeypatch.setattr(threads, "monotonic", lambda: life.seconds)
-    monkeypatch.setattr(threads, "POLL_S", 10)
-    live(life, 40 if setting == "1" else 5)  # with 1, the first run takes 30 s
-    assert effects == ["paid"] * payments
-
-
 def test_a_saga_that_fails_later_refunds_its_abandoned_payment():
     async def saga():
         run = await abandon("paid")
@@ -295,8 +285,7 @@ def test_a_skipped_sleep_stays_skipped():
     assert (live(life, 5), effects, life.seconds < 6) == (None, ["late", "shipped"], True)
 
 
-@pytest.mark.parametrize(("setting", "result"), [("", "gave up"), ("0", None)])
-def test_the_deadline_of_a_parent_sees_the_hold(setting, result, monkeypatch):
+def test_the_deadline_of_a_parent_sees_the_hold():
     child = zcluster.job(name="flows:shipping")(copy(shipping))
 
     def parent():
@@ -305,8 +294,7 @@ def test_the_deadline_of_a_parent_sees_the_hold(setting, result, monkeypatch):
         except zcluster.Timeout:
             return "gave up"
 
-    monkeypatch.setenv("ZCLUSTER_SAGAS_WAIT", setting)
-    assert (live(Flow(parent), 8, child), effects.count("shipped")) == (result, 1)
+    assert (live(Flow(parent), 8, child), effects.count("shipped")) == ("gave up", 1)
 
 
 # -- the limit --------------------------------------------------------------------------------------------------------

@@ -79,11 +79,6 @@ def test_an_executor_of_another_class_gets_no_trial_call_which_could_block(prese
     assert retires(left(threads={1: "pay"}, **fields), presence)
 
 
-def test_the_setting_0_retires_no_process(presence, monkeypatch):
-    monkeypatch.setenv("ZCLUSTER_SAGAS_WAIT", "0")
-    assert not retires(left(threads={1: "pay"}), presence)
-
-
 def test_a_late_try_keeps_its_shorter_time(presence, runner):
     assert retires(left(threads={1: "pay"}, has_late_try=True), presence)
     retiring.after_task()

@@ -85,7 +85,7 @@ def after_run(journal: Journal, presence: Presence | None, *, shares_loop: bool)
 
 def _maybe_retire(journal: Journal, presence: Presence | None, *, shares_loop: bool) -> None:
     has_thread = _has_step(journal) or (shares_loop and _has_call(journal))
-    if not has_thread or presence is None or not runner.inside or interrupt.requested or threads.is_turned_off():
+    if not has_thread or presence is None or not runner.inside or interrupt.requested:
         return
     if not threads.is_saga(journal) and not (journal.was_stopped and threads.blocking_calls(journal)):
         return

@@ -2,8 +2,7 @@
 
 Such a thread could have its effect after the compensation that undoes it. So a run that leaves threads behind stores a
 note, which the last of them deletes. Until then a saga is *held*: its next run does not begin, for at most PATIENCE_S.
-Its compensations and a repeat of such a step wait without that limit. ZCLUSTER_SAGAS_WAIT=0 turns the hold off. With 1,
-the run that leaves the threads waits for them too, and so does every later step.
+Its compensations and a repeat of such a step wait without that limit.
 
 A job whose process retires is held likewise for an abandoned call that occupies the only thread of a *shared* executor:
 one that still exists after the run, and is not shut down. In the same process the job's next run would queue behind
@@ -35,9 +34,7 @@ and the job logs one warning. A repeat within the same run, or in a job without 
 abandoned call. An equal compensation still runs only once.
 
 If a saga fails and has a retry left or a `concurrency`, its run first waits for its threads. It waits for at most 30
-seconds, and for at most half of the time that the job's `timeout` leaves. With ZCLUSTER_SAGAS_WAIT=1, it keeps its
-worker in the same way before a sleep, another wait or a retry. With 0, no process retires either. The variable belongs
-to the program that runs the jobs, or into a deployed module's environment file.
+seconds, and for at most half of the time that the job's `timeout` leaves.
 
 Which threads count:
 * The threads of a step's `timeout`, `asyncio.to_thread` and `run_in_executor` do, but no others that a step starts. A
@@ -141,19 +138,10 @@ def _function_name(function: Any) -> str:
     return f"{name}:{named.__code__.co_firstlineno}" if type(named) is FunctionType and "<lambda>" in name else name
 
 
-def is_turned_off() -> bool:
-    """Return whether no saga is held, and no process retires."""
-    return os.environ.get("ZCLUSTER_SAGAS_WAIT") == "0"
-
-
 def is_saga(journal: Journal) -> bool:
     """Return whether the job of an ended run has a compensation."""
     may_have_steps = journal.before_wait is not None or journal.record.has_data  # other jobs need not ask the store
     return may_have_steps and journal.has_compensations()
-
-
-def _waits_always() -> bool:
-    return os.environ.get("ZCLUSTER_SAGAS_WAIT", "") not in ("", "0")
 
 
 def before_step(journal: Journal, step: str, function: object) -> None:
@@ -165,14 +153,14 @@ def before_step(journal: Journal, step: str, function: object) -> None:
     journal.outermost[step] = step, name
     if not journal.abandoned or interrupt.requested or journal.is_cancelled():
         return
-    if step in journal.abandoned or name in journal.abandoned.values() or _waits_always():
+    if step in journal.abandoned or name in journal.abandoned.values():
         LOGGER.warning("job %s waits before its step %r, until an abandoned call has ended", journal.id, step)
         journal.end(Suspend(_next_wait(journal)))
     journal.warn_once(
         "abandoned",
         f"job {journal.id} goes on with its step {step!r}, while the abandoned step {min(journal.abandoned)!r} may "
         "still run on a thread. A check for its effect can miss it, so that a repeat has that effect twice. Check "
-        "inside the repeated step, give the blocking call a timeout of its own, or set ZCLUSTER_SAGAS_WAIT=1",
+        "inside the repeated step, or give the blocking call a timeout of its own",
     )
 
 
@@ -180,8 +168,6 @@ def _must_wait(journal: Journal, is_stopped: bool) -> bool:
     """Return whether a step is still to be stored, or the run has threads to wait for."""
     on_threads = set(journal.threads.values())
     if journal.in_flight or (is_stopped and on_threads):
-        return True
-    if on_threads - journal.returned and _waits_always():
         return True
     return journal.ending is None and journal.waits_after_failure and bool(on_threads)
 
@@ -221,7 +207,7 @@ def hold_for_executors(journal: Journal) -> None:
     """After `leave_behind`, hold the next run for the `blocking_calls`, unless a saga's note holds it already."""
     has_succeeded = not journal.has_failed and journal.ending is None
     holds_job = not (has_succeeded or journal.has_noted_steps)
-    if not (holds_job or journal.shares_key) or interrupt.requested or is_turned_off():
+    if not (holds_job or journal.shares_key) or interrupt.requested:
         return
     calls = blocking_calls(journal)
     prefixes = [journal.keys.holds(journal.record.key)] if journal.shares_key else []
@@ -368,7 +354,7 @@ def wait_before_run(journal: Journal) -> Suspended | None:
         if must_wait and not only_holds:
             return Suspended(_next_wait(journal))
         is_waiting = not note.held_at or abs(now - note.held_at) < PATIENCE_S * SECOND
-        if note.steps and is_waiting and record.undoing is None and not is_turned_off():
+        if note.steps and is_waiting and record.undoing is None:
             starts.append(note.held_at or now)
             if not note.held_at:
                 _begin_hold(journal, key, value, replace(note, held_at=now))
