@@ -323,6 +323,21 @@ def test_a_handle_leads_to_the_job_that_holds_its_name(client, connection, jobs,
     assert ("belongs to a cancelled job" in caplog.text) == (option == "id")
 
 
+@pytest.mark.parametrize("is_together", [False, True])
+@pytest.mark.parametrize("option", ["id", "unique"])
+def test_a_job_whose_name_another_function_holds_is_kept_as_failed(client, connection, jobs, option, is_together):
+    order = "large" * 1000
+    holder = (jobs if is_together else client.jobs).options(**{option: "n"}).enqueue("outbox:charge", "theirs")
+    job = jobs.options(**{option: "n"}).enqueue(ship, order)
+    jobs.enqueue(ship, "next")
+    connection.commit()
+    with pytest.raises(zcluster.JobFailed, match=r"Conflict.*calls outbox:charge and not outbox:ship"):
+        job.result(30)
+    assert orders(client) == ["theirs", order, "next"]
+    assert job.retry() and job.info().state == "waiting"
+    assert job.cancel() and holder.info().state == "waiting"
+
+
 def test_a_bad_row_is_reported_and_kept_and_blocks_nothing(client, connection, jobs, schema, caplog):
     outbox.report_once.cache_clear()
     jobs.enqueue(ship, 1)

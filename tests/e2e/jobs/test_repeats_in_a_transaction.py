@@ -70,3 +70,15 @@ def test_concurrent_repeats_make_one_job(client: zcluster.Client) -> None:
         assert {job.id for job in handles} == {job.id for job in await client.aio.jobs.list()} == {handles[0].id}
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_together", [False, True])
+@pytest.mark.parametrize("option", ["id", "unique"])
+def test_a_job_of_another_function_is_a_conflict(client: zcluster.Client, option: str, is_together: bool) -> None:
+    transaction = client.kv.transaction() if is_together else None
+    jobs = client.jobs.options(transaction=transaction, **{option: "order-17"})
+    first = jobs.enqueue("a:charge")
+    with pytest.raises(zcluster.Conflict, match="calls a:charge and not a:ship"):
+        jobs.enqueue("a:ship")
+    assert transaction is None or transaction.commit()
+    assert client.jobs.list() == [first]

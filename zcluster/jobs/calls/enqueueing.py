@@ -27,9 +27,9 @@ from zcluster.errors import (
 )
 from zcluster.jobs import options
 from zcluster.jobs.calls import declarations, outbox, quota
-from zcluster.jobs.calls.holders import named_writes, taken_warning, unique_holder
+from zcluster.jobs.calls.holders import check_function, named_writes, taken_warning, unique_holder
 from zcluster.jobs.calls.overview import confirm_read, read
-from zcluster.jobs.calls.single_job import Handle, named_queues
+from zcluster.jobs.calls.single_job import Handle, OutboxHandle, named_queues
 from zcluster.jobs.model import definition, django_tasks, records
 from zcluster.jobs.model.definition import DEFAULT_QUEUE, Function, JobSpec
 from zcluster.jobs.model.records import QueueKeys
@@ -166,30 +166,43 @@ class Enqueued(NamedTuple):
 
 
 def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enqueued]:
-    """Store a job that has an `id` or a `unique` text, unless another job holds one of them."""
-    keys = QueueKeys(template.queue)
+    """Store a job that has an `id` or a `unique` text, unless another job holds one of them.
+
+    Raises:
+        Conflict: That job calls another function.
+    """
+    keys, function = QueueKeys(template.queue), template.record.function
     while True:
         holder, writes = yield from named_writes(job, keys, chosen.unique)
-        if holder and chosen.transaction is None:
-            if (yield from confirm_read(keys.jobs + holder)):
-                return Enqueued(holder)
-            continue
         if chosen.transaction is not None:
             earlier = holder_in_transaction(chosen, keys, holder)
             if earlier is not None:
+                check_function(function, earlier.id, earlier.record)
                 return Enqueued(earlier.id)
             for write in writes:
                 add_write(chosen.transaction, write)
             return Enqueued(job.id)
+        if holder and not (yield from confirm_read(keys.jobs + holder)):
+            continue
         step = partial(quota.transact, writes) if chosen.unique else partial(store, job)
-        if (yield from commit(step, job)):
+        if not holder and (yield from commit(step, job)):
             return Enqueued(job.id)
-        value = yield from read(job.write.key)
+        holder_id = holder or job.id
+        value = yield from read(keys.jobs + holder_id)
         if value is not None:
-            return Enqueued(job.id, taken_warning(job, records.JOB.try_read(value)))
+            record = records.JOB.read(keys.jobs + holder_id, value)
+            check_function(function, holder_id, record)
+            return Enqueued(holder_id, "" if holder else taken_warning(job, record))
         if not chosen.unique:
             return Enqueued(job.id)
-        # Another job was quicker to take the `unique` text. The next round finds it.
+        # Another job was quicker to take the `unique` text, or its holder was deleted. The next round decides.
+
+
+def handle_of(job_id: str, template: Template, chosen: Options, directory: str) -> Handle:
+    """Return the handle that `enqueue` gives out."""
+    if chosen.connection is not None and chosen.id:
+        return OutboxHandle(template.queue, job_id, directory, template.result_signature, template.record.function)
+    return Handle(template.queue, job_id, directory, template.result_signature)
 
 
 def holder_in_transaction(chosen: Options, keys: QueueKeys, stored_holder: str) -> Version | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from zcluster.coordination.steps import Steps
+from zcluster.errors import Conflict
 from zcluster.jobs.calls.overview import read
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import JobRecord, QueueKeys
@@ -36,9 +37,25 @@ def unique_holder(keys: QueueKeys, text: str) -> Steps[tuple[bytes | None, str]]
     return stored, job_id
 
 
-def taken_warning(job: NewJob, holder: JobRecord | None) -> str:
+def conflict(function: str, holder_id: str, holder: JobRecord) -> Conflict | None:
+    """Return the error for a new job of this function, if the job with its `id` or `unique` text calls another."""
+    if holder.function == function:
+        return None
+    return Conflict(
+        f"the id or unique text belongs to job {holder_id!r}, which calls {holder.function} and not {function}; "
+        "choose another, for example with the function's name in front"
+    )
+
+
+def check_function(function: str, holder_id: str, holder: JobRecord) -> None:
+    """Raise the `conflict`, if there is one."""
+    if error := conflict(function, holder_id, holder):
+        raise error
+
+
+def taken_warning(job: NewJob, holder: JobRecord) -> str:
     """Return the text of an IdTaken warning if a cancelled or failed job has the id of a new one."""
-    if holder is None or holder.created == job.created or holder.state not in ("cancelled", "failed"):
+    if holder.created == job.created or holder.state not in ("cancelled", "failed"):
         return ""
     return (
         f"nothing was enqueued, because the id {job.id!r} belongs to a {holder.state} job, which is returned instead. "

@@ -10,6 +10,8 @@ Draining and order:
   long transaction anywhere slows draining. An unreadable row is kept as a key, which the log names.
 * If the job's `id` or `unique` text is taken, the handle leads to the existing job, and `IdTaken` is only logged. For
   `unique` the handle does so for a day; `info().id` is the lasting id.
+* If that job calls another function, the new one is stored as failed with `Conflict`, and the handle leads to it. If it
+  was given an `id`, it gets that of `refused_id`. No `on_failure` hook is called for it. Its `retry()` runs it.
 * Jobs that are drained together are in the order of their calls, whatever their priority. A session autoflushes before
   the call. Another client's later plain `enqueue` can come first, and be cancelled by their `replace`.
 * `delay` and `expires` count from the call.
@@ -33,18 +35,22 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from zcluster.client.kv.backend import AsyncBackend, BaseBackend
 from zcluster.coordination.steps import EitherKV, Steps
 from zcluster.databases.statements import Execute, executor
-from zcluster.errors import LimitReached, NoPermission, NotSupported, StorageError, Timeout, TooLarge, Unknown
+from zcluster.errors import Conflict, LimitReached, NoPermission, NotSupported, StorageError, Timeout, TooLarge, Unknown
 from zcluster.jobs.calls import holders, overview
 from zcluster.jobs.calls.overview import listing, read
 from zcluster.jobs.model import records
+from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.info import QueueInfo
-from zcluster.jobs.model.records import FORMAT, OUTBOX, OutboxRecord, QueueKeys
-from zcluster.jobs.model.request import NewJob, Options
+from zcluster.jobs.model.records import FORMAT, OUTBOX, JobRecord, OutboxRecord, QueueKeys
+from zcluster.jobs.model.request import CLOCK, NewJob, Options
 from zcluster.jobs.model.transitions import Write, add_write
 
 if TYPE_CHECKING:
@@ -167,7 +173,7 @@ def _try_to_admit(page: dict[str, bytes]) -> Steps[bool]:
     writes = [Write(key, value, None) for key, value in page.items()]
     new_holders: dict[tuple[str, str], str] = {}  # by queue and `unique` text
     aliases: dict[str, str] = {}
-    warnings = []
+    logs: list[tuple[int, str]] = []
     for (key, entry), job_key in zip(entries.items(), job_keys, strict=True):
         keys = QueueKeys(entry.queue)
         record = records.JOB.read(key, entry.record)
@@ -175,19 +181,48 @@ def _try_to_admit(page: dict[str, bytes]) -> Steps[bool]:
         holder, job_writes = yield from holders.named_writes(job, keys, record.unique)
         holder = new_holders.get((entry.queue, record.unique), holder)
         if stored[job_key] is not None:
-            warnings.append(holders.taken_warning(job, records.JOB.try_read(stored[job_key])))
-        elif holder:
-            aliases[keys.alias(job.id)] = holder
-        else:
+            holder = job.id
+        if not holder:
             writes += job_writes
             stored[job_key] = entry.record
             if record.unique:
                 new_holders[entry.queue, record.unique] = job.id
+            continue
+        value = stored.get(keys.jobs + holder) or (yield from read(keys.jobs + holder))
+        if value is None:
+            return False
+        other = records.JOB.read(keys.jobs + holder, value)
+        if error := holders.conflict(record.function, holder, other):
+            failed_id = refused_id(job.id, record.function) if holder == job.id else job.id
+            failed = _failed_write(entry, record, failed_id, error)
+            if not stored.get(failed.key) and (yield from read(failed.key)) is None:  # a repeat is stored only once
+                writes.append(failed)
+                stored[failed.key] = failed.value
+            logs.append((logging.ERROR, f"a job from the outbox is stored as the failed job {failed_id!r}: {error}"))
+        elif holder != job.id:
+            aliases[keys.alias(job.id)] = holder
+        elif warning := holders.taken_warning(job, other):
+            logs.append((logging.WARNING, warning))
     if not (yield partial(_commit, writes, aliases)):
         return False
-    for warning in filter(None, warnings):
-        LOGGER.warning("%s", warning)
+    for level, text in logs:
+        LOGGER.log(level, "%s", text)
     return True
+
+
+def refused_id(job_id: str, function: str) -> str:
+    """Return the id under which a job is stored if a job of another function has its own."""
+    return f"{job_id}@conflict-{blake2b(function.encode(), digest_size=4).hexdigest()}"
+
+
+def _failed_write(entry: OutboxRecord, record: JobRecord, job_id: str, error: Conflict) -> Write:
+    """Return the write that stores an entry as a failed job with this id."""
+    keys, raised = QueueKeys(entry.queue), describe(error)
+    failed = replace(record, state="failed", ended=CLOCK.read(), final=True, unique="", replace=False, reserve=b"")
+    failed = replace(failed, error=raised.error, error_type=raised.error_type)
+    old, new = keys.data(entry.id, record).prefix, keys.data(job_id, record).prefix
+    data = tuple((new + key.removeprefix(old), value) for key, value in entry.data)
+    return Write(keys.jobs + job_id, None, records.encode(failed), others=data)
 
 
 def _read_all(keys: list[str], kv: EitherKV, timeout: float) -> Any:

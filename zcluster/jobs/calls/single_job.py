@@ -73,6 +73,12 @@ class Handle(msgspec.Struct, frozen=True, gc=False):
     signature: Signature | None = None
 
 
+class OutboxHandle(Handle, frozen=True, gc=False):
+    """The handle of a job whose `id` is decided in the outbox. It never leads to a job of another function."""
+
+    function: str = ""
+
+
 # -- finding jobs -----------------------------------------------------------------------------------------------------
 def named_queues(queue: str | None) -> Steps[list[str]]:
     """Return a list of the given queue alone, or of all queues if `queue` is None."""
@@ -235,7 +241,10 @@ def load(job: Handle, deadline: float = math.inf) -> Steps[StoredJob]:
             raise _unknown(job.id)
         if value is None and monotonic() >= deadline:
             raise Timeout(f"job {job.id!r} has not been found yet: the outbox has more jobs")
-    return StoredJob(job.queue, job_id, value, records.JOB.read(keys.jobs + job_id, value))
+    record = records.JOB.read(keys.jobs + job_id, value)
+    if isinstance(job, OutboxHandle) and record.function != job.function:
+        return (yield from load(Handle(job.queue, outbox.refused_id(job.id, job.function), job.directory), deadline))
+    return StoredJob(job.queue, job_id, value, record)
 
 
 def info(job: Handle, reveal: bool = False) -> Steps[JobInfo]:

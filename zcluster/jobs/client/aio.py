@@ -124,7 +124,7 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
                 await enqueueing.store(job, kv)
             except (Unknown, LimitReached) as failure:
                 await run_async(kv, enqueueing.recover(partial(enqueueing.store, job), job, failure))
-        return AsyncJob(self._client, Handle(template.queue, job_id, self._directory, template.result_signature))
+        return AsyncJob(self._client, enqueueing.handle_of(job_id, template, chosen, self._directory))
 
     @overload
     async def enqueue_many(

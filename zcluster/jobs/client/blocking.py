@@ -92,6 +92,7 @@ class BaseJobs[C: "Client | AsyncClient"]:
             id: the job's id. While its queue keeps a job with this id, `enqueue` returns that one instead, with
                 the warning `zcluster.jobs.IdTaken` if it is cancelled or failed.
             unique: while a job of the queue with this text is waiting or running, `enqueue` returns that one instead.
+                For both options, it raises `Conflict` if that job calls another function.
             expires: replaces the function's.
             delay: seconds or a timedelta before the job may start.
             at: a datetime with a time zone, or seconds since the epoch, before which it does not start.
@@ -270,6 +271,7 @@ class Jobs(BaseJobs["Client"]):
 
         Raises:
             WrongType: the function does not take these arguments, or one would come back different.
+            Conflict: a job of another function has the `id` or `unique` text.
             TooLarge, LimitReached, NoQuorum: the job was not stored.
             Unknown: it may have been stored; the message has its id.
         """
@@ -303,7 +305,7 @@ class Jobs(BaseJobs["Client"]):
                 enqueueing.store(job, kv)
             except (Unknown, LimitReached) as failure:
                 run(kv, enqueueing.recover(partial(enqueueing.store, job), job, failure))
-        return Job(self._client, Handle(template.queue, job_id, self._directory, template.result_signature))
+        return Job(self._client, enqueueing.handle_of(job_id, template, chosen, self._directory))
 
     @overload
     def enqueue_many(

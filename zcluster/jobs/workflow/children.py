@@ -113,7 +113,7 @@ def store(journal: Journal, name: str, call: ChildCall) -> bytes:
             journal.fence(chosen.transaction)
             earlier = enqueueing.holder_in_transaction(chosen, QueueKeys(template.queue), holder)
             if earlier is not None:
-                _check_function(template, earlier.id, earlier.record)
+                holders.check_function(template.record.function, earlier.id, earlier.record)
                 value, writes = records.encode((template.queue, earlier.id)), []
             for write in (journal.step_write(name, "enqueue", value), *writes):
                 add_write(chosen.transaction, write)
@@ -145,7 +145,7 @@ def _is_usable(journal: Journal, template: Template, job: NewJob, holder: str) -
     if value is None:
         return False
     record = records.JOB.read(key, value)
-    _check_function(template, holder, record)
+    holders.check_function(template.record.function, holder, record)
     if _is_undone_child(journal, record):
         raise Conflict(
             f"the id or unique text of the child belongs to job {holder!r}, whose work the compensations may have "
@@ -162,14 +162,6 @@ def _is_undone_child(journal: Journal, child: JobRecord) -> bool:
     if parent is None or parent.generation >= journal.record.undone_before:
         return False
     return (parent.queue, parent.id, parent.created) == (journal.keys.queue, journal.id, journal.record.created)
-
-
-def _check_function(template: Template, holder: str, record: JobRecord) -> None:
-    if record.function != template.record.function:
-        raise Conflict(
-            f"the id or unique text of the child belongs to job {holder!r}, which calls {record.function} and not "
-            f"{template.record.function}; choose another"
-        )
 
 
 # -- waiting for a child ----------------------------------------------------------------------------------------------
