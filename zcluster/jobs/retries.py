@@ -43,19 +43,20 @@ def outcome_of(
 
     An exception group, as from a `TaskGroup`, counts as its members: it is retried only if each of them would be.
     """
-    members = _members(error)
-    retries = [member for member in members if isinstance(member, Retry)]
-    if len(retries) == len(members):
+    errors = members(error)
+    retries = [member for member in errors if isinstance(member, Retry)]
+    if len(retries) == len(errors):
         return Deferred(max(_wait(retry, spec) for retry in retries), describe(retries[0]).error)
     if spec.retry_on is not None and not isinstance(error, spec.retry_on):
-        final = final or not all(isinstance(member, (Retry, *spec.retry_on)) for member in members)
-    final = final or any(isinstance(member, Abort) for member in members)
+        final = final or not all(isinstance(member, (Retry, *spec.retry_on)) for member in errors)
+    final = final or any(isinstance(member, Abort) for member in errors)
     return describe(error, skipped_frames=skipped_frames, final=final)
 
 
-def _members(error: BaseException) -> list[BaseException]:
+def members(error: BaseException) -> list[BaseException]:
+    """Return the exceptions in a group, at any depth, or else the exception itself."""
     if isinstance(error, BaseExceptionGroup):
-        return [member for inner in error.exceptions for member in _members(inner)]
+        return [member for inner in error.exceptions for member in members(inner)]
     return [error]
 
 

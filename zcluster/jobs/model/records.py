@@ -286,7 +286,7 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
         adopts: the functions that it may adopt in this queue; see `adoption`. An adopter has no `functions`.
         paced: those of its functions that have a `rate`.
         site: names its host's cluster if the store is elsewhere; see `presence.site_of`. Empty on Dask and Ray.
-        version: a hash of its code, if it has a `site`; see `versions`.
+        version: a hash of its code; see `versions`. Empty if that is unknown.
     """
 
     format: int
@@ -749,6 +749,7 @@ class DataKeys:
         outcomes: a StepRecord for each failure of a step that the job has seen, and each outcome of a child. See
             also `child_retries` and `compensations`.
         threads: the notes of runs whose steps go on; see `workflow.threads`.
+        code: the version of the code that has run a workflow; see `workflow.deploys`.
         history: exists from the second generation on. See OLD_HISTORY.
         attempts: an AttemptRecord for each of the latest ATTEMPTS_KEPT attempts, in no order.
         messages, later_messages, first_sent, repeated, refused, message_ids: the values of `Job.send`; see `messages`.
@@ -763,6 +764,7 @@ class DataKeys:
         self.progress = prefix + "progress"
         self.begun = prefix + "begun"
         self.started = prefix + "started"
+        self.code = prefix + "code"
         self.history = prefix + "history"
         self.steps = prefix + "step/"
         self.outcomes = prefix + "outcome/"

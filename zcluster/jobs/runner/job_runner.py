@@ -118,6 +118,11 @@ class Code:
                         digest.update(name.encode() + b"\0" + content)
         return digest.hexdigest()
 
+    def is_in_files(self) -> bool:
+        """Return whether `version` covers all job functions. It misses those of a notebook, for example."""
+        modules = [sys.modules.get(function.__module__) for function in self.functions.values()]
+        return all(isinstance(inspect.getattr_static(module, "__file__", None), str) for module in modules)
+
     def _add_module(self, module: ModuleType) -> None:
         self.modules.append(definition.module_name(module.__name__))
         for name, function in definition.find_jobs(module).items():
@@ -176,6 +181,7 @@ class JobRunner:
         self._site = self._version = ""
         if self._spec is not None and self._store_spec is None:  # other hosts may use the same store
             self._site = site_of(self._spec.directory)
+        if self._site or code.is_in_files():
             self._version = code.version()
         provided = {name: (module, name) for name, module in code.hooks.items()}
         self._launchers = Launchers(client, self.id, {**code.functions, **provided}, directory, fork)

@@ -190,7 +190,7 @@ class Scheduler:
         limited = frozenset(name for name, one in policies.items() if one.concurrency)
         paced = frozenset(name for name, one in policies.items() if one.start_interval)
         self._identity = replace(identity, hidden=hidden, level=records.LEVEL, limited=limited, paced=paced)
-        self._versions = Versions(runner_id, identity.version)
+        self._versions = Versions(runner_id, identity.version if identity.site else "")
         self.backlog.is_for_others = self._versions.is_for_others
         self._peers = Peers(runner_id, self.backlog, self._versions)
         self._sites = {identity.site}  # of all job runners

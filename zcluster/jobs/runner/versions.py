@@ -26,6 +26,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from zcluster.base.types import SECOND
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import JobRecord, Routing, RunnerRecord
@@ -39,6 +41,11 @@ class Absence(NamedTuple):
 
     record: RunnerRecord
     since: int
+
+
+def _as_host(record: RunnerRecord) -> RunnerRecord:
+    """Return a record without its version, unless other hosts can share its store."""
+    return record if record.site else replace(record, version="")
 
 
 class Versions:
@@ -57,7 +64,7 @@ class Versions:
     def set_runners(self, runners: Mapping[str, RunnerRecord], now: int) -> bool:
         """Take the queue's job runners. Return whether that may change the `takers` of any job."""
         before = (self._hosts, self._claimants)
-        present = {runner_id: record for runner_id, record in runners.items() if not record.draining}
+        present = {runner_id: _as_host(record) for runner_id, record in runners.items() if not record.draining}
         for runner_id, record in self._present.items():
             if runner_id not in present and record.version not in ("", self._version):
                 self._absent[runner_id] = Absence(record, now)

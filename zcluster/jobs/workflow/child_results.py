@@ -20,7 +20,7 @@ from zcluster.jobs.model import records
 from zcluster.jobs.model.info import failure, job_info
 from zcluster.jobs.model.records import ENDED, JobRecord, QueueKeys, Wait
 from zcluster.jobs.values import NONE, Signature
-from zcluster.jobs.workflow import children
+from zcluster.jobs.workflow import child_ends, children
 from zcluster.jobs.workflow.journal import Journal
 from zcluster.jobs.workflow.steps import Call, reading
 
@@ -131,7 +131,11 @@ class ResultCall:
         except JobFailed as error:
             self._fan_out.remove(self.name, is_new=is_new)
             journal.fallbacks.failures.append(error)
+            journal.caught.note_end(error, self.name, self._call.order)
             journal.failed_children[self.name] = (self._child.queue, self._child.id)
+            raise
+        except Timeout as error:
+            journal.caught.note_end(error, self.name, self._call.order)
             raise
         self._fan_out.remove(self.name, is_new=is_new)
         journal.failed_children.pop(self.name, None)
@@ -142,6 +146,7 @@ class ResultCall:
         """Return the child's record, and adapt the wait to it."""
         child = children.load(self._journal, self.name, self._keys, self._child.id)
         if child.state not in ENDED:
+            child_ends.note_awaited(self._journal, self.name)
             if not self._has_timeout:
                 children.check_can_run(self._journal, self.name, self._keys, child)
             self.wait = replace(self.wait, retried=0 if child.queued == child.created else child.queued)

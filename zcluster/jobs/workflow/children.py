@@ -207,5 +207,10 @@ def poll_interval(journal: Journal, name: str, child: JobRecord) -> int:
     """
     if child.parent == parent_of(journal, name):
         return 0
+    return look_interval(child)
+
+
+def look_interval(child: JobRecord) -> int:
+    """Return the nanoseconds between two looks at a job. They grow with its age."""
     age = time.time_ns() - child.queued
     return min(max(age // 10, POLL_INTERVAL_MIN), POLL_INTERVAL_MAX)

@@ -36,7 +36,7 @@ from zcluster.jobs.model.request import CLOCK
 from zcluster.jobs.model.transitions import Raised, Write
 from zcluster.jobs.options import NAME_LENGTH_MAX, checked_name
 from zcluster.jobs.retries import Abort, Retry
-from zcluster.jobs.workflow import event_loop
+from zcluster.jobs.workflow import child_ends, event_loop
 from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, setting, step_write
 
 KIND: Final = "undo"
@@ -211,11 +211,11 @@ def _are_alike(first: Any, second: Any) -> bool:
     return all(_are_alike(vars(first)[name], vars(second)[name]) for name in vars(first).keys() & vars(second).keys())
 
 
-def kept(journal: Journal, raised: Raised) -> Raised:
+def kept(journal: Journal, raised: Raised, advice: str = "") -> Raised:
     """Turn a failure into one that runs no compensation, and says so."""
     if journal.record.undoing is None and journal.has_compensations():
         headline = raised.error.partition("\n\n")[0].removesuffix(KEPT)  # a child's error may have both
-        raised = replace(raised, error=headline + KEPT)
+        raised = replace(raised, error=headline + advice + KEPT)
     return replace(raised, is_unfit=True)
 
 
@@ -280,6 +280,7 @@ def _remaining(journal: Journal) -> list[tuple[int, Compensation]]:
     assert journal.record.undoing is not None
     if journal.record.undoing.is_given_up:
         return []
+    child_ends.wait_for_children(journal)
     if journal.record.undoing.inherits and RENEWED not in journal.outcomes:
         _inherit(journal)
     stored = _stored(journal)

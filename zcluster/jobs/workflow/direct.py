@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import FrameType
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
 
 from zcluster.base.types import SECOND
 from zcluster.errors import Conflict, NotSupported, WrongType
@@ -22,11 +22,11 @@ from zcluster.jobs.model.info import failure, job_info
 from zcluster.jobs.model.records import FORMAT, JobRecord
 from zcluster.jobs.model.request import Options
 from zcluster.jobs.values import PLAIN, UNTYPED, decode_plain, signature_of
-from zcluster.jobs.workflow import children, compensations, digests
+from zcluster.jobs.workflow import children, compensations
 from zcluster.jobs.workflow.call_site import Use
-from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, setting
+from zcluster.jobs.workflow.journal import Journal, enclosing_step, setting
 from zcluster.jobs.workflow.run import Child, EndedSleep, Run, current
-from zcluster.jobs.workflow.step_names import repeated, sharing_warning
+from zcluster.jobs.workflow.step_names import repeated
 from zcluster.jobs.workflow.step_retries import is_retried
 from zcluster.jobs.workflow.steps import encode_result
 from zcluster.jobs.workflow.time_limits import TimeLimit, check_in_time
@@ -104,12 +104,6 @@ def _inline_function(target: Any) -> tuple[Callable[..., Any], JobSpec]:
     return target, required_spec(target)
 
 
-class _InnerStep(NamedTuple):
-    outer: str
-    digest: bytes
-    result: object
-
-
 class DirectRun(Run):
     """Calls steps and children inline, and checks that their values could be stored. Every wait is over at once."""
 
@@ -118,7 +112,6 @@ class DirectRun(Run):
         self._created = time.time()
         self._metadata = metadata
         self._used: set[str] = set()
-        self._inner: dict[str, _InnerStep] = {}
         self._order: list[str] = []
         self._received: set[str] = set()
 
@@ -155,36 +148,25 @@ class DirectRun(Run):
         self._check_step(name, function)
         bound = partial(function, *args, **kwargs)
         is_async = inspect.iscoroutinefunction(function)
-        outer = enclosing_step.get()
-        earlier = self._inner.get(options.checked_name("the name of a step", name))
-        digest = digests.of_call(bound) if outer or earlier else b""
-        shared = (
-            earlier if earlier and name in self._used and earlier.digest == digest and earlier.outer != outer else None
-        )
-        if shared:
-            LOGGER.warning("%s", sharing_warning(name))
-        else:
-            self._begin(name, "step")
-            self._used.discard(name)  # a step that raises may be tried again
+        self._begin(name, "step")
+        self._used.discard(name)  # a step that raises may be tried again
         attempt = partial(TimeLimit(name, spec.timeout / SECOND, is_async), bound) if spec.timeout else bound
 
         def finish(result: object) -> object:
             self._used.add(name)
             encode_result(name, signature_of(function), result)
-            if digest:
-                self._inner[name] = _InnerStep(outer, digest, result)
             return result
 
         def call() -> Any:
             for tries in itertools.count(1):
                 with self._trying(name, spec, tries):
-                    return finish(shared.result if shared else attempt())
+                    return finish(attempt())
             raise AssertionError
 
         async def call_async() -> Any:
             for tries in itertools.count(1):
                 with self._trying(name, spec, tries):
-                    return finish(shared.result if shared else await attempt())
+                    return finish(await attempt())
             raise AssertionError
 
         return call_async if is_async else call

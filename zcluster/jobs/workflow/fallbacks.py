@@ -9,8 +9,8 @@ In later attempts a marked step is not called, and waits for its timeout. A mark
 since, or if the timeout may have failed the attempt; see `note_failure`. The mark of a `receive` stays
 once a later call has got a message of that name.
 
-A step that has raised an exception of its own gets no mark. Workflows rely on a retry to call it again, so the retry
-only warns if another step has succeeded since.
+`caught` does the same for a step that has raised an exception. If a retry calls such a step again, it warns if another
+step has succeeded since.
 """
 
 from __future__ import annotations

@@ -36,7 +36,9 @@ if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.client.kv.transaction import Transaction
     from zcluster.jobs.workflow.branches.timeline import Timeline
+    from zcluster.jobs.workflow.caught import CaughtFailures
     from zcluster.jobs.workflow.child_results import FanOut
+    from zcluster.jobs.workflow.deploys import Provenance
     from zcluster.jobs.workflow.fallbacks import Fallbacks
 
 T = TypeVar("T")
@@ -161,12 +163,18 @@ class Journal:
         places: the waits that this run has come to; see `deadlines.place_of`.
         before_wait: is called before the run is suspended.
         fallbacks: the timeouts that a retry keeps. It is set with `before_wait`, at the first step or wait.
+        caught: the failures of steps that a retry keeps. It is set likewise.
         fan_out: the children whose results are outstanding. It is set likewise.
+        provenance: the code that has run the workflow. It is set likewise.
+        code_version: returns the version of the code that runs now.
         enclosures: name -> the step in whose function this run has used that name, if it has in any.
     """
 
     fallbacks: Fallbacks
+    caught: CaughtFailures
     fan_out: FanOut
+    provenance: Provenance
+    code_version: Callable[[], str]
     has_data = False
     early_kinds: frozenset[str] = frozenset()
     has_received = False
@@ -469,11 +477,15 @@ class Journal:
 
     def halt(self, error: Exception, kind: type[Halt] = Halt) -> NoReturn:
         """Fail the job in such a way that a retry continues on the same path."""
+        self.keep_path()
+        self.end(kind(error))
+
+    def keep_path(self) -> None:
+        """Let the next attempt continue on the path of this one, with its failures and its order of events."""
         self.flush_history()
         name = f"halt {self._attempt_name}"
         if name not in self.outcomes:
             self.store_outcome(name, "halt", self.epoch.encode())
-        self.end(kind(error))
 
     def release(self) -> None:
         """Let go of the run's data once its outcome is known.
@@ -485,7 +497,7 @@ class Journal:
         if isinstance(self.ending, Halt):
             errors.append(self.ending.error)
         if self.before_wait is not None:
-            errors += self.fallbacks.handled_errors()
+            errors += [*self.fallbacks.handled_errors(), *(end.error for end in list(self.caught.ends))]
         for error in errors:
             if error is not None:
                 drop_traceback(error)

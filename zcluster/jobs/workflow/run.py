@@ -4,7 +4,8 @@ A workflow is replayed, not frozen. A step that has to wait raises `Suspend`, wh
 begins from the top. For that run to take the same path, everything that the workflow has seen is stored:
 
     a result, a signal, a timeout      for the life of the job
-    the failure of a step or a child   until the attempt itself fails; a retry tries the step or child again
+    the failure of a step or a child   until the attempt itself fails; a retry tries the step or child again,
+                                       unless the workflow has gone on without it; see `caught` and `child_retries`
     the order of events in branches    likewise, with the cancellations of steps; see `branches` and `fallbacks`
 """
 
@@ -50,7 +51,9 @@ from zcluster.jobs.workflow import (
 )
 from zcluster.jobs.workflow.aio import AwaitableWaits
 from zcluster.jobs.workflow.call_site import Use, use_of_result
+from zcluster.jobs.workflow.caught import CaughtFailures
 from zcluster.jobs.workflow.child_results import ChildName, FanOut, ResultCall
+from zcluster.jobs.workflow.deploys import Provenance
 from zcluster.jobs.workflow.fallbacks import Fallbacks
 from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step
 from zcluster.jobs.workflow.progress import Progress
@@ -186,13 +189,11 @@ class Run:
         An exception of the function is passed on. A result that cannot be stored, or that no longer fits the code after
         a deploy, fails the job past any handler.
 
-        If the workflow catches the exception, later runs get it without the call, until a retry. They get it for good
-        if a different call of that name succeeds. Attributes of the exception that cannot be pickled or exceed 1 MiB
-        are dropped, with a warning.
+        If the workflow catches the exception, later runs get it without the call. So does a retry, if a later step or
+        child has failed the attempt, or if a different call of that name has succeeded.
+        Attributes of the exception that cannot be pickled or exceed 1 MiB are dropped, with a warning.
 
-        A name identifies one call. If two steps call a helper that has a step, equal calls of that step share its
-        result, with a warning. Calls that differ or cannot be compared (lambdas, connections, over 1 MB) raise
-        `InvalidInput`. If the first step has failed, a later run only warns.
+        A name identifies one call, also among the steps inside other steps. A second use raises `InvalidInput`.
         """
         name = compensations.own_name(name)
         call = self._prepare_step(name, function, args, kwargs)
@@ -229,7 +230,7 @@ class Run:
         checked_name("the name of a step", name)
         is_compared = enclosing_step.get() or name in names.calls or f"call {name}" in journal.outcomes
         digest = digests.of_call(bound) if is_compared else b""
-        is_shared = bool(digest) and names.is_shared(name, digest)
+        is_shared = bool(digest) and journal.provenance.is_early and names.is_shared(name, digest)
         self._begin(name, "step", is_shared)
         signature = signature_of(function.__func__ if inspect.ismethod(function) else function)  # which is cached
         number = names.count_call(name)
@@ -257,8 +258,9 @@ class Run:
     def undo(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Register a compensation: a call that is made if the job fails for good or is cancelled.
 
-        Compensations run newest first, before the job ends. One that raises an exception is tried again until it
-        succeeds or raises `Abort`. The call is stored as a pickle; if that is impossible, the job fails.
+        Compensations run newest first, before the job ends and after its awaited children. One that raises an exception
+        is tried again until it succeeds or raises `Abort`.
+        The call is stored as a pickle; if that is impossible, the job fails.
 
         Until the compensations have run, the job is `waiting` or `running`, and `info().undoing` has the state that
         follows. The job's parent, its `on_failure` hooks and the next job of its `key` wait too. A direct call of the
@@ -469,6 +471,7 @@ class Run:
 
     def _begin_result(self, child: ChildName, timeout: int | None) -> ResultCall:
         self._enter()
+        self._journal.caught.note_call(child.step)
         return ResultCall(self._call_of(child.step), child, self._journal.fan_out, timeout is not None)
 
     @contextmanager
@@ -497,7 +500,7 @@ class Run:
             self._names.used.discard(name)
             raise
         call = self._call_of(name)
-        with call.attempting():
+        with call.answering(), call.attempting():
             if stored is None:
                 for key, value in call.success_keys():
                     transaction.put(key, value or b"")
@@ -536,8 +539,10 @@ class Run:
         stored = self._names.reserve(name, kind, is_shared)
         self._note_step(name)
         self._compensations.note_step()
-        if kind != "sleep" and not enclosing_step.get():
-            self._journal.fallbacks.note_call(name)
+        if kind != "sleep":
+            self._journal.caught.note_call(name)
+            if not enclosing_step.get():
+                self._journal.fallbacks.note_call(name)
         timeline = self._journal.timeline
         if timeline is not None and timeline.is_in_body():
             timeline.note_call(name)
@@ -547,6 +552,7 @@ class Run:
 
     def _note_step(self, name: str) -> None:
         journal = self._journal
+        journal.provenance.reached.add(name)
         stored = journal.steps.get(name)
         if stored is None:
             journal.fan_out.is_collecting = False
@@ -571,7 +577,10 @@ class Run:
             if journal.before_wait is None:
                 journal.load()
                 journal.fallbacks = Fallbacks(journal)
+                journal.caught = CaughtFailures(journal)
                 journal.fan_out = FanOut(journal)
+                journal.provenance = Provenance(journal)
+                journal.provenance.note_start()
                 _ = self._names, self._progress, self._unawaited, self._compensations  # before threads can race
                 if self._job_function is not None:
                     parameters.keep(journal, signature_of(self._job_function))
@@ -598,6 +607,7 @@ class Run:
 
     def _before_wait(self) -> None:
         deadlines.keep_displaced(self._journal)
+        self._journal.provenance.note_wait()
         self._uncommitted.note_wait()
 
 

@@ -1,4 +1,8 @@
-"""The rule that the name of a step identifies one call, in a run and across its replays."""
+"""The rule that the name of a step identifies one call, in a run and across its replays.
+
+A workflow that has begun on release 0.12.0 or earlier may rely on an exception: equal calls inside two steps share one
+result. It keeps that to its end, with a warning; see `deploys`.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +16,6 @@ from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 def repeated(name: str) -> InvalidInput:
     return InvalidInput(f"the step {name!r} comes twice in this run; in a loop, put a number or id in its name")
-
-
-def sharing_warning(name: str) -> str:
-    return (
-        f"the step {name!r} comes again with the same function and arguments, and returns its first result. To call it "
-        "again, give it another name"
-    )
 
 
 class StepNames:
@@ -54,7 +51,11 @@ class StepNames:
             return False
         if not is_taken and (name in self.used or not self._is_of_another_call(name, outer)):
             return False
-        journal.warn_once(f"shared {name}", sharing_warning(name))
+        journal.warn_once(
+            f"shared {name}",
+            f"the step {name!r} comes again with the same function and arguments, and returns its first result. A "
+            "job that begins now fails there; give each call a name of its own",
+        )
         self.used.discard(name)
         self.calls.pop(name, None)  # a replay skips the other step's function, and must count alike
         return True
@@ -93,7 +94,7 @@ class StepNames:
         seen = {name}
         while stored_outer and stored_outer not in seen:
             if stored_outer in self.calls and not self._encloses(stored_outer, outer):
-                if stored_outer in journal.steps:
+                if stored_outer in journal.steps or not journal.provenance.is_early:
                     return True
                 journal.warn_once(
                     f"shared {name}",

@@ -119,6 +119,7 @@ class RetriedStep:
         except Exception as error:
             if not is_retried(self._spec, self._tries, error):
                 raise
+            self._journal.caught.note_further_try(self._call.name)
             self._error = describe(error)
 
     @contextmanager
@@ -150,10 +151,11 @@ class RetriedStep:
     def _fold(self, inner: Mapping[str, list[str]]) -> None:
         """Let replays go on at the try that has just failed. Delete the one before it, and its inner steps' leftovers.
 
-        Those of a name that has succeeded stay; see `Call.later_success`.
+        Those of a name that has succeeded or was caught stay; see `Call.later_success` and `caught`.
         """
         journal = self._journal
-        spent = self._spent + [key for name, keys in inner.items() if name not in journal.steps for key in keys]
+        names = [name for name in inner if name not in journal.steps and not journal.caught.is_marked(name)]
+        spent = self._spent + [key for name in names for key in inner[name]]
         if spent:
             write = step_write(journal.data.outcomes + self._folded, "folded", b"%d" % self._call.number)
             deletions = tuple(dict.fromkeys(spent[:DELETIONS_MAX]).items())

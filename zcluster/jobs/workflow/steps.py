@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from zcluster import tracing
 from zcluster.base.raising import origins
 from zcluster.coordination import values as pickles
+from zcluster.databases import driver_writes
 from zcluster.databases.watching import watch_writes
 from zcluster.databases.writes import Block
 from zcluster.errors import Conflict, TooLarge, WrongType
@@ -37,6 +38,7 @@ from zcluster.jobs.model.transitions import Keys
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.values import Signature
 from zcluster.jobs.workflow import threads
+from zcluster.jobs.workflow.caught import Scope, next_order
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Unfit, enclosing_step, setting, step_write
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
@@ -127,6 +129,7 @@ class Call:
         first: the number of its first try, if the step has retries; or else `number`.
         digest: see `digests`. It is empty unless a Success needs it.
         is_shared: it gets the result of an equal call inside another step.
+        order: that of its first try; see `caught`.
         began: the time at which it was last attempted.
         is_clean_up: it is made while an interruption, such as a cancellation, passes through the workflow.
     """
@@ -138,6 +141,7 @@ class Call:
     first: int = field(kw_only=True)
     digest: bytes = field(default=b"", kw_only=True)
     is_shared: bool = field(default=False, kw_only=True)
+    order: int = field(default_factory=next_order, kw_only=True)
     began: int = field(default=0, init=False)
     tries: str = field(default_factory=enclosing_tries.get, init=False)
     is_clean_up: bool = field(default_factory=_is_interrupted, init=False)
@@ -155,7 +159,12 @@ class Call:
         """An id that distinguishes this try from all other tries of steps with the same name."""
         if success := self.later_success:
             return f"{success.epoch} {self.number}{success.tries}"
-        return f"{self.journal.epoch} {0 if self.is_shared else self.number}{self.tries}"
+        epoch, tries = self.scope
+        return f"{epoch} {0 if self.is_shared else self.number}{tries}"
+
+    @property
+    def scope(self) -> Scope:
+        return self.journal.caught.scope_of(self.name, self.tries)
 
     @property
     def failure_name(self) -> str:
@@ -164,7 +173,7 @@ class Call:
     def success(self) -> bytes:
         seconds, is_timeout = self.journal.cancelled_after.get(self.name, (None, False))
         cancelled_after = seconds if is_timeout or self.digest else None  # only a timeout is sure to come again
-        return records.encode(Success(self.digest, self.journal.epoch, self.tries, self.first, cancelled_after))
+        return records.encode(Success(self.digest, *self.scope, self.first, cancelled_after))
 
     def success_keys(self) -> Keys:
         """Return the keys to store with this call's result."""
@@ -201,6 +210,7 @@ class Call:
         if self.journal.after_landing is not None or self.is_after_cancellation():
             return
         size_bytes_max = min(PICKLE_BYTES_MAX, self.journal.value_bytes_max) - FAILURE_HEADER_BYTES
+        self.journal.caught.settle(error, self.name)
         self.journal.flush_history()  # the step may have failed because it was cancelled
         self.journal.store_outcome(self.failure_name, "failure", dump_exception(error, size_bytes_max), self.began)
 
@@ -220,6 +230,20 @@ class Call:
                     self.store_failure(error)
                 raise
 
+    @contextmanager
+    def answering(self) -> Iterator[None]:
+        """Surround the whole call, and note an exception with which it returns to the workflow."""
+        caught = self.journal.caught
+        try:
+            yield
+        except ENDINGS:
+            raise
+        except BaseException as error:
+            caught.note_end(error, self.name, self.order)
+            if isinstance(error, Exception) and self.failure_name in self.journal.outcomes:
+                caught.note_failure(self.name, self.tries)
+            raise
+
 
 @dataclass(eq=False)
 class StepCall(Call):
@@ -230,7 +254,7 @@ class StepCall(Call):
         is_retried: for a folded try, tells whether another one follows an exception; see `step_retries`.
     """
 
-    function: Callable[[], Any]
+    function: partial[Any]
     signature: Signature
     uncommitted: UncommittedSteps
     limit: Callable[[Callable[[], Any]], Any] = operator.call
@@ -266,12 +290,13 @@ class StepCall(Call):
 
     def run(self) -> Any:
         """Run or replay the step of a plain function."""
-        if self.ended_at() is not None:
-            return self.replay()
-        with self.journal.flying(self):
-            with self.calling():
-                result = self.limit(self.function)
-            self.store(result)
+        with self.answering():
+            if self.ended_at() is not None:
+                return self.replay()
+            with self.journal.flying(self):
+                with self.calling():
+                    result = self.limit(self.function)
+                self.store(result)
         return result
 
     @contextmanager
@@ -282,8 +307,10 @@ class StepCall(Call):
         self.journal.fallbacks.warn_if_replaced(self.name)
         spans = tracing.active()
         span = nullcontext() if spans is None else spans.step(self.name, self.function)
+        transactions = driver_writes.watch((*self.function.args, *self.function.keywords.values()))
         with span, self.attempting(), watch_writes() as self._block:
             yield
+        self.uncommitted.note_drivers(self.name, transactions)
 
     def store(self, result: object) -> None:
         """Store the function's result, once its SQL writes are committed."""

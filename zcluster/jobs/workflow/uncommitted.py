@@ -3,6 +3,9 @@
 A step that has written inside a transaction which outlasts it does not count as done. It is stored when that
 transaction commits, so that a rollback, by an exception or a crash, lets the step run again. A wait usually rolls the
 transaction back too, and would repeat the step on every waking. That fails the job, with advice.
+
+A plain driver reports no commit, so its step is stored at once. If its transaction is still open at a wait, that is
+rolled back, the step is deleted, and the job fails likewise. Only a connection among the step's arguments is seen.
 """
 
 from __future__ import annotations
@@ -13,13 +16,14 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from zcluster.databases import watching
+from zcluster.databases import driver_writes, watching
+from zcluster.databases.driver_writes import DriverTransaction
 from zcluster.databases.writes import Block
 from zcluster.databases.writes import Write as SqlWrite
 from zcluster.errors import Conflict
 from zcluster.jobs.model.transitions import Write
 from zcluster.jobs.values import NONE
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Suspend, step_write
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Suspend, Unfit, patiently, step_write
 
 NAMES_MAX: Final = 5
 
@@ -47,6 +51,8 @@ class UncommittedSteps:
         self._journal = journal
         self._steps: dict[str, Step] = {}
         self._open_at_wait: list[str] = []
+        self._of_drivers: list[tuple[str, DriverTransaction]] = []
+        self._taken_back: list[str] = []
         self._repeats: dict[str, int] = {}
         self._lock = threading.Lock()  # steps and commits may come from several threads
 
@@ -67,6 +73,10 @@ class UncommittedSteps:
                     write.on_commit.append(partial(self._on_commit, name, step, write))
                 return
         self._journal.commit_effect(record)
+
+    def note_drivers(self, name: str, transactions: list[DriverTransaction]) -> None:
+        """Note the transactions of plain drivers that a step has returned from, and has not committed."""
+        self._of_drivers += [(name, one) for one in transactions if driver_writes.has_written(one)]
 
     def _on_commit(self, name: str, step: Step, write: SqlWrite) -> None:
         """Note that one SQL write of a step is committed. After its last one, store the step."""
@@ -102,6 +112,28 @@ class UncommittedSteps:
         """Note that the run is about to end in order to wait."""
         with self._lock:
             self._open_at_wait = [name for name, step in self._steps.items() if not step.is_rolled_back()]
+            watched, self._of_drivers = self._of_drivers, []
+        still_open = [(name, one) for name, one in reversed(watched) if driver_writes.is_open(one)]
+        for name, _ in still_open:
+            self._take_back(name)
+        for _, transaction in still_open:
+            with suppress(Exception):  # the step must not count as done after all, as by a `finally` that commits
+                transaction.roll_back()
+
+    def _take_back(self, name: str) -> None:
+        """Delete a stored step, and the steps around it."""
+        journal, data = self._journal, self._journal.data
+        self._taken_back.insert(0, name)
+
+        def delete(step: str) -> None:
+            transaction = journal.transaction()
+            for key in (data.steps + step, f"{data.outcomes}exact {step}", f"{data.outcomes}call {step}"):
+                transaction.delete(key)
+            transaction.commit()
+
+        while name:
+            patiently(partial(delete, name))
+            name = journal.enclosures.get(name, "")
 
     @contextmanager
     def checking(self) -> Iterator[None]:
@@ -124,6 +156,8 @@ class UncommittedSteps:
         If the run has ended by a wait that lost such a step, cancel that wait. WaitInTransaction is then raised, unless
         `error` is an ordinary exception.
         """
+        if self._taken_back and isinstance(self._journal.ending, Suspend):
+            self._journal.ending = Unfit(self._refusal(self._taken_back, error))
         if not self._steps:
             return
         with self._lock:

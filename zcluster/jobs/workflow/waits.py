@@ -9,12 +9,13 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
+from zcluster.errors import InvalidInput
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import Wait
 from zcluster.jobs.options import Duration, checked_duration, checked_time
 from zcluster.jobs.values import NONE
 from zcluster.jobs.workflow import deadlines
-from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step
+from zcluster.jobs.workflow.journal import LOGGER, Journal, Unfit, enclosing_step
 
 
 class Arrival(Protocol):
@@ -68,17 +69,36 @@ def sleep(journal: Journal, name: str, duration: int) -> None:
         journal.commit(journal.step_write(name, "sleep", NONE))
 
 
-def take(journal: Journal, arrival: Arrival, timeout: int | None) -> Any:
-    """Return the outcome of an arrival, or end the run to wait for it."""
+def take(journal: Journal, arrival: Arrival, timeout: int | None, *, is_awaited: bool = False) -> Any:
+    """Return the outcome of an arrival, or end the run to wait for it.
+
+    Args:
+        is_awaited: it is a wait of `run.aio` in the body, which blocks only because it is alone or new to the history.
+    """
 
     def wait() -> None:
         awaited, interval = arrival.wait, arrival.poll_interval
+        if timeout is None and not is_awaited:
+            _halt_under_timeout(journal, awaited)
         if records.is_for_child(awaited) and not interval and (later := journal.fan_out.later_waking()):
             awaited, interval = replace(awaited, signal=later.signal), later.interval
         _wait(journal, awaited, timeout, interval)
 
     _reach(journal, arrival.wait)
     return arrival.take(wait)
+
+
+def _halt_under_timeout(journal: Journal, wait: Wait) -> None:
+    """Fail a job that is about to wait without a limit, although it has set one. Its compensations are kept."""
+    timeline = journal.timeline
+    if timeline is None or journal.provenance.is_early or not timeline.is_under_timeout():
+        return
+    timeline.refuse_late_wait()
+    message = (
+        f"the timeout around the wait for {wait.step!r} could never end it. Give that call a `timeout` of its own, or "
+        f"{_advice(wait)}; then deploy, and retry the job"
+    )
+    journal.halt(InvalidInput(message), Unfit)
 
 
 def _reach(journal: Journal, wait: Wait) -> None:

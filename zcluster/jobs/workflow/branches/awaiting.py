@@ -41,14 +41,15 @@ async def step(call: StepCall) -> Any:
     journal.check_going()
     timeline, began = journal.timeline, time.monotonic()
     try:
-        if timeline is None or not timeline.is_in_body():
-            return await _unordered_step(call)
-        timeline.wait_for_kept()
-        if call.is_retried is not None:
-            _repeat_folded_failure(call, call.is_retried)
-        elif timeline.is_alone() and call.event_name not in timeline.history.begun:
-            return await _unordered_step(call)
-        return await _OrderedStep(timeline, call).run()
+        with call.answering():
+            if timeline is None or not timeline.is_in_body():
+                return await _unordered_step(call)
+            timeline.wait_for_kept()
+            if call.is_retried is not None:
+                _repeat_folded_failure(call, call.is_retried)
+            elif timeline.is_alone() and call.event_name not in timeline.history.begun:
+                return await _unordered_step(call)
+            return await _OrderedStep(timeline, call).run()
     except asyncio.CancelledError:
         call.free_name()
         journal.cancelled_after[call.name] = time.monotonic() - began, _has_timed_out(journal)
@@ -409,7 +410,7 @@ async def arrival(timeline: Timeline, awaited: waits.Arrival, timeout: int | Non
     journal, name = timeline.journal, awaited.event_name
     is_alone = timeline.is_alone() and name not in timeline.history.begun
     if is_alone or timeline.is_inserted(name) or timeline.has_untimed_waits:
-        return waits.take(journal, awaited, timeout)
+        return waits.take(journal, awaited, timeout, is_awaited=True)
     event = Event(name, State.SLEEPING, gate=timeline.loop.create_future(), wait=awaited.wait, when=math.inf)
     journal.places.add(deadlines.place_of(awaited.wait))
     mark = journal.fallbacks.kept.get(name)

@@ -237,6 +237,13 @@ class Timeline:
         """Return whether asyncio or AnyIO has a timer for the body, as opposed to a client. Any thread may ask."""
         return any(timer.is_timeout for timer in list(self.timers.pending.values()))
 
+    def is_under_timeout(self) -> bool:
+        """Return whether the caller's task, or one that has led to it, has a timeout. For a thread, any task counts."""
+        tasks = {timer.task for timer in list(self.timers.pending.values()) if timer.is_timeout and not timer.is_sleep}
+        if threading.get_ident() != self._thread:
+            return bool(tasks)
+        return not tasks.isdisjoint(self._lineage(asyncio.current_task()))
+
     def has_other_branches(self) -> bool:
         """Return whether a step or a wait of the body goes on beside the caller's, or a task is about to begin."""
         if threading.get_ident() != self._thread:
