@@ -37,7 +37,9 @@ class SqliteTransaction:
         return True
 
     def roll_back(self) -> None:
-        self._connection.execute("rollback")
+        if self._connection.autocommit is True:  # `rollback` then does nothing
+            self._connection.execute("rollback")
+        self._connection.rollback()
 
 
 class PostgresTransaction:

@@ -5,6 +5,7 @@ A key is "PERIOD INDEX KIND", "child ...", or one of LASTING, which each period 
     book, undo, refuse KEY    a service has done that; `begin` and `land` surround a booking on a thread
     credit KEY                the saga takes this card for the one that has paid
     doom                      it raises the exception with which it is meant to fail
+    raise                     it raises another exception outside its steps
     overrun KEY               it has gone on far beyond its timeout
     timed out KEY             a timeout has ended a part that needs little time of its own
     went on KEY               it has passed a short wait after giving up on this slow booking
@@ -20,8 +21,10 @@ from collections.abc import Iterator
 from itertools import takewhile
 
 LASTING = ("access", "seat")
-CERTAIN = ("book", "inner undo", "flaky", "helper", "pair", "flaky beside a sleep", "slow card")
+CERTAIN = ("book", "inner undo", "flaky", "helper", "pair", "flaky beside a sleep", "slow card", "room of a child")
 """The parts whose own key is booked once they have passed. So is that of a part which has "checked" its payment."""
+SUFFIXES = {"fallback": ("parcel",), "instalments": ("first", "second")}
+"""The same for the parts whose keys end in further words."""
 
 
 class Ledger:
@@ -64,9 +67,22 @@ class Ledger:
                 if payments[key] > 1:
                     yield f"paid twice: {key}"
 
+    def _both_ways(self) -> Iterator[str]:
+        """A card is not charged after its fallback, unless the saga itself may have answered its refusal."""
+        invoiced = set()
+        for kind, key in self.entries:
+            part, _, way = key.rpartition(" ")
+            if kind in ("doom", "raise") or (kind, way) == ("undo", "invoice"):
+                invoiced.clear()
+            elif (kind, way) == ("book", "invoice"):
+                invoiced.add(part)
+            elif (kind, way) == ("book", "card") and part in invoiced:
+                yield f"paid in both ways: {part}"
+
     def faults(self) -> Iterator[str]:
         yield from self._delays()
         yield from self._second_payments()
+        yield from self._both_ways()
         standing: set[str] = set()
         under_way: list[str] = []
         done: set[tuple[str, str]] = set()
@@ -124,6 +140,8 @@ class Ledger:
         if state == "done":
             kinds = enumerate(self._parts)
             expected = {f"{period} {index} {kind}" for index, kind in kinds if kind in CERTAIN or "checked" in kind}
+            for index, kind in enumerate(self._parts):
+                expected |= {f"{period} {index} {kind} {word}" for word in SUFFIXES.get(kind, ())}
             yield from (f"missing: {key}" for key in sorted((expected | {*LASTING}) - standing))
         else:
             yield from (

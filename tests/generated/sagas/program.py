@@ -12,12 +12,13 @@ from tests.generated.sagas.ledger import LASTING
 from zcluster import current_job
 
 BLOCKING = ("book", "inner undo", "flaky", "cards", "retried cards", "helper", "sleep", "child")
+GUARDED = ("fallback", "room of a child", "instalments")
 ASYNC = ("pair", "thread beside a failure", "late thread", "reminders", "flaky beside a sleep", "slow card")
 ABANDONING = ("left for a sleep", "left for an event", "left for a child", "left for a retry", "left in a queue")
 CHECKING = ("checked in a step", "checked under a timeout")
-KINDS = BLOCKING + ASYNC + ABANDONING + CHECKING
+KINDS = BLOCKING + ASYNC + ABANDONING + CHECKING + GUARDED
 ABANDONED_S = 6
-MISTAKES = ("result", "kind", "argument")
+MISTAKES = ("result", "kind", "argument", "key", "value")
 
 outside: Any = None
 """The current `World`. Compensations are stored by name, so they cannot hold it."""
@@ -37,7 +38,7 @@ def generate(seed: int) -> Saga:
     """Return a saga. Consecutive seeds go through all kinds of parts."""
     chance, kinds = random.Random(seed), BLOCKING + ASYNC if seed < len(KINDS) else KINDS
     parts = [KINDS[seed % len(KINDS)]]
-    is_async = parts[0] not in BLOCKING or chance.random() < 0.4
+    is_async = parts[0] not in BLOCKING + GUARDED or chance.random() < 0.4
     parts += chance.choices(kinds if is_async else BLOCKING, k=chance.randint(0, 2))
     chance.shuffle(parts)
     return Saga(tuple(parts), is_async, 1 + (seed % 3 == 0), chance.choice((1, 2, 8)), chance.random() < 0.25)
@@ -78,6 +79,31 @@ def mail(key: str) -> str:
     return current_job().step(key, book, key)
 
 
+def fail_once(key: str) -> str:
+    refuse_once(key)
+    return book(key)
+
+
+def defer_once(key: str) -> str:
+    """Fail an attempt without using the saga's one retry."""
+    try:
+        return fail_once(key)
+    except Declined:
+        raise zcluster.jobs.Retry(after=1) from None
+
+
+def instalment(key: str, month: int) -> None:
+    """Make an equal call each month. If its name is refused, use one of its own."""
+    try:
+        current_job().step(key, book_next, key)
+    except zcluster.InvalidInput:
+        current_job().step(f"{key} {month}", book_next, key)
+
+
+def book_next(key: str) -> None:
+    book(f"{key} {'second' if is_paid(f'{key} first') else 'first'}")
+
+
 def count(key: str) -> int:
     raise Declined("the mistaken version is used only for a stored step")
 
@@ -104,7 +130,8 @@ def blocking_part(kind: str, key: str) -> None:
     elif kind == "helper":
         run.step(f"welcome {key}", mail, key)
         run.sleep(f"week {key}", 60)
-        assert run.step(f"tips {key}", mail, key) == key
+        with suppress(zcluster.InvalidInput):
+            assert run.step(f"tips {key}", mail, key) == key
     elif kind == "sleep":
         run.sleep(key, 60)
     elif kind == "child":
@@ -117,6 +144,27 @@ def blocking_part(kind: str, key: str) -> None:
                 steps.step(key, charge, card)
                 break
         outside.ledger_note("credit", card)
+
+
+def guarded_part(kind: str, key: str) -> None:
+    run = current_job()
+    if kind == "fallback":
+        for way in ("card", "invoice", "parcel"):
+            run.undo(f"{key} {way}", undo, f"{key} {way}")
+        try:
+            run.step(f"{key} card", fail_once, f"{key} card")
+        except Declined:
+            run.step(f"{key} invoice", book, f"{key} invoice")
+        run.sleep(f"pack {key}", 60)
+        run.step(f"{key} parcel", defer_once, f"{key} parcel")
+    elif kind == "instalments":
+        for month, word in enumerate(("first", "second")):
+            run.undo(f"{key} {word}", undo, f"{key} {word}")
+            run.step(f"collect {month} {key}", instalment, key, month)
+            run.sleep(f"month {month} {key}", 60)
+    else:
+        run.undo(key, undo, key)
+        run.enqueue(key, hotel, key).result()
 
 
 async def async_part(kind: str, key: str) -> None:
@@ -218,7 +266,11 @@ def open_order() -> None:
     mistake = outside.mistake_for(run.id)
     if mistake == "kind":
         run.sleep("open", 1)
-    run.step("open", count if mistake == "result" else str.lower, "order")
+    if mistake == "value":
+        raise ValueError("the mistaken version refuses the stored arguments")
+    order = run.step("open", count if mistake == "result" else str.lower, "order")
+    if mistake == "key":
+        raise KeyError(order)
 
 
 def parts(period: int) -> Any:
@@ -235,6 +287,7 @@ def parts(period: int) -> Any:
         if outside.maybe_take("exception"):
             if saga.is_doomed and run.attempt > 1:  # its last attempt
                 outside.ledger_note("doom", "")
+            outside.ledger_note("raise", "")
             raise ConnectionError
         yield kind, f"{period} {index} {kind}"
     if period < saga.periods:
@@ -253,10 +306,16 @@ def child(key: str) -> None:
     current_job().sleep("deliver", 60)
 
 
+@zcluster.job(name="sagas:hotel")
+def hotel(key: str) -> None:
+    """Book what the parent undoes."""
+    current_job().step(key, book, key)
+
+
 @zcluster.job(name="sagas:blocking", retries=1)
 def blocking(period: int) -> None:
     for kind, key in parts(period):
-        blocking_part(kind, key)
+        (guarded_part if kind in GUARDED else blocking_part)(kind, key)
 
 
 @zcluster.job(name="sagas:awaiting", retries=1)
@@ -268,6 +327,8 @@ async def awaiting(period: int) -> None:
             await abandoning_part(kind, key)
         elif kind in CHECKING:
             await checking_part(kind, key)
+        elif kind in GUARDED:
+            guarded_part(kind, key)
         else:
             blocking_part(kind, key)
 

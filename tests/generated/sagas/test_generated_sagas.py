@@ -11,7 +11,7 @@ from tests.generated.sagas import check, program
 
 
 @pytest.mark.parametrize("seed", range(deep(len(program.KINDS))))
-@pytest.mark.medium(only=["0", "11", "13", "14", "18", "20", "3", "5", "7", "9"])
+@pytest.mark.medium(only=["0", "11", "13", "14", "18", "20", "21", "22", "23", "3", "5", "7", "9"])
 def test_the_ledger_is_right(seed: int) -> None:
     """The first saga is disturbed at each of its points."""
     points = 2 if program.KINDS[seed % len(program.KINDS)] in program.ABANDONING + program.CHECKING else 4

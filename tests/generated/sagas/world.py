@@ -15,7 +15,7 @@ from tests.generated.sagas.ledger import Ledger
 from tests.generated.workflows.simulation import EPOCH, KEYS, Life
 from zcluster.coordination import steps
 from zcluster.jobs.calls import single_job
-from zcluster.jobs.model import transitions
+from zcluster.jobs.model import definition, transitions
 from zcluster.jobs.values import decode_plain
 
 RUNS_MAX = 400
@@ -88,6 +88,7 @@ class World(Life):
         self._function = program.awaiting if saga.is_async else program.blocking
         self._is_coarse = is_coarse
         self._pending = self._mistake = self._running = ""
+        self._opened: set[bytes] = set()  # the first steps that were stored before the deploy
         self._kills = 0
         self._has_retried = False
         self.enqueue(self._function, 1)
@@ -119,7 +120,10 @@ class World(Life):
         """Return what is wrong with the code of a job that has stored its first step. A parent's code is right."""
         data = KEYS.data(job_id, self.job(job_id).record)
         is_parent = job_id == "job" and "child" in self.saga.parts
-        return self._mistake if data.steps + "open" in self.data and not is_parent else ""
+        stored = self.data.get(data.steps + "open")
+        if stored is None or is_parent or (self._mistake in ("key", "value") and stored.value not in self._opened):
+            return ""
+        return self._mistake
 
     # -- disturbing ---------------------------------------------------------------------------------------------------
     def _pass_time(self, timeout: float | None) -> None:
@@ -153,7 +157,8 @@ class World(Life):
         if manner == "now":
             self._operate(single_job.retry, "job", True)
         elif kind == "deploy":
-            self._mistake = manner.split()[0]
+            self._mistake = self.runner = manner.split()[0]
+            self._opened = {stored.value for key, stored in self.data.items() if key.endswith("/step/open")}
         else:
             self._pending = manner
         return kind in ("kill", "deploy") or manner == "job runner"
@@ -191,7 +196,7 @@ class World(Life):
         if job is None:
             return self._after_end()
         self.threads.release(self._due(job))
-        function = self._function if job.id == "job" else program.child
+        function = self._function if job.id == "job" else definition.defined[job.record.function]
         if self._mistake == "argument" and job.id == "job" and ("book", "access") in self.ledger.entries:
             function = program.with_another_parameter
         self._running = job.id
@@ -209,6 +214,7 @@ class World(Life):
         record, mistake, self._mistake = self.job().record, self._mistake, ""
         if mistake and record.state == "failed" and "doomed" not in record.error:
             if self.trouble.manner.endswith("mended"):
+                self.runner = "mended"
                 return self._operate(single_job.retry, "job")
             for job in self._jobs("failed"):
                 self._cancel(job.id)

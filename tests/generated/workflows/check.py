@@ -26,6 +26,13 @@ def is_explicit(seed: int) -> bool:
     return seed % 7 >= 2
 
 
+def _limited_children(tree: Node) -> Iterator[str]:
+    """Yield the blocking waits for children that a timeout surrounds, with nothing between that could outlast it."""
+    for node in tree.walk():
+        if node.kind in trees.TIMEOUTS and not node.parts[0].has(*timeouts.OUTLASTING, *trees.FORKS):
+            yield from (inner.name for inner in node.parts[0].walk() if inner.kind == "child")
+
+
 class Driver:
     """Runs a workflow to its end. A job that fails or is cancelled is retried once, and again after a bad deploy."""
 
@@ -37,6 +44,7 @@ class Driver:
         self._deploy = trouble.deploy
         self._version = "first"
         self._may_retry = True
+        self._limits_children = False
         self._idle_runs = 0
 
     def _make_job(self) -> Callable[..., Any]:
@@ -45,6 +53,7 @@ class Driver:
             run, world = zcluster.current_job(), self.world
             attempts = len(oracle.names(oracle.split(world.notes, "history")[-1], "attempt"))
             program = Program(run, world.note, self._version, 1, restarts, attempts, world.count_failures)
+            program.limits_children = self._limits_children
             return await program.main(self._tree)
 
         return workflow
@@ -54,10 +63,12 @@ class Driver:
         world.enqueue(workflow, 0)
         if self._trouble.is_early:
             world.store_early_step()
+            world.count_as_early()
         for _ in range(RUNS_MAX):
             old, known, is_signalled = world.job().record, len(world.notes), world.is_signalled()
             try:
                 self._note_change(old, world.run_once(workflow))
+                self._check_limit(world.job().record)
                 self._check_progress(known, is_signalled)
                 self._wait()
             except AssertionError as error:
@@ -74,10 +85,21 @@ class Driver:
             self._begin_history("restart")
         elif new.failures > old.failures and self._version.startswith("unfit") and "stored result" in new.error:
             world.announce("halted")
+        elif new.failures > old.failures and "could never end it" in new.error:
+            assert not self._limits_children and not self._trouble.is_early, new.error
+            assert self._tree.has(*trees.TIMEOUTS, "wait"), "a wait was refused, although there is no timeout"
+            self._limits_children = True
+            world.announce("halted")
         elif new.failures > old.failures and new.state == "waiting" and new.undoing is None:
             world.announce("attempt", "failed")
         elif self._deploy and oracle.names(world.notes, "died"):
             self._version = self._next_version()
+
+    def _check_limit(self, record: JobRecord) -> None:
+        """Complain if the job waits for a child without a limit, directly under a timeout."""
+        wait = record.wait
+        if record.undoing is None and wait and wait.pending and not wait.until and not self._trouble.is_early:
+            assert wait.step.partition(".")[0] not in set(_limited_children(self._tree)), "a timeout cannot fire"
 
     def _begin_history(self, reason: str) -> None:
         self.world.announce("history", reason)

@@ -18,6 +18,8 @@ import zcluster
 from tests.generated.workflows.trees import Node
 from zcluster.jobs.workflow.journal import Suspend
 
+CHILD_LIMIT_S = 10**7
+
 
 class Declined(Exception):
     pass
@@ -66,6 +68,7 @@ class Program:
         restarts: the job's argument, which each restart increases.
         failed_attempts: those since the history has begun.
         count_failures: returns how often the function of a step has raised an exception.
+        limits_children: a blocking wait for a child has a timeout, as it must under one of asyncio.
     """
 
     run: Any
@@ -75,6 +78,7 @@ class Program:
     restarts: int = 0
     failed_attempts: int = 0
     count_failures: Callable[[str], int] = lambda name: 0
+    limits_children: bool = True
 
     def __post_init__(self) -> None:
         self.always_note = self.note
@@ -183,7 +187,8 @@ class Program:
         return self.decide(node, self.run.step(f"ask {node.name}", ask))
 
     async def do_child(self, node: Node) -> str:
-        return self.decide(node, self.run.enqueue(node.name, echo, node.name).result())
+        timeout = CHILD_LIMIT_S if self.limits_children else None
+        return self.decide(node, self.run.enqueue(node.name, echo, node.name).result(timeout))
 
     # -- the explicit calls -------------------------------------------------------------------------------------------
     async def do_aio_sleep(self, node: Node) -> None:

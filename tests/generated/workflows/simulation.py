@@ -82,7 +82,10 @@ class Life(Store):
     Attributes:
         points: counts the places at which a run can die: before and after each effect and each write.
         deaths: the points at which it does.
+        runner: stands for the version of the code. Change it to deploy.
     """
+
+    runner = "runner"
 
     def __init__(self, deaths: frozenset[int] = frozenset()) -> None:
         super().__init__()
@@ -198,6 +201,10 @@ class Life(Store):
         step = [records.FORMAT, "step", self.now(), records.encode(None)]
         self.client.kv.put(KEYS.data("job", self.job().record).steps + "before the upgrade", records.encode(step))
 
+    def count_as_early(self) -> None:
+        """Let the job go on as one that release 0.12.0 has begun."""
+        self.client.kv.put(KEYS.data("job", self.job().record).code, records.encode((self.runner, True)))
+
     def retry(self) -> None:
         self._commit(transitions.retry(KEYS, self.job(), self.now()))
 
@@ -227,7 +234,7 @@ class Life(Store):
         policy = POLICY._replace(retries=required_spec(function).retries, rerun=required_spec(function).rerun)
         self._commit(transitions.claim(KEYS, self.job(job_id), "runner", policy, is_expired, self.now()))
         with self.process():
-            task = execute.JobTask(execute.Target(function, "default", "runner", b"", "", hooks=((), ())))
+            task = execute.JobTask(execute.Target(function, "default", self.runner, b"", "", hooks=((), ())))
             outcome, _ = contextvars.Context().run(task.run, job_id, self.job(job_id).value)
         if self._at_death is not None:
             outcome, self._at_death = transitions.Lost("it was killed", charged=False), None

@@ -653,7 +653,7 @@ def test_a_retry_warns_before_it_calls_a_failed_step_that_had_a_fallback(caplog:
     def flow() -> None:
         pay_or_bill()
         current_job().sleep("nap", DAY)
-        current_job().step("ship", fail_twice)
+        fail_twice()
 
     assert (retried(flow, 2), effects) == (None, ["card", "invoice", "ship", "card", "ship", "ship"])
     assert caplog.text.count("calls the step 'card' again, although 'invoice' has succeeded") == 1

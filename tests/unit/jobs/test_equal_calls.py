@@ -51,11 +51,11 @@ def test_hidden_state_and_cycles_cannot_be_compared():
     assert {*map(digest, [threading.Lock(), iter([1]), {}.keys(), object(), lambda: 1, cycle, [0] * 20_000])} == {b""}
 
 
-@pytest.mark.parametrize("form", ["one run", "two runs", "direct"])
+@pytest.mark.parametrize("form", ["one run", "two runs", "direct", "early in one run", "early in two runs"])
 @pytest.mark.parametrize(
     "users", [("ada", "ada"), ("ada", "bob"), (threading.Lock(),) * 2], ids=["equal", "other", "opaque"]
 )
-def test_a_helper_shares_its_step_only_between_equal_calls(form, users, caplog):
+def test_a_helper_shares_its_step_only_between_equal_calls_of_an_early_workflow(form, users, caplog):
     def look_up(_user):
         return note("Ada")
 
@@ -65,11 +65,13 @@ def test_a_helper_shares_its_step_only_between_equal_calls(form, users, caplog):
     def flow():
         run = current_job()
         run.step("welcome", helper, users[0])
-        run.sleep("week", int(form == "two runs"))
+        run.sleep("week", int("two runs" in form))
         with suppress(InvalidInput):
             return [run.step("tips", helper, users[1]), helper(users[1])]
 
-    life, is_equal = Flow(flow), users[1] == "ada"
+    life, is_equal = Flow(flow), users[1] == "ada" and "early" in form
+    if "early" in form:
+        life.count_as_early()
     assert (flow() if form == "direct" else life.end(), effects) == (["Ada"] * 2 if is_equal else None, ["Ada"])
     assert ("returns its first result" in caplog.text) == is_equal
 

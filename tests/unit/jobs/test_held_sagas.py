@@ -222,7 +222,7 @@ def test_a_hold_after_a_wait_that_no_timeout_counts_is_left_out_only_once():
         run = current_job()
         async with asyncio.timeout(20):
             await abandon("late")
-            run.receive("word")
+            run.receive("word", DAY)
             await run.step("ship", work, "shipped", 22)
 
     life = Flow(saga)

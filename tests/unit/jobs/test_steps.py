@@ -187,7 +187,8 @@ def test_a_retry_shows_the_progress_of_work_that_it_really_repeats(monkeypatch):
     assert (life.end(), effects) == (None, [0, 50, "finish"] * 2)
 
 
-def test_a_further_try_under_another_name_keeps_the_inner_result(caplog):
+@pytest.mark.parametrize("is_early", [False, True])
+def test_a_further_try_under_another_name_gets_the_inner_result_only_in_an_early_workflow(is_early, caplog):
     def pay():
         charge("ada")
         return fail_first(1, "receipt")
@@ -198,8 +199,12 @@ def test_a_further_try_under_another_name_keeps_the_inner_result(caplog):
         current_job().sleep("pause", 1)
         current_job().step("try 2", pay)
 
-    assert (Flow(flow).end(), effects) == (None, ["ada", "receipt", "receipt"])
-    assert "'card' is not called again" in caplog.text
+    life = Flow(flow)
+    if is_early:
+        life.count_as_early()
+    assert ("'card' comes twice" in str(life.end())) != is_early
+    assert effects == ["ada", "receipt", "receipt"][: 2 + is_early]
+    assert ("'card' is not called again" in caplog.text) == is_early
 
 
 @pytest.mark.parametrize("is_async", [False, True])

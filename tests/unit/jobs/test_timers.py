@@ -210,6 +210,7 @@ def test_a_timer_around_a_wait_does_not_count_the_sleep_of_a_reminder() -> None:
 def test_waking_to_look_stores_one_pause() -> None:
     flow = limited(wait_for, timed_flows.approval_first, 100)
     life = enqueued(flow)
+    life.count_as_early()
     for _ in range(5):
         life.run_once(flow)
         life.seconds += 30

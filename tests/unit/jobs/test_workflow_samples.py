@@ -7,6 +7,7 @@ import pytest
 from tests.unit.jobs import workflow_samples as samples
 from tests.unit.jobs.flows import DAY, HANDLE, effects, no_effects  # noqa: F401
 from tests.unit.jobs.workflow_samples import load
+from zcluster import job
 from zcluster.coordination import steps
 from zcluster.jobs.calls import single_job
 from zcluster.jobs.model import records
@@ -110,3 +111,31 @@ def test_a_compensation_that_has_outlasted_its_run_comes_first():
     life = load("late compensation", "0.9.0")
     life.cancel()
     assert (life.finish(samples.insisting), effects) == ("cancelled: ", ["cancel hotel", "cancel car"])
+
+
+def test_an_early_workflow_and_its_new_child_may_wait_under_a_timeout():
+    life = load("auction", "0.12.0")
+    assert life.run_once(samples.auction).wait.step == "bid"
+    assert life.run_once(samples.bid, job_id="bid").state == "waiting"
+    assert steps.run(life.client.kv, single_job.cancel(single_job.Handle("default", "bid", ""), False))
+    assert not effects
+
+
+@pytest.mark.parametrize(
+    ("release", "runner", "undone"), [("0.12.0", "runner", False), ("0.13.0", "new", False), ("0.13.0", "runner", True)]
+)
+def test_a_failing_replay_is_compensated_only_if_its_code_is_known_to_be_the_same(release, runner, undone):
+    life = load("travelling", release)
+    life.runner = runner
+    assert life.finish(job(name="samples:faulty")(lambda: {}["car"])).startswith("failed: KeyError")
+    assert effects == ["cancel car"] * undone
+
+
+def test_a_stored_mark_keeps_a_caught_failure():
+    assert (load("sold", "0.13.0").finish(samples.selling), effects) == ("invoice", ["ship"])
+
+
+def test_a_stored_wait_for_a_child_cancels_it_before_the_compensation():
+    life = load("booked", "0.13.0")
+    life.cancel()
+    assert (life.finish(samples.booking), life.job("trip").record.state) == ("cancelled: ", "cancelled")

@@ -136,6 +136,38 @@ async def sending() -> str:
     raise ConnectionError
 
 
+@job(name="samples:selling", retries=1)
+def selling() -> str:
+    run = current_job()
+    try:
+        way = run.step("card", fail_first, 1, "card")
+    except ConnectionError:
+        way = run.step("invoice", note, "invoice")
+    run.step("ship", fail_first, 2 - run.attempt, "ship")
+    return way
+
+
+@job(name="samples:bid")
+async def bid() -> Any:
+    async with asyncio.timeout(DAY):
+        return current_job().receive("bid")
+
+
+@job(name="samples:auction")
+async def auction() -> Any:
+    run = current_job()
+    run.undo("lot", note, "cancel lot")
+    run.sleep("day", DAY)
+    async with asyncio.timeout(DAY):
+        return run.options(id="bid").enqueue("bid", bid).result()
+
+
+@job(name="samples:booking")
+def booking() -> None:
+    current_job().undo("car", note, "cancel car")
+    current_job().options(id="trip").enqueue("trip", trip).result()
+
+
 def answer_late(life: Life) -> None:
     hotel_answers.set()
     until(lambda: not life.leases)
@@ -165,6 +197,10 @@ STORIES: dict[str, list[Callable[..., Any]]] = {  # each is a row of runs and co
     "held repeat": [insisting] * 32,  # the hold takes 30 runs
     "held compensation": [insisting, Life.cancel, insisting],
     "late compensation": [insisting, answer_late],
+    "sold": [selling],
+    "auction": [auction],
+    "booked": [booking],
+    "travelling": [trip],
 }
 
 

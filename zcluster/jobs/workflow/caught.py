@@ -8,7 +8,7 @@ failure first gets a mark. While the mark lasts, later attempts raise the stored
 
 The mark outlasts an attempt only if a later step or child has failed that attempt, or if the run was stopped. Any other
 exception may be the workflow's answer to the failure, and so may the failure of the handler's first call. The same
-holds for the steps inside a step, and the tries of that step.
+holds for the steps inside a step, and the tries of that step. There the mark also ends if the very next call fails.
 """
 
 from __future__ import annotations
@@ -113,18 +113,18 @@ class CaughtFailures:
         failures = [failure for failure in list(self._marked.values()) if outer in (None, failure.outer)]
         if not failures:
             return
-        culprits = self._culprits(error)
+        culprits = self.culprits(error)
         names = {end.name for end in culprits}
         latest = max((end.order for end in culprits), default=-1)
         origin_ids = {id(origin) for origin in origins(error)}
         in_handler = {end.name for end in list(self.ends) if id(end.error) in origin_ids}
         for failure in failures:
-            has_fallback_failed = failure.name in in_handler and names == {failure.next_call}
+            has_fallback_failed = names == {failure.next_call} and (bool(failure.outer) or failure.name in in_handler)
             if failure.name in names or failure.order > latest or has_fallback_failed:
                 self._store(failure, until=self._journal.epoch + failure.tries)
                 self._marked.pop(failure.name, None)
 
-    def _culprits(self, error: BaseException) -> list[_End]:
+    def culprits(self, error: BaseException) -> list[_End]:
         """Return the calls that have caused an exception; none if the workflow has raised a part of it by itself."""
         ends = list(self.ends)
         culprits = []

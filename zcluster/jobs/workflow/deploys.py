@@ -6,12 +6,14 @@ VERSION is that of the job runner in whose run the workflow has begun, or has la
 While it differs from the present one, or is missing, a failure is blamed on the deploy in two cases:
 
 * It comes before the run has replayed the newest step and the latest wait.
-* It is one of CODE_ERRORS, as when new code reads an old result after the wait.
+* It is a LookupError, AttributeError, TypeError, NameError or ImportError, as when new code reads an old result after
+  the wait.
 
-`Abort` is never blamed on a deploy. `runner.versions` says which files make up a version.
+`Abort` is never blamed on a deploy. `runner.versions` says which files make up a version. For functions without a file,
+as in a notebook, each job runner counts as a version of its own.
 
-IS_EARLY says that the workflow has begun on release 0.12.0 or earlier, which has stored no such key. It then goes on
-sharing the steps of helpers (`step_names`), and may block under a timeout (`waits`).
+IS_EARLY says that the workflow has begun on release 0.12.0 or earlier, which has stored no such key, or is a child of
+such a workflow. It then goes on sharing the steps of helpers (`step_names`), and may block under a timeout (`waits`).
 """
 
 from __future__ import annotations
@@ -43,13 +45,16 @@ class Provenance:
         self._stored = journal.get(journal.data.code)
         self._version: str | None = None
         if self._stored is None:
-            self.is_early = journal.is_replay() or bool(journal.record.generation)
+            self.is_early = self._has_begun() or _has_early_parent(journal)
         else:
             self._version, self.is_early = decode_plain(self._stored)
 
+    def _has_begun(self) -> bool:
+        return self._journal.is_replay() or bool(self._journal.record.generation)
+
     def note_start(self) -> None:
         """Store the version of a workflow that begins now."""
-        if self._stored is None and not self.is_early:
+        if self._stored is None and not self._has_begun():
             self._store()
 
     def note_wait(self) -> None:
@@ -81,6 +86,24 @@ class Provenance:
         if not self._has_changed() or any(isinstance(one, Abort) for one in errors):
             return False
         return self.is_replaying() or any(isinstance(one, CODE_ERRORS) for one in errors)
+
+    def may_keep_path(self, error: BaseException) -> bool:
+        """Return whether a retry may replay the attempt that a deploy has failed: no step needs to be called again."""
+        journal = self._journal
+        if any(outcome.kind == "failure" and not outcome.at for outcome in list(journal.outcomes.values())):
+            return False  # those of this run have no time
+        return journal.before_wait is None or self.is_replaying() or not journal.caught.culprits(error)
+
+
+def _has_early_parent(journal: Journal) -> bool:
+    parent = journal.record.parent
+    if parent is None:
+        return False
+    keys = records.QueueKeys(parent.queue)
+    if stored := journal.get(records.DataKeys(parent.queue, records.reference(parent.id, parent.created)).code):
+        return bool(decode_plain(stored)[1])
+    record = records.JOB.try_read(journal.get(keys.jobs + parent.id) or b"")
+    return record is not None and record.created == parent.created
 
 
 def _is_outermost(journal: Journal, name: str) -> bool:

@@ -7,7 +7,14 @@ had its effect. So the first call after a timeout leaves a mark, which also outl
 
 In later attempts a marked step is not called, and waits for its timeout. A mark is deleted if no step has succeeded
 since, or if the timeout may have failed the attempt; see `note_failure`. The mark of a `receive` stays
-once a later call has got a message of that name.
+once a later call has got a message of that name. After a fallback has succeeded, the first matching row applies:
+
+    cause of the failed attempt                                              the retry
+    a later step or child raises                                             takes the fallback again
+    the workflow raises `Retry`, or raises inside `except TimeoutError`      calls the step again
+    with the fallback inside `except TimeoutError`: a later step times       takes the fallback again
+        out, or the workflow raises in a later run, as after a sleep
+    any other exception                                                      calls the step again
 
 `caught` does the same for a step that has raised an exception. If a retry calls such a step again, it warns if another
 step has succeeded since.

@@ -156,6 +156,7 @@ class UncommittedSteps:
         If the run has ended by a wait that lost such a step, cancel that wait. WaitInTransaction is then raised, unless
         `error` is an ordinary exception.
         """
+        self._of_drivers.clear()  # a connection that the job has dropped must close now, and free its locks
         if self._taken_back and isinstance(self._journal.ending, Suspend):
             self._journal.ending = Unfit(self._refusal(self._taken_back, error))
         if not self._steps:
