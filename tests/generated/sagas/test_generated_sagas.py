@@ -14,5 +14,6 @@ from tests.generated.sagas import check, program
 @pytest.mark.medium(only=["0", "11", "13", "14", "18", "20", "21", "22", "23", "3", "5", "7", "9"])
 def test_the_ledger_is_right(seed: int) -> None:
     """The first saga is disturbed at each of its points."""
-    points = 2 if program.KINDS[seed % len(program.KINDS)] in program.ABANDONING + program.CHECKING else 4
+    kind = program.KINDS[seed % len(program.KINDS)]
+    points = 2 if kind in program.ABANDONING + program.CHECKING else 12 if kind in program.GUARDED else 4
     assert next(check.faults(seed, points if seed else 10_000, Counter()), "") == ""

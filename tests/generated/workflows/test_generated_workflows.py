@@ -11,7 +11,7 @@ import pytest
 
 import zcluster
 from tests.depth import SEED, deep
-from tests.generated.workflows import oracle, program, real, trees
+from tests.generated.workflows import check, oracle, program, real, trees
 
 
 @pytest.mark.parametrize("part", range(deep(2)))
@@ -21,6 +21,14 @@ def test_workflows_survive_suspensions_deaths_and_deploys(part: int, count: int,
     command = [sys.executable, "-m", "tests.generated.workflows", *options]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("kind", trees.TIMEOUTS)
+@pytest.mark.medium(only=["timeout"])
+def test_a_child_under_a_timeout_halts_its_workflow_until_it_has_a_limit(kind: str) -> None:
+    limited = trees.Node(kind, "limit", 5000, [trees.Node("child", "child", 3000), trees.Node("step", "late", 1000)])
+    tree = trees.Node("sequence", "root", 0, [trees.Node("undo", "booking", 1000), limited])
+    assert list(check.faults(tree, seed=2, points_max=6)) == []
 
 
 def test_workflows_survive_real_kills(tmp_path: Path) -> None:
