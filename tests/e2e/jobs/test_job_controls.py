@@ -110,7 +110,7 @@ def test_the_id_of_a_cancelled_job_returns_it_with_a_warning(client: zcluster.Cl
     with pytest.warns(IdTaken, match="cancelled job.*unique=") as caught:
         assert jobs.enqueue(echo, "new").info().args == ["old"]
     assert caught[0].filename == __file__
-    assert "nothing was enqueued" in z(*jobs_command, "enqueue", "a:b", "--id", "reminder").stderr
+    assert "nothing was enqueued" in z(*jobs_command, "enqueue", f"{__name__}:echo", "--id", "reminder").stderr
 
 
 def test_a_unique_text_is_held_until_its_job_ends(client: zcluster.Client) -> None:

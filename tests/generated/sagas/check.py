@@ -38,6 +38,10 @@ def _is_lost(world: World) -> bool:
     """Return whether a saga has gone wrong, or needs to know which call has stored a step. 0.7.0 has not noted that."""
     booked = " ".join(world.ledger.effects())
     is_retried = bool(world.job().record.failures)
+    if (
+        "instalments" in world.saga.parts or "invoice" in booked
+    ):  # 0.12.0 has shared the first, and kept no mark for the second
+        return True
     return any(world.ledger.faults()) or "helper" in booked or ("card" in booked and is_retried)
 
 
@@ -67,6 +71,8 @@ def differences(seed: int, points_max: int, release: Path, tally: Counter[str]) 
             tally[f"wrong on the release: {fault.partition(':')[0]}"] += 1
         elif old.effects() == new.effects():
             tally["equal"] += 1
+        elif "instalments" in saga.parts or ("child" in " ".join(saga.parts) and ("end", "cancelled") in new.entries):
+            tally["changed since 0.12.0"] += 1
         else:
             yield f"with {trouble} in {saga}, {old.effects()} has become {new.effects()}"
     for state in states:
