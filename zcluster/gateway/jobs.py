@@ -146,7 +146,8 @@ def _store(caller: Caller, job: NewJob, queue: str, chosen: Options) -> Steps[di
         function = yield from _function_of(queue, holder)
         if function is None or not (yield from confirm_read(keys.jobs + holder)):
             continue
-        if not caller.readable.allows(f"jobs/{function}"):
+        is_other = function != records.JOB.read(job.id, job.write.value or b"").function
+        if is_other or not caller.readable.allows(f"jobs/{function}"):
             raise Conflict("a job of another function has this `id` or `unique` text; choose another")
         return {"id": holder, "queue": queue}
 
