@@ -466,8 +466,8 @@ def send(job: Handle, name: str, value: object, message_id: str | None, backend:
     options.checked_name("the name of a signal", name)
     if message_id is not None:
         options.checked_name("the id of a value", message_id)
-    message = PLAIN.encode(value, f"the value of the signal {name!r}")
     value_bytes_max = backend.current_settings().value_bytes_max
+    message = PLAIN.encode(value, f"the value of the signal {name!r}", value_bytes_max)
     check_size(
         message, f"the value of the signal {name!r} has", value_bytes_max, backend.command, records.STEP_HEADER_BYTES
     )
