@@ -10,7 +10,7 @@ def send(to: str) -> str:
     return f"Welcome, {to}"
 
 
-@zcluster.service(validate=True)
+@zcluster.service
 class Embedder:
     @zcluster.batched(size=32, wait=0.002)
     def embed(self, texts: list[str]) -> list[list[int]]:

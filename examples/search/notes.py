@@ -31,7 +31,7 @@ def model_file(name: str) -> str:
     return os.path.join(folder, name) if folder else hf_hub_download(MODEL, name)
 
 
-@zcluster.service(retries=1, validate=True)
+@zcluster.service(retries=1)
 class Embedder:
     def __init__(self) -> None:
         import onnxruntime  # only the replicas need the model's libraries

@@ -17,8 +17,8 @@ In a form:
 Text is read in the `charset` of its body or part, or of the form's field `_charset_`. Without a known one, it is UTF-8.
 A `bytes` parameter gets the original bytes.
 
-The answer is 422 if a file would land in a path-like type or an open file, at any depth. If `validate` is given, the
-same holds for a form's text. A path that a model's own validator makes from a string is not detected.
+The answer is 422 if a file would land in a path-like type or an open file, at any depth. The same holds for a
+form's text. A path that a model's own validator makes from a string is not detected.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ safe to send again.
     surrounding             the hooks of `around` for a replica's methods
     spans                   the spans of calls, in the caller and in the replica
     http_calls, results     a replica's conversion of the gateway's arguments, and of results to JSON
-    validation              `validate=True`; `annotations` reads the types, and `deploy_warnings` reports on them
+    validation              checks JSON arguments; `annotations` reads the types, and `deploy_warnings` reports on them
     responses               `Response` and `HTTPException`, with which a method chooses its answer
     upload_parts            an upload's charsets and numbers; `upload_paths` keeps uploads from being used as paths
     handle, routing         the caller's side; `rebalancing` chooses the calls to move to another replica

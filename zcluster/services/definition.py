@@ -13,11 +13,10 @@ from zcluster.base.signatures import read_signature
 from zcluster.base.types import SECOND
 from zcluster.config import NAMED_BALANCERS, Balance, balance_name
 from zcluster.errors import InvalidInput, WrongType
-from zcluster.jobs.options import Duration, checked_duration, checked_integer, checked_limit, checked_name
+from zcluster.jobs.options import Duration, checked_duration, checked_flag, checked_integer, checked_limit, checked_name
 from zcluster.services.batching import batching_of
 from zcluster.services.records import Interface
 from zcluster.services.scaling import Scaling
-from zcluster.services.validation import Validation
 
 C = TypeVar("C", bound=type)
 
@@ -38,7 +37,7 @@ class Service(Declaration):
     timeout_s: float  # 0: no limit
     max_ongoing: int  # 0: no limit
     threads: int  # 0: no limit
-    validation: Validation | None = None
+    validate: bool = True
 
     def part(self, target: Callable[..., object], host: Host) -> Part:
         from zcluster.services.keeper import Keeper  # callers that import the class need no keeper
@@ -50,7 +49,7 @@ class Service(Declaration):
         from zcluster.services.deploy_warnings import annotation_warnings
 
         assert isinstance(target, type)
-        return annotation_warnings(target, self.name, public_methods(target), self.validation)
+        return annotation_warnings(target, self.name, public_methods(target), self.validate)
 
 
 @overload
@@ -59,7 +58,7 @@ def service[C: type](cls: C, /) -> C: ...
 def service(
     *,
     name: str | None = None,
-    validate: bool | None = None,
+    validate: bool = True,
     replicas: int | tuple[int, int] = 1,
     retries: int = 0,
     balance: Balance = "least_loaded",
@@ -76,7 +75,7 @@ def service[C: type](
     /,
     *,
     name: str | None = None,
-    validate: bool | None = None,
+    validate: bool = True,
     replicas: int | tuple[int, int] = 1,
     retries: int = 0,
     balance: Balance = "least_loaded",
@@ -98,8 +97,8 @@ def service[C: type](
 
     Args:
         name: for `client.service`. By default the name of the class.
-        validate: with True, JSON arguments are converted by their annotations, or the call is rejected. With False,
-            the gateway passes them untouched. By default it converts those that fit, and passes the others.
+        validate: JSON arguments are converted by their annotations, or the call is rejected. With False, the gateway
+            passes them untouched. A call through a handle is never checked.
         replicas: their number, or the range (fewest, most) in which it follows the load.
         retries: how often a call is sent again after its replica has died during it.
         balance: how a call's replica is chosen; one of the router's named policies.
@@ -136,7 +135,7 @@ def service[C: type](
             checked_limit("timeout", timeout) / SECOND,
             ongoing_max,
             0 if threads is None else checked_integer("threads", threads, 1),
-            _checked_validation(validate),
+            checked_flag("validate", validate),
         )
         return declare(cls, declaration)
 
@@ -186,14 +185,6 @@ def _checked_interface(cls: type, max_ongoing: int, retries: object, balance: st
         takes_shell_arguments=True,
         takes_context=True,
     )
-
-
-def _checked_validation(validate: object) -> Validation | None:
-    if validate is None:
-        return None
-    if not isinstance(validate, bool):
-        raise WrongType(f"validate must be True or False, not {validate!r:.100}")
-    return Validation(validate)
 
 
 def _checked_range(replicas: object) -> tuple[int, int]:

@@ -2,9 +2,7 @@
 
     plain values --conversion--> the method --> encoded JSON, bytes, an `EncodedResponse`, or a `CallFailed`
 
-    validate=True     `validation` converts the arguments, or rejects the call
-    validate=False    JSON is passed untouched
-    no option         the converters of jobs convert what fits. Other JSON is passed as it came, with a warning
+`validation` converts the arguments, or rejects the call. With `validate=False`, JSON is passed untouched.
 
 An upload has no types of its own. Each of its arguments is a list of parts, texts or bytes, and must always fit.
 The reason why an argument does not fit may quote it. So only the caller gets that, and the log names the parameter.
@@ -24,12 +22,10 @@ import msgspec
 
 from zcluster.actors.connection import AS_UPLOAD, CallContext
 from zcluster.base.media_types import codec_of, parse_content_type
-from zcluster.base.signatures import read_signature
 from zcluster.errors import Error, Unpicklable
 from zcluster.jobs.model.shell_arguments import ShellArgument, item_converter
-from zcluster.jobs.packing import MARK, fill_defaults, pack_atoms
+from zcluster.jobs.packing import MARK, pack_atoms
 from zcluster.jobs.values import PLAIN, Converter, Signature
-from zcluster.platform.clock import monotonic
 from zcluster.services.annotations import find_parameter, resolved_signature
 from zcluster.services.batching import batching_of
 from zcluster.services.error_log import LOGGER
@@ -43,25 +39,18 @@ from zcluster.services.responses import (
     detail_text,
     is_faulty_answer,
     is_json_type,
-    is_refusal,
 )
 from zcluster.services.results import JSON_ATOMS, jsonable
 from zcluster.services.upload_parts import CHARSET_FIELD, RAW_BODY, LabelledParts, is_utf8, number_readings
 from zcluster.services.upload_parts import Part as Part  # noqa: PLC0414
 from zcluster.services.upload_paths import has_path, is_path, may_fill_path
-from zcluster.services.validation import Check, Misfit, RejectedCall, Validation, Validator
+from zcluster.services.validation import Check, Misfit, RejectedCall, Validator
 
 TEXT_LENGTH_MAX: Final = 1_000
 JSON_BYTES_MAX: Final = 4 << 20
 """Decoded JSON can take many times its size in memory."""
 DEPTH_MAX: Final = 64
-WARNING_PERIOD_S: Final = 60.0
-CHOOSE_VALIDATION: Final = (
-    "In @zcluster.service, set validate=True to reject JSON that does not fit, or validate=False to get it untouched"
-)
 _BYTES: Final = "application/octet-stream"
-_CONVERTED: Final = "gets JSON converted to the annotated types"
-_UNCONVERTED: Final = "is called with unconverted JSON"
 _NO_PATH: Final = "an upload cannot fill a path or an open file. To take a file's content, annotate it as bytes"
 _NOT_UTF8: Final = "; it is not UTF-8. If it is text, name its charset in its Content-Type"
 _BOOLEANS: Final[Mapping[Part, bool]] = {"on": True, "True": True, "1": True, "off": False, "False": False, "0": False}
@@ -112,7 +101,7 @@ class EncodedResponse(NamedTuple):
 
 
 class Mismatched(NamedTuple):
-    """The result or first item of a call whose arguments did not all fit their annotations."""
+    """A result or first item with a warning about the call's arguments. Only a replica of 0.12.0 sends one."""
 
     value: Any
     mismatch: str
@@ -230,19 +219,19 @@ def sendable(value: Any) -> Any:
 class Parameters:
     """The converters for the arguments of one call of a method. Its annotations are read on first use."""
 
-    def __init__(self, instance: object, name: str, validation: Validation | None = None) -> None:
-        self.validation = validation
+    def __init__(self, instance: object, name: str, validate: bool = True) -> None:
+        self.validate = validate
         self._get_method = partial(getattr, instance, name)
         self._is_batched = batching_of(getattr(type(instance), name, None)) is not None
         self._of_items = {PLAIN: PLAIN}
         self._name = f"{type(instance).__name__}.{name}"
-        self._quiet_until: dict[str, float] = {}
 
     @cached_property
     def validator(self) -> Validator:
         validator = Validator(self._get_method(), self._is_batched)
         for name, reason in validator.unenforceable().items():  # with `apps.run`, no deploy has said so
-            self.warn(f"cannot check the annotation of {name}", reason)
+            with suppress(Exception):  # a broken handler or filter must not end the replica
+                LOGGER.warning("%s() cannot check the annotation of %s: %s", self._name, name, reason)
         return validator
 
     @cached_property
@@ -256,26 +245,6 @@ class Parameters:
     @cached_property
     def _having_paths(self) -> frozenset[str]:
         return frozenset(name for name, one in self._declared.parameters.items() if has_path(one.annotation))
-
-    @cached_property
-    def _wrapped_signature(self) -> inspect.Signature | None:
-        """That of the function inside a decorator, if there is one."""
-        method = self._get_method()
-        if self._is_batched or not hasattr(method, "__wrapped__"):
-            return None
-        with suppress(TypeError, ValueError):
-            return read_signature(method)
-        return None
-
-    def may_shift(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        """Return whether a call can work only if a decorator adds or removes arguments."""
-        if self._wrapped_signature is None or not args:
-            return False
-        try:
-            self._wrapped_signature.bind(*args, **kwargs)
-        except TypeError:
-            return True
-        return False
 
     def converter(self, parameter: int | str) -> Converter:
         converter = self._signature.converter(parameter)
@@ -294,42 +263,20 @@ class Parameters:
             return False
         return may_fill_path(declared.annotation, [value] if self._is_batched else value)
 
-    def warn(self, event: str, detail: str) -> None:
-        """Log a warning about the method, at most once in a period for each event."""
-        now = monotonic()
-        if now >= self._quiet_until.get(event, now):
-            self._quiet_until[event] = now + WARNING_PERIOD_S
-            with suppress(Exception):  # a broken handler or filter must not end the replica
-                LOGGER.warning("%s() %s: %s", self._name, event, detail)
-
-    def has_warned(self, event: str) -> bool:
-        return event in self._quiet_until
-
     def label(self, parameter: int | str) -> str:
         """Name the argument at this position, or with this keyword."""
         if isinstance(parameter, int):
             parameter = dict(enumerate(self._signature.positional_names)).get(parameter, parameter + 1)
         return f"the argument {parameter!r}"
 
-    def declared_names(self, parameters: Iterable[int | str]) -> str:
-        """Name arguments for the log. With `**kwargs`, even their keywords are the caller's data."""
-        declared = filter(None, map(self.declared, parameters))
-        return ", ".join(dict.fromkeys(one.name for one in declared))
-
-    def mismatch(self, parameter: int | str, error: Exception) -> str:
-        """Tell the caller in one line why an argument does not fit."""
-        return f"{self.label(parameter)} does not match its annotation: {_one_line(error)}"
-
 
 class HttpCall:
     """Converts the arguments of one call, which are AS_JSON or AS_UPLOAD.
 
     Attributes:
-        mismatch: why arguments were passed as they came, if any were. It may quote them.
-        failure: for the gateway, once `fail` has been called.
+        failure: for the gateway, once the call has failed.
     """
 
-    mismatch = ""
     failure: CallFailed | None = None
     _response: EncodedResponse | None = None  # the one with which a generator has begun
     _has_body_begun = False
@@ -338,9 +285,6 @@ class HttpCall:
         self._context = context
         self._parameters = parameters
         self._encoding = encoding
-        self._converted: list[int | str] = []
-        self._mismatched: list[int | str] = []
-        self._has_sent_mismatch = False
         self._json_bytes = 0  # of the parts of an upload that have become objects or lists
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -351,16 +295,14 @@ class HttpCall:
                 kwargs = {name: parts for name, parts in kwargs.items() if name != CHARSET_FIELD}
             args = [self._labelled(RAW_BODY, parts) for parts in args]
             kwargs = {name: self._labelled(name, parts) for name, parts in kwargs.items()}
-            if parameters.validation is Validation.ON:
+            if parameters.validate:
                 return parameters.validator.arguments(args, kwargs, self._validate_parts, blank=[""])
             kwargs = {name: parts for name, parts in kwargs.items() if not self._is_left_blank(name, parts)}
             positional = tuple(self._from_parts(position, parts) for position, parts in enumerate(args))
             return positional, {name: self._from_parts(name, parts) for name, parts in kwargs.items()}
-        if parameters.validation is Validation.ON:
+        if parameters.validate:
             return parameters.validator.arguments(args, kwargs)
-        if parameters.validation is Validation.OFF:
-            return tuple(args), dict(kwargs)
-        return self._convert_what_fits(args, kwargs)
+        return tuple(args), dict(kwargs)
 
     def answer(self, value: Any) -> Any:
         """Return a result or a generator's item for the gateway, or raise CallFailed."""
@@ -372,77 +314,7 @@ class HttpCall:
         if type(answer) is EncodedResponse:
             self._response = answer
             self._has_body_begun = bool(answer.body)
-        if not self.mismatch or self._has_sent_mismatch:
-            return answer
-        self._has_sent_mismatch = True
-        return Mismatched(answer, self.mismatch)
-
-    def fail(self, error: BaseException) -> CallFailed:
-        """Describe the call's exception, and what the conversion of its arguments may have to do with it."""
-        failure = describe(error)
-        reason, text = failure.reason, failure.text
-        is_about_types = isinstance(error, AttributeError | TypeError) and not is_faulty_answer(error)
-        if self.mismatch and not failure.status_code:
-            text += f"; {self.mismatch}"
-            if is_about_types:
-                reason = "bad_input"
-        elif is_about_types and self._converted:
-            labels = " and ".join(map(self._parameters.label, self._converted))[:TEXT_LENGTH_MAX]
-            names = self._parameters.declared_names(self._converted)
-            self._parameters.warn(
-                "has failed with arguments that were converted to their annotated types",
-                f"if it expects plain JSON in {names}, set validate=False in @zcluster.service",
-            )
-            text += f"; if the method expects plain JSON in {labels}, annotate that as dict, list or str, or not at all"
-        self.failure = failure.replace(reason, text)
-        return self.failure
-
-    def loggable(self, error: BaseException) -> BaseException:
-        """Return the error for the log and the status, after `fail`.
-
-        A method may itself reject the JSON that did not fit, as with `model_validate`. Such a message quotes the JSON.
-        """
-        if not self._mismatched or self.failure is None or self.failure.reason != "bad_input" or is_refusal(error):
-            return error
-        names = self._parameters.declared_names(self._mismatched)
-        message = f"{type(error).__name__} after invalid JSON for {names}; only the caller gets its message"
-        return RejectedCall(message).with_traceback(error.__traceback__)
-
-    # -- JSON without the option `validate` ---------------------------------------------------------------------------
-    def _convert_what_fits(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        parameters = self._parameters
-        if parameters.may_shift(args, kwargs):
-            self.mismatch = "args do not match the parameters inside the method's decorator; send kwargs"
-            parameters.warn(_UNCONVERTED, self.mismatch)
-            positional = list(args)
-        else:
-            positional = [self._from_json(position, value) for position, value in enumerate(args)]
-        keywords = {name: self._from_json(name, value) for name, value in kwargs.items()}
-        if self._mismatched:
-            names = parameters.declared_names(self._mismatched)
-            parameters.warn(_UNCONVERTED, f"it does not match the annotation of {names}. {CHOOSE_VALIDATION}")
-        if self._converted and not parameters.has_warned(_CONVERTED):
-            names = parameters.declared_names(self._converted)
-            parameters.warn(_CONVERTED, f"{names}. {CHOOSE_VALIDATION}")
-        return tuple(positional), keywords
-
-    def _from_json(self, parameter: int | str, value: Any) -> Any:
-        converter = self._parameters.converter(parameter)
-        if converter is PLAIN or type(value) in converter.exact_types:
-            return value
-        try:
-            converted = converter.decode(pack_atoms(value))
-        except Exception as error:  # also from the checks of an annotated class
-            mismatches = f"{self.mismatch}; {self._parameters.mismatch(parameter, error)}"
-            self.mismatch = mismatches.removeprefix("; ")[:TEXT_LENGTH_MAX]
-            self._mismatched.append(parameter)
-            return value
-        if _is_json(converted):  # converting would only turn 3 into 3.0, or drop keys that a TypedDict lacks
-            return value
-        self._converted.append(parameter)
-        return fill_defaults(converted)
+        return answer
 
     # -- uploads ------------------------------------------------------------------------------------------------------
     def _labelled(self, name: str, parts: list[Part]) -> list[Part]:
@@ -470,10 +342,10 @@ class HttpCall:
             if type(reading) in converter.exact_types and reading is parts[0]:
                 return reading
             try:
-                converted = converter.decode(pack_atoms(reading))
+                converter.decode(pack_atoms(reading))
             except Exception as error:  # also from the checks of an annotated class
                 raise Misfit(_one_line(error)) from None
-            return reading if parameters.validation is Validation.OFF else fill_defaults(converted)
+            return reading
 
         declared = parameters.declared(parameter)
         try:
@@ -482,7 +354,7 @@ class HttpCall:
             return self._first_fitting(declared, parts, _readings(parts), convert)
         except Misfit as misfit:
             detail = f"{parameters.label(parameter)} does not match its annotation: {misfit}"
-        raise RejectedCall(f"invalid: {parameters.declared_names([parameter])}", detail)  # without the Misfit
+        raise RejectedCall(f"invalid: {declared.name if declared else ''}", detail)  # without the Misfit
 
     def _validate_parts(self, check: Check, declared: inspect.Parameter, parts: list[Part]) -> Any:
         if isinstance(parts, LabelledParts):
@@ -499,8 +371,6 @@ class HttpCall:
     ) -> Any:
         """Convert the first reading of an argument that fits, and that does not become a path. Or raise Misfit."""
         parameters = self._parameters
-        # Without the option `validate`, a form's text counts as JSON's does, and services rely on that.
-        is_guarded = parameters.validation is not None or bytes in map(type, parts)
         reason = ""
         for reading in readings:
             json_bytes = self._json_bytes + _json_bytes(parts, reading)
@@ -509,10 +379,10 @@ class HttpCall:
             if _is_too_deep(reading):
                 raise Misfit(f"its JSON is nested more than {DEPTH_MAX} levels deep")
             try:
-                if is_guarded and parameters.may_fill_path(declared, reading):
+                if parameters.may_fill_path(declared, reading):
                     raise Misfit(_NO_PATH)
                 converted = convert(reading)
-                if is_guarded and is_path(converted):
+                if is_path(converted):
                     raise Misfit(_NO_PATH)
                 self._json_bytes = json_bytes
                 return converted
@@ -550,15 +420,6 @@ def _read_shell_argument(check: Check, declared: inspect.Parameter, argument: Sh
 def _one_line(error: Exception) -> str:
     lines = str(error)[:TEXT_LENGTH_MAX].splitlines()
     return " ".join(line.strip() for line in lines if "errors.pydantic.dev" not in line)
-
-
-def _is_json(value: Any) -> bool:
-    """Return whether a value consists only of JSON's types."""
-    if type(value) is dict:
-        return _is_json([*value, *value.values()])
-    if type(value) is list:
-        return JSON_ATOMS.issuperset(map(type, value)) or all(map(_is_json, value))
-    return type(value) in JSON_ATOMS
 
 
 def _json_bytes(parts: list[Part], reading: Any) -> int:

@@ -114,7 +114,7 @@ class Keeper(Part):
             host.grace_s,
             service.max_ongoing,
             service.threads,
-            validation=service.validation,
+            validate=service.validate,
         )
         self._launcher: Launcher = host.client.service_backend.launcher(cls, blueprint, host)
         self._wake = threading.Event()

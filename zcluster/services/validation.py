@@ -1,4 +1,4 @@
-"""`@service(validate=True)`: convert the arguments of a call by their annotations, or reject the call.
+"""Convert the JSON arguments of a call by their annotations, or reject the call.
 
 Pydantic converts each argument, as in FastAPI. The converters of jobs take over if pydantic is not installed, or does
 not know an annotation. They are stricter. An annotation that neither can enforce in full takes no argument at all.
@@ -9,7 +9,6 @@ And null is None where the annotation allows that.
 
 from __future__ import annotations
 
-import enum
 import inspect
 import typing
 from collections import abc
@@ -29,13 +28,6 @@ from zcluster.services.annotations import Unresolved, aliased_type, all_types, i
 REASONS_MAX: Final = 10
 _Parameter = inspect.Parameter
 _BATCH_TYPES: Final = (list, tuple, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
-
-
-class Validation(enum.Enum):
-    """The option `validate`, if it is given."""
-
-    ON = True
-    OFF = False
 
 
 class RejectedCall(Exception):
@@ -66,13 +58,11 @@ class Check:
         has_own_default: a `Field` gives its default, and not the signature.
         is_required: a call must have the argument.
         parses_text: it reads a bool from a text by itself.
-        schema: pydantic's core schema, if pydantic converts.
     """
 
     alias = ""
     has_own_default = False
     parses_text = False
-    schema: Any = None
 
     def __init__(self, parameter: inspect.Parameter) -> None:
         self.is_required = parameter.default is _Parameter.empty
@@ -102,7 +92,6 @@ class _PydanticCheck(Check):
             "Argument", value=(parameter.annotation, parameter.default if has_field else pydantic.Field())
         )
         self._model.model_rebuild()  # raises if a name is still undefined
-        self.schema = self._model.__pydantic_core_schema__
         self._error_class = pydantic.ValidationError
         field = self._model.model_fields["value"]
         self.alias = field.validation_alias or ""

@@ -59,14 +59,14 @@ def test_own_classes_and_errors_work_in_each_kind_of_method(call, service, metho
         expected = [expected]
     assert call("POST", path, {"args": [{"width": 2, "day": "2031-05-06"}]}).json == {"result": expected}
     assert call("POST", path, **form(box='{"width": 2, "day": "2031-05-06"}')).json == {"result": expected}
-    for width, status, text in [(101, 422, "TooWide: 101 is"), (13, 500, "LensBroken: cracked"), ("x", 422, "$.width")]:
+    for width, status, text in [(101, 422, "TooWide: 101 is"), (13, 500, "LensBroken")]:
         answer = call("POST", path, {"kwargs": {"box": {"width": width}}})
         assert answer.problem == (status, "ServiceFailed")
-        assert text in answer.json["detail"].replace("[0]", "")
+        assert text in answer.json["detail"]
 
 
 @pytest.mark.parametrize("method", ["one", "batch", "items"])
-def test_a_validating_service_rejects_a_call_before_each_kind_of_method(cluster, call, method):
+def test_a_service_rejects_a_call_before_each_kind_of_method(cluster, call, method):
     path = f"/services/StrictVision/{method}"
     assert '{"width":4,' in call("POST", path, {"args": [{"width": "2"}]}).body.decode()
     for request in [{"body": {"args": [{"width": "open-sesame"}]}}, form(box='{"width": "open-sesame"}'), {}]:
@@ -88,19 +88,13 @@ def test_the_option_validate_decides_what_a_method_gets(client, call):
     assert call("POST", "/services/StrictVision/label", **form(picture=b"", top="-5")).status == 422
     for box in ({"width": 2}, 7):
         answer = call("POST", "/services/PlainVision/one", {"args": [box]})
-        assert (answer.json["result"], answer.headers["argument-mismatch"]) == (repr(box), None)
+        assert answer.json["result"] == repr(box)
 
 
 def test_the_shell_learns_why_its_call_is_rejected(client):
     rejected = client.service("StrictVision").scale(ShellArgument("x", "x"), ShellArgument(3, "3"))
     with pytest.raises(zcluster.WrongType, match="was not called: the argument 'factor' does not match"):
         rejected.result()
-
-
-def test_the_log_of_a_deploy_names_the_converted_parameters(cluster):
-    logs = Path(cluster.directory, "logs")
-    warning = "the service AsyncVision converts JSON to the annotated types in batch(box), items(box), one(box)"
-    until(lambda: any(warning in log.read_text() for log in logs.glob("*.log")))
 
 
 def test_the_real_error_is_logged_with_its_traceback(cluster, call):
@@ -115,40 +109,21 @@ def test_a_pydantic_model_is_validated_and_returned(call):
     assert answer.json == {"result": {**photo, "stars": 2, "path": "a.png"}}
     answer = call("POST", "/services/Vision/rate", {"args": [{**photo, "stars": 0}]})
     assert answer.status == 422
-    assert "stars Input should be greater than 0" in answer.json["detail"]
+    assert "stars: Input should be greater than 0" in answer.json["detail"]
 
 
 @pytest.mark.parametrize(
     "media_type", ["application/x-www-form-urlencoded", "text/plain", BYTES, "multipart/form-data"]
 )
-def test_json_that_needs_or_allows_no_conversion_arrives_as_it_came(call, media_type):
+def test_without_validation_json_arrives_as_it_came(call, media_type):
     args = ["many", 3, {"size": 1, "other": 2}, {"height": 2**70}, "dGVh"]
-    assert call("POST", "/services/Vision/loosely", {"args": args}, content_type=media_type).json["result"] == repr(
-        args
-    )
-
-
-def test_the_caller_and_the_log_learn_of_json_that_does_not_fit(cluster, call):
-    answer = call("POST", "/services/Vision/as_dict", {"args": [{"stars": "\u2605\r\n"}]})
-    assert answer.json == {"result": "\u2605\r\n"}
-    assert "stars Input should be a valid integer" in answer.headers["argument-mismatch"]
-    logs = Path(cluster.directory, "logs")
-    until(lambda: any("as_dict() is called with unconverted" in log.read_text() for log in logs.glob("*.log")))
-    answer = call("POST", "/services/Vision/twice?collect=true", {"args": [7]})
-    assert answer.json == {"result": [7, 7]}
-    events = call("POST", "/services/Vision/twice", {"args": [7]}).body.decode()
-    assert f": Argument-Mismatch: {answer.headers['argument-mismatch']}\ndata: 7\n\ndata: 7\n\n" in events
-
-
-def test_a_method_that_takes_its_model_for_a_dict_is_told_what_to_do(call):
-    answer = call("POST", "/services/Vision/as_dict", {"args": [{"stars": 1, "source": "https://example.org/"}]})
-    assert "the argument 'photo', annotate that as dict" in answer.json["detail"]
+    answer = call("POST", "/services/PlainVision/loosely", {"args": args}, content_type=media_type)
+    assert answer.json["result"] == repr(args)
 
 
 def test_a_returned_argument_has_its_default_fields(call):
     answer = call("POST", "/services/Vision/same", {"args": [{"width": 1}]})
     assert answer.json == {"result": {"width": 1, "day": "2030-01-02"}}
-    assert "argument-mismatch" not in answer.headers
 
 
 def test_a_browsers_form_with_blank_inputs_and_a_checkbox(call):
@@ -347,7 +322,7 @@ def test_the_charset_of_a_body_a_part_or_a_form_reaches_the_replica(call):
         caption(("text", (None, b"\xe9", "text/plain; charset=ISO-8859-1"))),
         caption(("_charset_", (None, "windows-1252")), ("text", (None, b"\xe9"))),
     ]
-    assert [(one.json, one.headers["argument-mismatch"]) for one in answers] == [({"result": "é"}, None)] * 4
+    assert [one.json for one in answers] == [{"result": "é"}] * 4
     assert call("POST", "/services/Vision/mirror", b"\xe9\0", content_type=wide, accept=BYTES).body == b"\0\xe9"
 
 

@@ -57,20 +57,11 @@ class Vision:
     def album(self, pictures: list[bytes], title: str, box: Box, is_public: bool, note):
         return repr([pictures, title, box.width, is_public, note])
 
-    def loosely(self, count: int, scale: float, options: Options, box: Box, picture: bytes):
-        return repr([count, scale, options, box, picture])
-
     def rate(self, photo: Photo) -> Photo:
         return photo.model_copy(update={"stars": photo.stars + 1})
 
     def same(self, box: Box):
         return box
-
-    def twice(self, box: Box):
-        yield from (box, box)
-
-    def as_dict(self, photo: Photo):
-        return photo["stars"]
 
     def optional(self, picture: bytes | None = None, top: int = 1, title: str = "none", is_public: bool = False):
         return [picture, top, title, is_public]
@@ -112,7 +103,7 @@ def echo_message(name):
     return zcluster.current_job().receive(name)
 
 
-@zcluster.service(validate=True)
+@zcluster.service
 class StrictVision(AsyncVision):
     def label(self, picture: bytes, top: int = pydantic.Field(1, gt=0)):
         return [zlib.crc32(picture), top]
@@ -123,6 +114,9 @@ class StrictVision(AsyncVision):
 
 @zcluster.service(validate=False)
 class PlainVision:
+    def loosely(self, count: int, scale: float, options: Options, box: Box, picture: bytes):
+        return repr([count, scale, options, box, picture])
+
     def one(self, box: Box):
         return repr(box)
 

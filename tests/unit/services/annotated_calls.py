@@ -19,7 +19,6 @@ from typing_extensions import TypedDict
 import zcluster
 from zcluster.actors.connection import AS_JSON
 from zcluster.services.http_calls import HttpCall, Parameters
-from zcluster.services.validation import Validation
 
 REQUIRED = inspect.Parameter.empty
 
@@ -145,7 +144,7 @@ class Receiver:
     def __init__(self, method, validate=True):
         self._method = method
         instance = type("Shop", (), {"take": method})()
-        self.parameters = Parameters(instance, "take", None if validate is None else Validation(validate))
+        self.parameters = Parameters(instance, "take", validate)
 
     def __call__(self, args=(), kwargs=None, encoding=AS_JSON, context=None):
         """Return the value that each parameter gets, or raise RejectedCall."""

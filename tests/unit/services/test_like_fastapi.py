@@ -1,4 +1,4 @@
-"""With `validate=True`, a method gets what a route of FastAPI with the same parameters gets."""
+"""A method gets what a route of FastAPI with the same parameters gets."""
 
 import asyncio
 import inspect

@@ -14,7 +14,7 @@ from zcluster.services.http_calls import JSON_BYTES_MAX
 from zcluster.services.upload_parts import needs_decoding
 from zcluster.services.validation import RejectedCall
 
-pytestmark = pytest.mark.parametrize("validate", [None, True, False])
+pytestmark = pytest.mark.parametrize("validate", [True, False])
 WIDE = "tea".encode("utf-16-le")
 
 

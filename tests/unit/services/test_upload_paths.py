@@ -15,7 +15,7 @@ from zcluster.actors.connection import AS_UPLOAD
 from zcluster.services.validation import RejectedCall
 
 T = TypeVar("T")
-MODES = [True, False, None]
+MODES = [True, False]
 NAME = b"/srv/private"
 OBJECT = b'{"source": "/srv/private"}'
 
@@ -116,8 +116,7 @@ def test_a_file_that_fills_no_path_is_taken(validate):
     assert document == ({"title": "tea"} if validate is False else Document(title="tea"))
 
 
-def test_a_forms_text_fills_a_path_only_without_the_option():
-    assert receiver_of(Path, None)([], {"file": ["a/b"]}, AS_UPLOAD) == {"file": Path("a/b")}
+def test_a_forms_text_fills_no_path():
     for validate in (True, False):
         with pytest.raises(RejectedCall) as caught:
             receiver_of(Path, validate)([], {"file": ["a/b"]}, AS_UPLOAD)

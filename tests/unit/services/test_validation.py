@@ -28,8 +28,8 @@ from zcluster.jobs.model.shell_arguments import ShellArgument
 from zcluster.services import validation
 from zcluster.services.backend import Blueprint
 from zcluster.services.definition import service_of
-from zcluster.services.http_calls import CallFailed, HttpCall, validate_other_call
-from zcluster.services.validation import RejectedCall, Validation
+from zcluster.services.http_calls import CallFailed, validate_other_call
+from zcluster.services.validation import RejectedCall
 
 pytestmark = pytest.mark.medium
 
@@ -157,7 +157,7 @@ def test_an_annotation_is_never_ignored(monkeypatch, caplog, annotation, is_batc
         monkeypatch.setattr(validation, "_pydantic", lambda: None)
     method = method_with(parameter("value", annotation, None), is_batched=is_batched)
     (warning,) = warnings_of(True, take=method)
-    assert warning.startswith("Shop.take() rejects every JSON value for value")
+    assert warning.startswith("Shop.take() takes value only through a handle")
     assert "cannot check" in reason(Receiver(method), [1])
     assert "cannot check the annotation of value" in caplog.text
     assert Receiver(method)() == {"value": None}
@@ -183,32 +183,15 @@ def test_without_validation_a_form_gives_plain_values():
     assert Receiver(buy, validate=False)([], form, AS_UPLOAD) == expected
 
 
-def test_a_deploy_names_the_converted_parameters_until_the_option_is_set():
-    def buy(self, order: Order, count: int, day: date | None, picture: bytes, tensor: Tensor): ...
-
-    def plain(self, texts: list[str], options: dict[str, float]): ...
-
-    def paint(colours: list[Colour]): ...
-
-    unresolved = method_with(parameter("other", "Undefined"))
-    methods = {"buy": buy, "unresolved": unresolved, "plain": plain, "paint": staticmethod(paint), "_private": buy}
-    of_tensor, warning = warnings_of(None, **methods)
-    assert " in buy(order, day), paint(colours), and " in warning
-    assert "validate=True" in warning
-    assert "validate=False" in warning
-    assert warnings_of(False, **methods) == [of_tensor]
-    assert warnings_of(None, plain=plain) == []
+def test_a_service_without_the_option_validates():
+    assert service_of(zcluster.service(type("Shop", (), {}))).validate
 
 
-def test_a_deploy_names_each_generated_parameter_that_is_converted():
+def test_without_validation_json_stays_untouched():
     for seed in range(deep(200)):
         annotation, draw_value = draw(Random(f"{SEED} {seed}"))
-        method = method_with(parameter("value", annotation))
-        values = [draw_value() for _ in range(10)]
-        usual, untouched = Receiver(method, validate=None), Receiver(method, validate=False)
-        assert all(untouched([value])["value"] is value for value in values)
-        if any(usual([value])["value"] is not value for value in values):
-            assert warnings_of(None, take=method), annotation
+        receiver = Receiver(method_with(parameter("value", annotation)), validate=False)
+        assert all(receiver([value])["value"] is value for value in [draw_value() for _ in range(10)])
 
 
 # -- in a replica. That of Ray runs without Ray -----------------------------------------------------------------------
@@ -231,11 +214,11 @@ class Door:
         return [2 * one for one in number]
 
 
-def call_replica(monkeypatch, validation, method, kwargs, encoding):
+def call_replica(monkeypatch, validate, method, kwargs, encoding):
     """Return the result of a call, and the replica's figures. Without an encoding, the caller sends no context."""
 
     async def call():
-        replica = RayReplica(Blueprint("Door", Door, "", lambda: None, 1.0, validation=validation))
+        replica = RayReplica(Blueprint("Door", Door, "", lambda: None, 1.0, validate=validate))
         context = msgspec.msgpack.encode(CallContext(http=encoding)) if encoding else b""
         try:
             return await replica.call(method, (), kwargs, encoded=context), await replica.probe("now")
@@ -246,18 +229,17 @@ def call_replica(monkeypatch, validation, method, kwargs, encoding):
     return asyncio.run(call())
 
 
-@pytest.mark.parametrize(("validation", "expected"), [(Validation.ON, 24), (Validation.OFF, "1212")])
-def test_the_option_holds_on_ray(monkeypatch, validation, expected):
-    assert call_replica(monkeypatch, validation, "double", {"number": "12"}, AS_JSON)[0] == expected
+@pytest.mark.parametrize(("validate", "expected"), [(True, 24), (False, "1212")])
+def test_the_option_holds_on_ray(monkeypatch, validate, expected):
+    assert call_replica(monkeypatch, validate, "double", {"number": "12"}, AS_JSON)[0] == expected
 
 
 def test_a_rejected_shell_argument_is_a_wrong_type_on_ray(monkeypatch):
     with pytest.raises(zcluster.WrongType, match="'number' does not match") as caught:
-        call_replica(monkeypatch, Validation.ON, "double", {"number": ShellArgument("x", "x")}, "")
+        call_replica(monkeypatch, True, "double", {"number": ShellArgument("x", "x")}, "")
     assert caught.value.__context__ is None
 
 
-@pytest.mark.parametrize("validation", [Validation.ON, None])
 @pytest.mark.parametrize(
     ("kwargs", "encoding"),
     [
@@ -268,21 +250,13 @@ def test_a_rejected_shell_argument_is_a_wrong_type_on_ray(monkeypatch):
         ({SECRET: [SECRET]}, AS_UPLOAD),
     ],
 )
-def test_a_rejected_call_leaves_no_value_in_the_log_or_the_status(monkeypatch, caplog, validation, kwargs, encoding):
-    failure, reading = call_replica(monkeypatch, validation, "enter", kwargs, encoding)
+def test_a_rejected_call_leaves_no_value_in_the_log_or_the_status(monkeypatch, caplog, kwargs, encoding):
+    failure, reading = call_replica(monkeypatch, True, "enter", kwargs, encoding)
     assert isinstance(failure, CallFailed)
-    assert failure.reason in ("refused", "bad_input")
+    assert failure.reason == "refused"
     assert "Door.enter() raised" in caplog.text
     assert reading.methods["enter"].last_error is not None
     assert SECRET not in caplog.text + repr(reading)
-
-
-def test_a_replica_names_the_option_at_its_first_conversion(caplog):
-    receiver = Receiver(method_with(parameter("day", date)), validate=None)
-    for _ in range(2):
-        receiver(["2030-01-02"])
-    (message,) = caplog.messages
-    assert re.search("converted .*: day. .*validate=False", message)
 
 
 def test_any_exception_of_a_validator_rejects_the_call_without_logging_the_value():
@@ -342,54 +316,43 @@ def test_a_wrap_validator_gets_all_errors_and_a_caller_the_first():
 
 
 @pytest.mark.parametrize("nest", [nest for nest, _ in NESTINGS])
-@pytest.mark.parametrize("validate", [True, False, None])
-def test_a_deploy_warns_of_paths_and_of_classes_that_json_cannot_fill(nest, validate):
+@pytest.mark.parametrize("validate", [True, False])
+def test_a_deploy_warns_of_paths(nest, validate):
     def found(annotation):
-        text = " ".join(warnings_of(validate, take=method_with(parameter("value", nest(annotation)))))
-        return "any file in value" in text, "expects Tensor in value" in text, "cannot fill" in text
+        return " ".join(warnings_of(validate, take=method_with(parameter("value", nest(annotation)))))
 
-    assert found(Path) == (True, False, False)
-    assert found(Tensor) == (False, True, True)
-    made = model_of(Annotated[Tensor, pydantic.BeforeValidator(lambda _: Tensor())], arbitrary_types_allowed=True)
-    for fine in (Any, object, bytes, date, Order, Sequence[int], Literal["a"], Tensor | str, Annotated[int, ""], made):
-        assert found(fine) == (False, False, False), fine
+    assert "any file in value" in found(Path)
+    for fine in (Any, object, bytes, date, Order, Sequence[int], Literal["a"], Annotated[int, ""]):
+        assert not found(fine), fine
 
 
 @pytest.mark.parametrize("config", [{}, {"defer_build": True}, {"hide_input_in_errors": True}, {"strict": True}])
-def test_without_the_option_a_large_model_is_checked_up_to_its_first_error(config):
-    receiver = Receiver(method_with(parameter("value", model_of(list[int], **config))), validate=None)
+def test_without_pydantics_check_a_large_model_is_checked_up_to_its_first_error(monkeypatch, config):
+    monkeypatch.setattr(validation, "_pydantic", lambda: None)
+    receiver = Receiver(method_with(parameter("value", model_of(list[int], **config))))
     assert receiver([{"type": ["1"] * 2000}])["value"].type == [1] * 2000
-    call = HttpCall(receiver.parameters, AS_JSON)
-    invalid = {"type": [SECRET] * 2000}
-    assert call.arguments([invalid], {}) == ((invalid,), {})
-    assert ": 1 validation error for Model type.0 " in call.mismatch
-    assert (SECRET in call.mismatch) != ("hide_input_in_errors" in config)
+    detail = reason(receiver, [{"type": [SECRET] * 2000}])
+    assert "1 validation error for Model" in detail
+    assert (SECRET in detail) != ("hide_input_in_errors" in config)
 
 
-def test_a_large_model_keeps_its_own_model_validate():
+def test_without_pydantics_check_a_large_model_keeps_its_own_model_validate(monkeypatch):
     class Wrapped(model_of(list[int])):
         @classmethod
         def model_validate(cls, value, **options):
             return super().model_validate({"type": value}, **options)
 
-    assert Receiver(method_with(parameter("value", Wrapped)), validate=None)([[1] * 2000])["value"].type == [1] * 2000
+    monkeypatch.setattr(validation, "_pydantic", lambda: None)
+    assert Receiver(method_with(parameter("value", Wrapped)))([[1] * 2000])["value"].type == [1] * 2000
 
 
-@pytest.mark.parametrize("validate", [True, None])
 @pytest.mark.parametrize(("option", "given"), [("str_strip_whitespace", " 1 "), ("coerce_numbers_to_str", 1)])
-def test_the_config_of_a_large_model_reaches_a_type_that_it_uses_twice(validate, option, given):
+def test_the_config_of_a_large_model_reaches_a_type_that_it_uses_twice(option, given):
     class Tag(NamedTuple):
         name: str
 
     model = model_of(model_of(list[tuple[Tag, Tag]], **{option: True}))
-    receiver = Receiver(method_with(parameter("value", model)), validate)
+    receiver = Receiver(method_with(parameter("value", model)))
     for count in (1, 2000):
         value = receiver([{"type": {"type": [[[given], [given]]] * count}}])["value"]
         assert set(value.type.type) == {(Tag("1"), Tag("1"))}
-
-
-@pytest.mark.parametrize("validate", [False, None])
-def test_a_deploy_advises_the_option_for_a_class_that_only_pydantic_makes(validate):
-    for annotation, is_made in [(pydantic.HttpUrl, True), (list[pydantic.SecretStr], True), (Tensor, False)]:
-        (warning,) = warnings_of(validate, take=method_with(parameter("value", annotation)))
-        assert ("validate=True" in warning) == is_made
