@@ -19,7 +19,7 @@ from msgspec import Meta
 from starlette.responses import Response
 
 from zcluster.coordination.steps import Steps, run_async
-from zcluster.errors import Conflict, LimitReached, Timeout, UnknownJob
+from zcluster.errors import Conflict, LimitReached, Timeout, UnknownJob, WrongType
 from zcluster.gateway import receipts
 from zcluster.gateway.admission import Caller, forbidden
 from zcluster.gateway.exchange import JSON, Exchange, Route, json_response
@@ -34,6 +34,8 @@ from zcluster.jobs.model import django_tasks, records
 from zcluster.jobs.model.info import JobInfo
 from zcluster.jobs.model.records import QueueKeys, State
 from zcluster.jobs.model.request import NO_OPTIONS, NewJob, Options
+from zcluster.jobs.retries import Abort
+from zcluster.services.responses import HTTPException
 
 WAIT_S_MAX: Final = 300
 Name = Annotated[str, Meta(min_length=1, max_length=200)]
@@ -79,7 +81,10 @@ class Enqueued(msgspec.Struct):
 
 
 class JobAnswer(msgspec.Struct):
-    """A job, with the other fields of `JobInfo` except `traceback` and `runner`."""
+    """A job, with the other fields of `JobInfo` except `traceback` and `runner`.
+
+    `error` has an exception's text only for an `Abort`, an `HTTPException`, or an argument that does not fit.
+    """
 
     id: str
     function: str
@@ -204,14 +209,34 @@ async def get_job(exchange: Exchange) -> Response:
 def _public_info(info: JobInfo) -> Any:
     fields = msgspec.structs.asdict(info)
     del fields["traceback"], fields["runner"]
-    fields["waiting_for"] = public_text(info.waiting_for)
+    fields["waiting_for"] = _without_cause(info.waiting_for)
     fields["attempts"] = [msgspec.structs.asdict(attempt) for attempt in info.attempts]
     for part in (fields, *fields["attempts"]):
-        if info.arguments_hidden and part["error_type"]:  # the exception's text may quote them
-            part["error"] = part["error_type"].rpartition(".")[2]
-        else:
+        if _is_for_caller(part["error_type"], part["error"]) and not info.arguments_hidden:  # it may quote them
             part["error"] = public_text(part["error"])
+        else:
+            part["error"] = part["error_type"].rpartition(".")[2] or _without_cause(part["error"])
     return jsonable(fields)
+
+
+def _is_for_caller(error_type: str, error: str) -> bool:
+    """Return whether an exception's text is meant for the caller. Another may hold a secret, or other users' data."""
+    if error_type == _full_name(WrongType):
+        return error.startswith("WrongType: the stored argument ")
+    return error_type in map(_full_name, (Abort, HTTPException))
+
+
+def _full_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _without_cause(sentence: str) -> str:
+    """Drop what follows the first clause: an exception's text, or advice for the cluster's owner.
+
+    >>> _without_cause("it waits to retry the step 'pay' until 12:00:00 UTC, after KeyError: 'secret'")
+    "it waits to retry the step 'pay' until 12:00:00 UTC, after KeyError"
+    """
+    return public_text(sentence.partition(": ")[0].partition("; ")[0])
 
 
 async def _change(exchange: Exchange, recipe: Callable[[Handle], Steps[bool]]) -> bool:

@@ -40,11 +40,11 @@ from zcluster.services.responses import (
     is_faulty_answer,
     is_json_type,
 )
-from zcluster.services.results import JSON_ATOMS, jsonable
+from zcluster.services.results import JSON_ATOMS, NoJsonForm, jsonable
 from zcluster.services.upload_parts import CHARSET_FIELD, RAW_BODY, LabelledParts, is_utf8, number_readings
 from zcluster.services.upload_parts import Part as Part  # noqa: PLC0414
 from zcluster.services.upload_paths import has_path, is_path, may_fill_path
-from zcluster.services.validation import Check, Misfit, RejectedCall, Validator
+from zcluster.services.validation import Check, Misfit, RejectedCall, Validator, misfit_of
 
 TEXT_LENGTH_MAX: Final = 1_000
 JSON_BYTES_MAX: Final = 4 << 20
@@ -143,8 +143,10 @@ def encode_result(value: Any) -> msgspec.Raw:
     """Return a result as JSON, or raise CallFailed."""
     try:
         return msgspec.Raw(msgspec.json.encode(jsonable(value)))
-    except Exception as error:  # also from the value's own serializers
-        raise _failure("unsendable", error, describe(error).text) from error
+    except NoJsonForm as error:
+        raise _failure("unsendable", error, str(error)) from error
+    except Exception as error:  # from the value's own serializers, so its text is for the log
+        raise _failure("unsendable", error, f"converting it has raised {type(error).__name__}") from error
 
 
 def encode_chunk(value: Any, media_type: str, has_begun: bool = False) -> bytes:
@@ -344,7 +346,7 @@ class HttpCall:
             try:
                 converter.decode(pack_atoms(reading))
             except Exception as error:  # also from the checks of an annotated class
-                raise Misfit(_one_line(error)) from None
+                raise misfit_of(error) from None
             return reading
 
         declared = parameters.declared(parameter)
@@ -372,6 +374,7 @@ class HttpCall:
         """Convert the first reading of an argument that fits, and that does not become a path. Or raise Misfit."""
         parameters = self._parameters
         reason = ""
+        crash = None
         for reading in readings:
             json_bytes = self._json_bytes + _json_bytes(parts, reading)
             if json_bytes > JSON_BYTES_MAX:
@@ -388,10 +391,10 @@ class HttpCall:
                 return converted
             except Misfit as misfit:
                 if not reason or type(reading) is dict:  # the error about an object names its field
-                    reason = str(misfit)
+                    reason, crash = str(misfit), misfit.crash
         if reason != _NO_PATH and not all(map(is_utf8, parts)):
             reason += _NOT_UTF8
-        raise Misfit(reason)
+        raise Misfit(reason, crash)
 
 
 def validate_other_call(
@@ -415,11 +418,6 @@ def _read_shell_argument(check: Check, declared: inspect.Parameter, argument: Sh
     if isinstance(converted, Decimal):  # a float has lost digits
         return check.convert(argument.text)
     return converted
-
-
-def _one_line(error: Exception) -> str:
-    lines = str(error)[:TEXT_LENGTH_MAX].splitlines()
-    return " ".join(line.strip() for line in lines if "errors.pydantic.dev" not in line)
 
 
 def _json_bytes(parts: list[Part], reading: Any) -> int:

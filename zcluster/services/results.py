@@ -20,6 +20,10 @@ Hook = Callable[[Any], Any]
 """Converts a value whose type msgspec does not know."""
 
 
+class NoJsonForm(TypeError):
+    """A value's type cannot be converted. The message names only that type."""
+
+
 def jsonable(value: Any, hook: Hook | None = None) -> Any:
     """Convert a result of user code to JSON's types. Arrays become lists, and bytes become text or {"base64": ...}.
 
@@ -75,7 +79,7 @@ def _unwrap(value: Any) -> Any:
     with suppress(TypeError):
         return decode_plain(pack(value))
     advice = "; to choose the status, return a zcluster.Response" if hasattr(value, "status_code") else ""
-    raise TypeError(f"a {type(value).__name__} has no form in JSON{advice}")
+    raise NoJsonForm(f"a {type(value).__name__} has no form in JSON{advice}")
 
 
 def _key_text(key: Any, hook: Hook | None) -> str:

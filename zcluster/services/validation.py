@@ -43,7 +43,23 @@ class RejectedCall(Exception):
 
 
 class Misfit(Exception):
-    """One argument does not fit. The message may quote it."""
+    """One argument does not fit. The message may quote it. `crash` shows the log where a check has failed."""
+
+    def __init__(self, message: str, crash: BaseException | None = None) -> None:
+        super().__init__(message)
+        self.crash = crash
+
+
+def misfit_of(error: Exception) -> Misfit:
+    """Return the Misfit for an exception of a user's check. Only that of a deliberate rejection keeps its text.
+
+    Another text may hold a secret of the service or a value of the caller, so the log gets only the traceback's lines.
+    """
+    if isinstance(error, TypeError | ValueError | msgspec.ValidationError):
+        lines = (line.strip() for line in str(error).splitlines() if "errors.pydantic.dev" not in line)
+        return Misfit(" ".join(lines))
+    text = f"its check has raised {type(error).__name__}"
+    return Misfit(text, Misfit(text).with_traceback(error.__traceback__))
 
 
 class _Unenforceable(Exception):
@@ -113,8 +129,8 @@ class _PydanticCheck(Check):
         except self._error_class as error:
             reasons = [_pydantic_reason(one) for one in _first_errors(error)]
             raise Misfit(", ".join(reasons)) from None
-        except Exception as error:  # a validator may raise anything, and its message may quote the value
-            raise Misfit(str(error)) from None
+        except Exception as error:  # a validator may raise anything
+            raise misfit_of(error) from None
 
 
 def _first_errors(error: Any) -> Any:
@@ -157,7 +173,7 @@ class _JobsCheck(Check):
         try:
             return fill_defaults(self._converter.decode(pack_atoms(value)))
         except Exception as error:  # also from the checks of an annotated class
-            raise Misfit(str(error)) from None
+            raise misfit_of(error) from None
 
 
 class _ImpossibleCheck(Check):
@@ -282,13 +298,15 @@ class Validator:
         bound = self._bind(args, kwargs)
         values: dict[str, Any] = {}
         faults: dict[str, str] = {}
+        crash = None
         for name, parameter in self._signature.parameters.items():
             try:
                 values.update(self._value(parameter, bound.arguments, read, blank))
             except Misfit as misfit:
                 faults[name] = f"the argument {self.checks[name].alias or name!r} {misfit}"
+                crash = crash or misfit.crash
         if faults:
-            raise RejectedCall(f"invalid or missing: {', '.join(faults)}", "; ".join(faults.values()))
+            raise RejectedCall(f"invalid or missing: {', '.join(faults)}", "; ".join(faults.values())) from crash
         if self._needs_positions:
             bound.arguments = values
             bound.apply_defaults()
@@ -328,7 +346,7 @@ class Validator:
             if check.has_own_default:
                 return {name: check.own_default()}
         except Misfit as misfit:
-            raise Misfit(f"does not match its annotation: {misfit}") from None
+            raise Misfit(f"does not match its annotation: {misfit}", misfit.crash) from None
         if check.is_required:
             raise Misfit("is missing")
         return {}

@@ -5,6 +5,7 @@ import sys
 import time
 
 import zcluster
+from zcluster.jobs import Abort, Retry
 
 
 @zcluster.job
@@ -20,6 +21,21 @@ def leak(password):
 @zcluster.job
 def read_file():
     open("/no/such/place").close()
+
+
+@zcluster.job(backoff=3600)
+def give_up(how, count: int = 0):
+    def fail():
+        raise RuntimeError("sesame")
+
+    run = zcluster.current_job()
+    if how == "abort":
+        raise Abort("out of stock")
+    if how == "retry":
+        raise Retry("sesame", after=3600)
+    if how == "step":
+        run.options(retries=1, backoff=3600).step("pay", fail)
+    fail()
 
 
 @zcluster.job
@@ -48,14 +64,17 @@ class Tools:
     def odd_values(self):
         return {"array": array.array("i", [1, 2]), "bytes": b"\xff", 3: (b"text",)}
 
+    def unsendable(self):
+        return type("Matrix", (), {"tolist": lambda self: int("sesame")})()
+
     def fail(self, kind):
         if kind == "exit":
             sys.exit(3)
-        raise {"value": ValueError("bad /srv/model/file"), "cluster": zcluster.NoQuorum("inner")}[kind]
+        raise {"value": ValueError("bad /srv/model/file"), "cluster": zcluster.NoQuorum("sesame")}[kind]
 
     def break_off(self):
         yield 1
-        raise RuntimeError("broken")
+        raise RuntimeError("sesame")
 
     def endless(self, key):
         try:

@@ -179,8 +179,33 @@ def test_a_job_shows_no_traceback_path_or_hidden_argument(call):
     assert answer.json["error"] == "ValueError"
     assert b"sesame" not in answer.body
     answer = finished(call, "deployed:read_file")
-    assert answer.json["error"].startswith("FileNotFoundError")
+    assert answer.json["error"] == "FileNotFoundError"
     assert b"/no/such" not in answer.body and b"deployed.py" not in answer.body
+
+
+def test_a_job_shows_only_the_texts_that_are_meant_for_its_caller(call, client):
+    assert finished(call, "deployed:give_up", "abort").json["error"] == "Abort: out of stock"
+    assert "'count' of" in finished(call, "deployed:give_up", "abort", "many").json["error"]
+    for how in ("raise", "retry", "step"):
+        job = client.jobs.enqueue("deployed:give_up", how)
+        until(lambda job=job: "sesame" in repr(job.info()))
+        answer = call("GET", f"/jobs/{job.id}")
+        assert (answer.status, b"sesame" in answer.body) == (200, False), answer.body
+
+
+def test_the_text_of_a_services_unexpected_exception_goes_only_to_the_log(call, cluster):
+    def log():
+        return "".join(file.read_text() for file in Path(cluster.directory, "logs").glob("*.log"))
+
+    for method, args, status, logged in [
+        ("fail", ["cluster"], 500, "NoQuorum: sesame"),
+        ("break_off", [], 200, "RuntimeError: sesame"),
+        ("break_off?collect=true", [], 500, "RuntimeError: sesame"),
+        ("unsendable", [], 502, "base 10: 'sesame'"),
+    ]:
+        answer = call("POST", f"/services/Tools/{method}", {"args": args})
+        assert (answer.status, b"sesame" in answer.body) == (status, False), answer.body
+        until(lambda logged=logged: logged in log())
 
 
 def test_a_token_cannot_reach_other_jobs_through_options(client, port):

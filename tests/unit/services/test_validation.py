@@ -259,12 +259,18 @@ def test_a_rejected_call_leaves_no_value_in_the_log_or_the_status(monkeypatch, c
     assert SECRET not in caplog.text + repr(reading)
 
 
-def test_any_exception_of_a_validator_rejects_the_call_without_logging_the_value():
-    country = Annotated[str, pydantic.AfterValidator(lambda code: {"de": "Germany"}[code])]
+@pytest.mark.parametrize(("args", "encoding"), [([SECRET], AS_JSON), ([[SECRET]], AS_UPLOAD)])
+def test_a_validators_crash_gives_the_caller_its_type_and_the_log_its_lines(args, encoding):
+    def look_up(code):
+        return {"de": "Germany"}[code]
+
+    country = Annotated[str, pydantic.AfterValidator(look_up)]
     with pytest.raises(RejectedCall) as caught:
-        Receiver(method_with(parameter("country", country)))(["secret"], {}, AS_JSON)
-    assert "secret" in caught.value.detail
-    assert "secret" not in "".join(traceback.format_exception(caught.value.with_traceback(None)))
+        Receiver(method_with(parameter("country", country)))(args, {}, encoding)
+    logged = "".join(traceback.format_exception(caught.value))
+    assert caught.value.detail.endswith("raised KeyError")
+    assert "in look_up" in logged
+    assert SECRET not in logged
 
 
 def test_an_inner_iterable_lets_no_unchecked_item_through():
