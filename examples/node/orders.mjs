@@ -11,9 +11,11 @@ import { setTimeout as sleep } from "node:timers/promises";
 const base = `${process.env.GATEWAY ?? "http://127.0.0.1:8750"}/v1`;
 const authorization = `Bearer ${process.env.TOKEN}`;
 
-// Every attempt has the same Idempotency-Key, so a write is applied once, whatever crashes.
+// Every attempt has the same Idempotency-Key, so a write is applied once, whatever crashes. A service's call takes
+// no key, so repeat it only if that does no harm, as here.
 async function request(method, path, body, more = {}) {
-  const headers = { authorization, "idempotency-key": randomUUID(), ...more };
+  const headers = { authorization, ...more };
+  if (!path.startsWith("/services/")) headers["idempotency-key"] = randomUUID();
   for (let attempt = 1; ; attempt++) {
     const response = await fetch(base + path, { method, headers, body }).catch(() => null);
     if (response?.ok) return response;

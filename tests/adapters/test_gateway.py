@@ -60,7 +60,8 @@ def test_gateways_on_etcd_share_a_budget(connect):
         statuses = [caller("PUT", "/kv/a", b"", idempotency_key=str(key)).status for key, caller in enumerate(callers)]
         assert statuses == [200] * 4 + [429] * 2
         assert call("PUT", "/kv/a", b"", idempotency_key="1").status == 200
-        assert call("DELETE", "/kv/a", idempotency_key="delete").status == 204
+        assert call("DELETE", "/kv/a", idempotency_key="delete").status == 429
+        assert call("DELETE", "/kv/a").status == 204
     assert all(0 < client.kv.ttl(key) <= 600 for key in client.kv.list("zcluster/gateway/receipts/"))
 
 

@@ -118,7 +118,6 @@ class Gateway:
                 response = await route.handle(exchange)
             if response is None:
                 return None
-            response.raw_headers += exchange.answer_headers
             if size_bytes <= SMALL_BYTES:
                 return response
             await send_in_pieces(exchange, protected(response))

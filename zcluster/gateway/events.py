@@ -90,7 +90,7 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes], ahead_b
         async with exchange.waiting(), aclosing(source):
             async for chunk in source:
                 if not has_begun:
-                    headers = [*_HEADERS, *exchange.answer_headers]
+                    headers = list(_HEADERS)
                     await send_message(exchange, {"type": "http.response.start", "status": 200, "headers": headers})
                     has_begun = True
                 if exchange.scope["method"] == "HEAD":

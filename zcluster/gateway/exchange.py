@@ -91,7 +91,6 @@ class Exchange:
         unread: Counts the memory of the answer.
         lead_bytes: How far a generator may run ahead of the reader.
         room_s: The longest wait for room for the body, if there is a limit.
-        answer_headers: Further headers for a successful answer.
     """
 
     def __init__(
@@ -117,7 +116,6 @@ class Exchange:
         self.unread = Holding(caller.budget.answers, caller.name)
         self.lead_bytes = AHEAD_BYTES
         self.room_s: float | None = None
-        self.answer_headers: list[tuple[bytes, bytes]] = []
         self._has_waited = False
 
     def header(self, name: bytes) -> str | None:

@@ -5,8 +5,7 @@ attempts, in any gateways and at any times, exactly one decides, and the others 
 "in progress" that a crash could leave behind. A write that changes nothing, as after a failed comparison, stores its
 receipt alone.
 
-Only its ttl removes a receipt. Without room in the `budget` or the store, a new write is refused. A delete is applied
-all the same, and its answer says that it has no receipt.
+Only its ttl removes a receipt. Without room in the `budget` or the store, a new write is refused.
 
 The hashes of keys and requests must stay the same in all releases, or a repeat would not find its receipt.
 
@@ -17,8 +16,7 @@ For a caller, this means:
 * With the header, transactions on one counter or stream take turns, while appends share commits. If other programs
   write there constantly and the gateway dies just after a commit, the repeat gets 409 `ResultLost`, with the outcome
   `applied`.
-* Beyond 95% of a token's room, or in a full store, a request whose only writes are deletes gets `Idempotency-Receipt:
-  not-stored`. A repeat would then delete again, which `If-Match` prevents.
+* A request whose only writes are deletes may use 95% of a token's room. Without the header, it needs no room at all.
 * The warning of `zcluster status` counts the room that is reserved for busy tokens.
 * Without a cluster, each gateway needs `receipts_bytes_max` and `receipt_seconds` itself, as flags of `zcluster
   gateway` or keywords of `zcluster.gateway.app`.
@@ -45,7 +43,6 @@ from zcluster.machines.kv.quota import KEY_BYTES
 
 KEY_LENGTH_MAX: Final = 255
 HEADER: Final = "Idempotency-Key"
-NOT_STORED: Final = (b"idempotency-receipt", b"not-stored")
 
 
 class ReceiptSlot:
@@ -53,14 +50,12 @@ class ReceiptSlot:
 
     Attributes:
         is_stored: This attempt has stored the receipt, or may have, and so keeps its room.
-        is_waived: There was no room. The request still yields to an existing receipt, but stores none.
     """
 
     def __init__(self, caller: Caller, key: str, request: bytes, share: float) -> None:
         self.caller = caller
         self.key = key
         self.is_stored = False
-        self.is_waived = False
         self._request = request
         self._share = share
         self._terms = caller.budget.terms()
@@ -97,18 +92,15 @@ class ReceiptSlot:
             LimitReached: The budget has no room. The transaction is unchanged.
             TooLarge: The answer does not fit into a value.
         """
-        if not self.is_waived:
-            receipt = self._encode(answer, refusal)
-            await self._take_room(receipt)
-            if not is_predicted:
-                receipt = self._encode(None)
-            transaction.put(self.key, receipt, ttl=self._terms.receipt_seconds)
+        receipt = self._encode(answer, refusal)
+        await self._take_room(receipt)
+        if not is_predicted:
+            receipt = self._encode(None)
+        transaction.put(self.key, receipt, ttl=self._terms.receipt_seconds)
         transaction.compare(self.key, None)
 
     async def complete(self, answer: Any) -> None:
         """Add the answer to a receipt that was stored without one."""
-        if self.is_waived:
-            return
         with suppress(Error):  # the write is applied, so its caller must get the answer
             receipt = self._encode(answer)
             await self._take_room(receipt)
@@ -162,10 +154,7 @@ async def commit(
 async def once[T](
     exchange: Exchange, attempt: Callable[[ReceiptSlot | None], Awaitable[T]], *, is_delete: bool = False
 ) -> T:
-    """Call `attempt` with the slot of a request whose body has been read, or None if it has no Idempotency-Key.
-
-    Without room for a receipt, a delete is attempted again without one.
-    """
+    """Call `attempt` with the slot of a request whose body has been read, or None if it has no Idempotency-Key."""
     slot = _slot_of(exchange, SHARE_FOR_DELETES if is_delete else SHARE)
     if slot is None:
         return await attempt(None)
@@ -174,10 +163,10 @@ async def once[T](
     except LimitReached:
         if not is_delete:
             raise
-        slot.release()
-        slot.is_waived = True
-        exchange.answer_headers.append(NOT_STORED)
-        return await attempt(slot)
+        raise LimitReached(
+            "there is no room for the receipt of another Idempotency-Key, so nothing was deleted. To delete now, leave "
+            "the header out. With If-Match or a comparison, a repeat then deletes no newer value"
+        ) from None
     except Unknown:
         slot.is_stored = True
         raise

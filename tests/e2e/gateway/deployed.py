@@ -64,6 +64,12 @@ class Tools:
     def odd_values(self):
         return {"array": array.array("i", [1, 2]), "bytes": b"\xff", 3: (b"text",)}
 
+    charges = 0
+
+    def charge(self):
+        self.charges += 1
+        return self.charges
+
     def unsendable(self):
         return type("Matrix", (), {"tolist": lambda self: int("sesame")})()
 

@@ -136,9 +136,9 @@ def test_room_returns_after_the_retention_and_earlier_receipts_keep_theirs(call,
 
 
 @pytest.mark.parametrize("budget", [0, 1 << 30])
-def test_deletes_work_in_a_full_store_and_say_if_they_have_no_receipt(call, client, cluster, budget):
+def test_in_a_full_store_a_delete_works_only_without_a_new_key(call, client, cluster, budget):
     configure(cluster, receipts_bytes_max=budget)
-    assert "idempotency-receipt" not in call("DELETE", "/kv/kept", idempotency_key="earlier").headers
+    assert call("DELETE", "/kv/kept", idempotency_key="earlier").status == 204
     for key in ("kept", "a", "b", "filling"):
         client.kv.put(key, b"")
     for request in (("DELETE", "/kv/a"), ("POST", "/transactions", {"then": [{"op": "delete", "key": "b"}]})):
@@ -146,7 +146,10 @@ def test_deletes_work_in_a_full_store_and_say_if_they_have_no_receipt(call, clie
             with suppress(zcluster.LimitReached, zcluster.TooLarge):
                 client.kv.append("filling", bytes(2**power))
         assert call("DELETE", "/kv/kept", idempotency_key="earlier").status == 204
-        assert call(*request, idempotency_key=request[0]).headers["idempotency-receipt"] == "not-stored"
+        refused = call(*request, idempotency_key=request[0])
+        assert (refused.problem, client.kv.get("b")) == ((429, "LimitReached"), b"")
+        assert "leave the header out" in refused.json["detail"]
+        assert call(*request).status < 300
     assert [client.kv.get(key) for key in ("kept", "a", "b")] == [b"", None, None]
 
 

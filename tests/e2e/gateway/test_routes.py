@@ -240,6 +240,23 @@ def test_services_batch_across_requests_and_report_failures(call):
         assert [event.name for event in events] == [None, "error"]
 
 
+def test_a_call_with_an_idempotency_key_is_not_made(call, client):
+    path = "/services/Tools/charge"
+    for key in ("order-17", ""):
+        answer = call("POST", path, idempotency_key=key)
+        assert (answer.problem, answer.json["outcome"]) == ((400, "InvalidInput"), "not_applied")
+    assert call("POST", path).json == {"result": 1}
+
+
+def test_each_other_write_takes_an_idempotency_key():
+    from zcluster.gateway.application import ROUTES
+
+    writes = [route for route in ROUTES if route.method != "GET"]
+    assert [route.path for route in writes if "Idempotency-Key" not in route.headers] == [
+        "/v1/services/{name}/{method}"
+    ]
+
+
 def test_a_caller_that_disconnects_ends_its_generator(call, client):
     with call.events("/services/Tools/endless", {"args": ["left"]}, "POST") as events:
         next(events)

@@ -109,7 +109,7 @@ def test_the_items_of_a_body_follow_its_media_type():
 
 def test_a_body_that_is_cut_off_is_named_and_its_connection_aborted(caplog):
     abort = MagicMock()
-    exchange = MagicMock(scope={ABORT: abort}, send=AsyncMock(), answer_headers=[])
+    exchange = MagicMock(scope={ABORT: abort}, send=AsyncMock())
     exchange.unread.size_bytes = 0
     generator = SimpleNamespace(name="Shop", method="export", take=AsyncMock(return_value=sendable(Response())))
     with pytest.raises(ClientDisconnect):
