@@ -472,7 +472,7 @@ def _added_import_paths(package_root: str) -> list[str]:
 
 def child_environment(**variables: str) -> dict[str, str]:
     """Our environment for a child: without another cluster's marks, and able to import the zcluster that runs here."""
-    environment = {k: v for k, v in os.environ.items() if k not in _MARKS}
+    environment = {k: v for k, v in os.environ.items() if k not in MARKS}
     paths = [os.path.abspath(p) for p in environment.get("PYTHONPATH", "").split(os.pathsep) if p]
     package_root = str(Path(__file__).resolve().parents[2])
     if "site-packages" not in package_root and package_root in {os.path.realpath(p or ".") for p in sys.path}:
@@ -485,7 +485,7 @@ def child_environment(**variables: str) -> dict[str, str]:
     return {**environment, **variables}
 
 
-_MARKS: Final = frozenset(f"ZCLUSTER_{name}" for name in ("RUN_ID", "DIRECTORY", "TASK", "PROCESS", "OWNER", "CLEANUP"))
+MARKS: Final = frozenset(f"ZCLUSTER_{name}" for name in ("RUN_ID", "DIRECTORY", "TASK", "PROCESS", "OWNER", "CLEANUP"))
 
 
 def identify(pid: int, name: str, run_id: str) -> Identity | None:

@@ -21,9 +21,8 @@ from typing import Final
 from zcluster.errors import InvalidInput
 from zcluster.release.starting import same_release, without_snapshot
 from zcluster.system.env_file import read_env_file
+from zcluster.system.kept_variables import INHERITED_VARIABLE, restore_inherited
 
-INHERITED_VARIABLE: Final = "_ZCLUSTER_INHERITED"
-"""Marks the second start. It holds the values that the exec has replaced as JSON, with null for an unset variable."""
 VARIABLE_BYTES_MAX: Final = 128 * 1024
 """Linux refuses an exec with a longer variable."""
 
@@ -36,13 +35,8 @@ class JobEnvironment:
     """
 
     def __init__(self, *, may_exec: bool = True) -> None:
-        replaced = os.environ.pop(INHERITED_VARIABLE, None)
-        self._needs_exec = may_exec and replaced is None
-        for name, value in json.loads(replaced or "{}").items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
+        self._needs_exec = may_exec and INHERITED_VARIABLE not in os.environ
+        restore_inherited(os.environ)
         self._inherited = dict(os.environ)
 
     def use_file(self, path: Path, *, expand: bool) -> list[str]:
