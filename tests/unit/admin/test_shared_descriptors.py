@@ -56,3 +56,19 @@ def test_a_file_is_named_if_it_is_read_even_under_the_number_of_an_earlier_one(t
         assert describe_new(earlier, SOCKETS) == []
     with path.open("rb"):
         assert describe_new(earlier, SOCKETS) == [f"the file {path}"]
+
+
+def test_a_connection_that_the_imports_own_server_has_accepted_is_not_named() -> None:
+    with socket.socket() as scraper:
+        earlier = open_descriptors()
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            scraper.connect(server.getsockname())
+            with server.accept()[0]:
+                assert describe_new(earlier, SOCKETS) == [LISTENER]
+
+
+def test_the_files_that_prometheus_replaces_after_a_fork_are_not_named(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    earlier = open_descriptors()
+    with open(tmp_path / "counter_1.db", "a+b"):
+        assert describe_new(earlier, SOCKETS) == []

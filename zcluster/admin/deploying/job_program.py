@@ -11,7 +11,9 @@ modules from this process, so later edits on disk have no effect in either case.
 Those imports overlap, so a start takes the time of two. After a crash they also overlap with the first; see
 `known_import`. A process that must import before it can be requested is a spare (`tasks.worker.spares`).
 
-A second import is impossible if the import listens on a port. Then the processes are forks, with a warning.
+A second import is impossible if the import listens on a port. Then the processes are forks, and the module is refused
+if they would share a connection, a pipe or a file. Threads and event loops only get a warning, because the port's
+server has its own.
 
 If each process imports the module, a service is ready in the time of:
 
@@ -39,7 +41,7 @@ from typing import Final, NamedTuple
 from zcluster import platform
 from zcluster.admin.deploying import shared_descriptors
 from zcluster.admin.deploying.known_import import KnownImport, change_times
-from zcluster.admin.deploying.shared_descriptors import LISTENER
+from zcluster.admin.deploying.shared_descriptors import LISTENER, SOCKET_PAIR
 from zcluster.apps.consumers import Consumer
 from zcluster.apps.contents import Contents
 from zcluster.config import ClusterSpec
@@ -142,8 +144,8 @@ def load(
         logs: show log records, unless the module sets up logging itself.
 
     Raises:
-        InvalidInput: The module cannot be imported, its processes cannot start, or `workers` names a queue that it
-            lacks.
+        InvalidInput: The module cannot be imported, its processes cannot start or would share a connection, or
+            `workers` names a queue that it lacks.
         Conflict: Two declarations have one name, the cluster has no workers for the jobs, or the router refuses the
             program.
         Timeout: The router does not answer.
@@ -172,9 +174,10 @@ def load(
         _close_django_connections()
         _flush_log_handlers()
         unshareable = shared_descriptors.describe_new(earlier_descriptors, spec.socket_directory)
-        unshareable += fork_safety.missing_threads(earlier_threads)
         if _has_used_etcd():
             unshareable.append("a client of etcd, even a closed one")
+        _refuse_shared_use(module.__name__, unshareable)
+        unshareable += fork_safety.missing_threads(earlier_threads)
         warnings += _fork_warnings(module.__name__, unshareable)
         start.on_warnings(warnings)
         known = None
@@ -247,6 +250,17 @@ def _import(source: str, logs: bool) -> ModuleType:
     return module
 
 
+def _refuse_shared_use(module: str, unshareable: list[str]) -> None:
+    """Refuse a module whose processes must be forks, if they would read each other's data."""
+    shared = ", ".join(dict.fromkeys(one for one in unshareable if one not in (LISTENER, SOCKET_PAIR)))
+    if shared and LISTENER in unshareable:
+        raise InvalidInput(
+            f"the processes of {module} would share {shorten(shared, NAMES_CHARACTERS_MAX)}, and could read each "
+            "other's data. They must be forks, because the import listens on a port. Open that connection or file in "
+            "on_start or in a service's constructor"
+        )
+
+
 def _fork_warnings(module: str, unshareable: list[str]) -> list[str]:
     """Return a warning if the import has left threads, connections or files that forks cannot share."""
     names = ", ".join(dict.fromkeys(one for one in unshareable if one != LISTENER))
@@ -255,9 +269,8 @@ def _fork_warnings(module: str, unshareable: list[str]) -> list[str]:
         return []
     if LISTENER in unshareable:
         warning = (
-            f"The processes of {module} are forks, because its import listens on a port. They lack the threads of the "
-            f"import, and share its connections and files. Code that uses any of these can hang, crash or get wrong "
-            f"answers, so set it up in on_start or in a service's constructor: {names}"
+            f"The processes of {module} are forks, because its import listens on a port. Their code can hang if it "
+            f"uses one of these, so set that up in on_start or in a service's constructor: {names}"
         )
         return [warning]
     if not platform.CAN_RUN_USER_CODE_IN_FORKS:  # the user can do nothing to avoid the second import
