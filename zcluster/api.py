@@ -27,6 +27,7 @@ from zcluster.connecting.shared import with_shared_data
 from zcluster.connecting.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.errors import Closed, InvalidInput
 from zcluster.guest import leaving, modules
+from zcluster.system import fence
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
 from zcluster.tasks.options import TaskOptions, lists_options
 from zcluster.transport import liveness
@@ -589,6 +590,8 @@ class Client(metaclass=HidesInternals):
             raise Closed("this client is closed; make a new one with zcluster.connect()")
         if self._forks != liveness.forks:
             self._forget_parent()
+        if fence.may_hold():
+            self.systems.check_fence()
 
     def _forget_parent(self) -> None:
         """In a forked child, drop the parent's connections, which the child must neither use nor close."""
@@ -639,6 +642,8 @@ class AsyncClient(metaclass=HidesInternals):
     @property
     def kv(self) -> AsyncKV:
         """Like `Client.kv`."""
+        if fence.may_hold():
+            self.systems.check_fence()
         if self._origin is not None:
             return self._origin.kv
         if self._kv is None:
@@ -939,6 +944,7 @@ def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_
 def _open_external(address: str, on_failure: ExitStack) -> System:
     from zcluster.adapters.external import open_system
 
+    fence.check_address(address)
     system = open_system(address)
     on_failure.callback(system.close)
     return system

@@ -14,6 +14,7 @@ from zcluster.config import find_directory
 from zcluster.connecting import holds_streams, is_address, job_store
 from zcluster.connecting.systems import Systems
 from zcluster.guest import modules
+from zcluster.system import fence
 from zcluster.text.addresses import hide_secrets
 from zcluster.transport import liveness
 
@@ -45,6 +46,7 @@ def _lazy_postgres(address: str) -> Client:
     modules.restore()
     from zcluster.adapters.external import Postgres
 
+    fence.check_address(address)
     return Client(Systems.only(Postgres(address, is_lazy=True)))
 
 

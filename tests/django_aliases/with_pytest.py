@@ -32,7 +32,7 @@ def test_no_database_without_django_db(zcluster_jobs):
     assert work.run(zcluster_jobs, work.plain) == {}
 
 
-@pytest.mark.zcluster(protect_databases=True, nodes=1)
+@pytest.mark.zcluster(nodes=1)
 def test_protected_work_reaches_only_the_declared_test_database(zcluster_jobs, db):
     assert work.run(zcluster_jobs, work.delegating) == [work.names("default", "default_mirror")] * 3
 

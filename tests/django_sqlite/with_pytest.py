@@ -3,6 +3,7 @@
 import pytest
 import work
 
+import zcluster
 from zcluster.testing import jobs_under_test
 
 pytestmark = pytest.mark.zcluster(nodes=1)
@@ -21,6 +22,11 @@ def test_protected_without_access(zcluster_jobs):
 
 def test_without_an_option(zcluster_jobs):
     work.run(zcluster_jobs, "careless")
+
+
+def test_own_pool():
+    with zcluster.Executor(1) as executor:
+        executor.submit(work.purge, "pooled").result(60)
 
 
 def test_on_purpose_beside_the_shared_cluster():

@@ -23,6 +23,17 @@ def purge_tenant(name):
     return purge("default")
 
 
+def mail_backend():
+    from django.conf import settings
+
+    return str(settings.MAILERS)
+
+
+def count_run(cluster=None):
+    with zcluster.connect(cluster) as client:
+        return client.kv.increment("runs")
+
+
 def run(jobs, *aliases):
     jobs.run(purge)
     return [jobs.client.jobs.enqueue(purge, alias).result(60) for alias in aliases]
@@ -36,5 +47,6 @@ def check_protection(jobs):
     assert deleted == 2
     assert "'memory'" in in_memory and '"TEST": {"NAME"' in in_memory
     assert "'careless'" in undeclared and "`databases`" in undeclared
+    assert "locmem" in jobs.client.submit(mail_backend).result(60)
     assert jobs.client.submit(purge, "careless").result(60) == undeclared
     assert "no test database" in jobs.client.submit(purge_tenant, "default.db").result(60)

@@ -1,38 +1,46 @@
 """Lead Django in a test's runners to the test's databases and mail backend. Their settings name the real ones.
 
-Django makes test databases only for the aliases that tests declare, so a runner refuses the others. If a test has not
-asked for this, its runners keep their settings, and list the real databases that they use in a file.
+Django makes test databases only for the aliases that tests declare, so a runner refuses the others. That holds for the
+clusters of zcluster's fixtures, and for any other while Django's test environment is on.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zcluster.databases.connections import in_test_environment, uses_django
+from zcluster.databases.connections import uses_django
+from zcluster.system import fence
+from zcluster.system.fence import in_test_environment
 
 Places = dict[str, tuple[dict[str, Any], bool | None]]
 """The place of each alias, and whether it may be used. None: only if the place is a test database."""
 
 _PLACE: Final = ("NAME", "HOST", "PORT", "USER", "PASSWORD")
 _OTHERS: Final = "*"
-"""In Places, it stands for all aliases that are not listed. Its place may name the "file" for real databases."""
+"""In Places, it stands for all aliases that are not listed."""
 
 
 class Rules(NamedTuple):
-    """A test's `permissions`. `is_strict`: none of them counts unless its alias has a test database."""
+    """A test's `permissions`.
+
+    Attributes:
+        is_strict: none of them counts unless its alias has a test database.
+        needs_django: they apply only once the test's process uses Django, or names its settings.
+    """
 
     permissions: dict[str, bool]
-    is_strict: bool
+    is_strict: bool = True
+    needs_django: bool = False
 
 
 tests: Final[dict[object, Rules]] = {}
-"""The open clusters that have `database` or `protect_databases`."""
-unprotected: Final[dict[object, str]] = {}
-"""The other open clusters -> the file in which runners list real databases; empty if the test wants no notice."""
-_listed: Final[set[tuple[str, str]]] = set()
+"""The rules of the open clusters of tests, by directory."""
+unprotected: Final[set[object]] = set()
+"""The clusters and runs of pytest that have turned the protection off."""
 _received: Final[Places] = {}
 _real_names: Final[set[str]] = set()
 """The names in a runner's own settings. Django replaces a name only in the test's process, by a test database's."""
@@ -78,12 +86,25 @@ def _passes_guard(alias: str) -> bool:
     return True
 
 
+def governs(cluster: object) -> bool:
+    """Return whether a cluster has rules that apply now."""
+    rules = tests.get(cluster)
+    return rules is not None and (not rules.needs_django or uses_django() or "DJANGO_SETTINGS_MODULE" in os.environ)
+
+
+def _current_rules() -> Rules | None:
+    """Return the rules of the newest cluster, or those for a Django test's own pools and clusters."""
+    for cluster, rules in reversed(list(tests.items())):
+        if governs(cluster):
+            return rules
+    return Rules({}) if in_test_environment() and not unprotected and not _received else None
+
+
 def read() -> Places:
     """Return the places for the newest test's runners. A runner passes its own on to the tasks that it submits."""
-    if not (running := list(tests.values())):
-        file = ["", *unprotected.values()][-1]
-        return {_OTHERS: ({"file": file}, True)} if file and uses_django() else dict(_received)
-    rules = running[-1]
+    rules = _current_rules()
+    if rules is None:
+        return dict(_received)
     places: Places = {_OTHERS: ({}, False)} if rules.is_strict else {}
     if uses_django():
         from django.db import connections
@@ -165,17 +186,6 @@ def _remedy(settings: dict[str, Any]) -> str:
     )
 
 
-def _list_if_real(alias: str, settings: dict[str, Any]) -> None:
-    """Add a database to the test's file, once. A runner's own output would not show in a passing test."""
-    file = _received.get(_OTHERS, ({}, None))[0].get("file")
-    line = f"{str(settings['NAME'])!r} (alias {alias!r})\n"
-    is_real = str(settings["NAME"]) in _real_names if _real_names else _is_real(settings)
-    if file and (file, line) not in _listed and is_real and not _is_in_memory(settings):
-        with suppress(OSError), open(file, "a", encoding="utf-8") as listing:  # the test may have ended
-            listing.write(line)
-        _listed.add((file, line))
-
-
 def _guarded(method: Callable[[Any], Any]) -> Callable[[Any], Any]:
     def guarded(connection: Any) -> Any:
         alias, settings = connection.alias, connection.settings_dict
@@ -186,24 +196,23 @@ def _guarded(method: Callable[[Any], Any]) -> Callable[[Any], Any]:
                 f"work under this test has pointed the alias {alias!r} at {str(settings['NAME'])!r}, which is no test "
                 "database. To allow that, pass protect_databases=False"
             )
-        if alias not in _received:
-            _list_if_real(alias, settings)
         return method(connection)
 
     return guarded
 
 
-def read_environment() -> dict[str, bool]:
-    """Return the arguments for Django's `setup_test_environment` if it is in force, which its mail outbox shows."""
-    if (tests or _names_aliases(_received)) and hasattr(sys.modules.get("django.core.mail"), "outbox"):
-        return {"debug": sys.modules["django.conf"].settings.DEBUG}
+def read_environment() -> dict[str, Any]:
+    """Describe Django's test environment if it is in force, which its mail outbox shows."""
+    if (_current_rules() or _names_aliases(_received)) and hasattr(sys.modules.get("django.core.mail"), "outbox"):
+        return {"debug": sys.modules["django.conf"].settings.DEBUG, "began_ns": fence.began_ns()}
     return {}
 
 
-def write_environment(arguments: dict[str, bool]) -> None:
+def write_environment(described: dict[str, Any]) -> None:
     """Set up a runner as Django sets up the processes of a parallel test run."""
-    if arguments:
+    if described:
         from django.test.utils import setup_test_environment
 
+        fence.in_process = str(described["began_ns"] or fence.LIFTED)  # the test's cluster is older than this process
         with suppress(RuntimeError):  # it is in force already
-            setup_test_environment(**arguments)
+            setup_test_environment(debug=described["debug"])

@@ -2,10 +2,10 @@
 
     plugin      the fixtures, markers and hooks that pytest loads; imports the rest only when a test uses them
     fixtures    the cluster of one test, and the cluster that tests share
-    isolation   keeps tests away from the developer's own clusters
+    isolation   makes a test's cluster the default; `system.fence` keeps tests from the developer's own
     cluster     ClusterUnderTest: a private cluster that records the operations of the test's clients
     database    the schema that such a cluster uses in the application's PostgreSQL database
-    protection  keeps a test's work from Django's real databases, or reports the real databases that it has used
+    protection  keeps a test's work from Django's real databases
     jobs        JobsUnderTest: job runners that end with the test
     consumers   waits for a test's consumers, and finds the records on which they failed
     clients     clients whose store operations are recorded
@@ -41,8 +41,6 @@ CLUSTERS: dict[str, list[ClusterUnderTest]] = {}
 """The clusters of each test, by its node id. (Old versions of pytest have no stash.)"""
 PROTECT_SETTINGS: list[bool | None] = []
 """The `zcluster_protect_databases` of each run of pytest that is in progress."""
-NOTICES: list[str] = []
-"""The notices that the next report of pytest carries to its summary."""
 
 if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
     __getattr__ = _import_on_use(__name__, {"ClusterUnderTest": ".cluster", "jobs_under_test": ".jobs"})

@@ -18,6 +18,7 @@ from zcluster.connecting import holds_streams
 from zcluster.databases.connections import uses_django
 from zcluster.databases.statements import parameters_of
 from zcluster.errors import InvalidInput
+from zcluster.system import fence
 
 _used: Final[list[str]] = []
 """The addresses of the schemas that have yet to be dropped."""
@@ -30,12 +31,13 @@ def own_schema(database: str) -> Iterator[str]:
     options = parse(database).options if holds_streams(database) else _options_of_alias(database)
     options["schema"] = f"zcluster_test_{secrets.token_hex(6)}"
     address = f"postgresql://?{urlencode(options, quote_via=quote)}"
-    connect(address).close()
-    try:
-        yield address
-    finally:
-        _used.append(address)
-        _drop_used()
+    with fence.allowing_database(address):
+        connect(address).close()
+        try:
+            yield address
+        finally:
+            _used.append(address)
+            _drop_used()
 
 
 def _options_of_alias(alias: str) -> dict[str, str]:

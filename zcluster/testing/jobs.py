@@ -17,10 +17,11 @@ from zcluster.jobs.client.blocking import Job
 from zcluster.jobs.model import definition
 from zcluster.jobs.model.info import JobInfo
 from zcluster.jobs.runner.job_runner import JobRunner
+from zcluster.system import fence
 from zcluster.testing import BEGAN_NS
 from zcluster.testing.cluster import ClusterUnderTest
 from zcluster.testing.consumers import ConsumersUnderTest
-from zcluster.testing.isolation import as_default, isolated
+from zcluster.testing.isolation import as_default
 from zcluster.testing.job_report import describe_jobs, jobs_text
 from zcluster.text.escaping import escape_lines
 from zcluster.text.formatting import plural
@@ -171,7 +172,7 @@ def jobs_under_test(**settings: Any) -> Iterator[JobsUnderTest]:
     In `setUp` of unittest or Django, write `self.jobs = self.enterContext(jobs_under_test(database="default"))`.
     """
     with (
-        isolated(BEGAN_NS),
+        fence.raised(BEGAN_NS),
         ClusterUnderTest(**settings) as cluster,
         as_default(cluster),
         closing(JobsUnderTest(cluster, sys.modules["__main__"])) as jobs,

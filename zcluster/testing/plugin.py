@@ -1,7 +1,7 @@
 """The pytest plugin. See docs/testing.md.
 
 pytest loads this file on every start, for every project in an environment that has zcluster. It therefore imports only
-pytest, and has no effect on tests that do not use it.
+pytest, and has no effect on tests that use neither its fixtures nor Django.
 
 Fixtures: `zcluster_cluster`, `zcluster_shared`, `zcluster_jobs`. Markers: `zcluster`, `zcluster_allow_existing`.
 """
@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
-from zcluster.testing import BEGAN_NS, CLUSTERS, MARKER, NOTICES, PROTECT_SETTINGS
+from zcluster.testing import BEGAN_NS, CLUSTERS, MARKER, PROTECT_SETTINGS
 
 TYPE_CHECKING = False  # see zcluster/__init__.py
 if TYPE_CHECKING:
@@ -39,6 +39,11 @@ def pytest_configure(config: pytest.Config) -> None:
     except TypeError, ValueError:
         raise pytest.UsageError(f"{PROTECT} takes true or false") from None
     PROTECT_SETTINGS.append(None if protects == "" else bool(protects))
+    if protects is False:
+        from zcluster.databases import redirection
+
+        redirection.unprotected.add(config)
+        config.add_cleanup(lambda: redirection.unprotected.discard(config))
     config.addinivalue_line(
         "markers",
         f"{MARKER}(nodes=3, workers=1, engine='raft', durability='fsync', ...): settings for this test's "
@@ -46,7 +51,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "protect_databases=",
     )
     config.addinivalue_line(
-        "markers", f"{ALLOW_MARKER}: let this test also use clusters that existed before pytest started"
+        "markers", f"{ALLOW_MARKER}: let this test also use servers, and clusters that existed before pytest started"
     )
 
 
@@ -54,18 +59,20 @@ def pytest_unconfigure() -> None:
     del PROTECT_SETTINGS[-1:]
 
 
-def _needs_isolation(item: pytest.Item, *, has_cluster: bool = False) -> bool:
-    """Return whether a test must be kept from older clusters: it uses a fixture, and has no ALLOW_MARKER."""
-    has_cluster = has_cluster or not FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
-    return has_cluster and item.get_closest_marker(ALLOW_MARKER) is None
+def _needs_isolation(item: pytest.Item) -> bool:
+    """Return whether a test must be kept from older clusters, unless it has ALLOW_MARKER."""
+    django_conf = sys.modules.get("django.conf")
+    is_of_django = django_conf and django_conf.settings.configured and item.config.pluginmanager.hasplugin("django")
+    return bool(is_of_django) or not FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
 
 
 def _isolation(item: pytest.Item, *, has_cluster: bool = False) -> AbstractContextManager[None]:
-    if not _needs_isolation(item, has_cluster=has_cluster):
+    is_allowed = item.get_closest_marker(ALLOW_MARKER) is not None
+    if not (is_allowed or has_cluster or _needs_isolation(item)):
         return nullcontext()
-    from zcluster.testing.isolation import isolated
+    from zcluster.system import fence
 
-    return isolated(BEGAN_NS)
+    return fence.lifted() if is_allowed else fence.raised(BEGAN_NS)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -74,7 +81,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         from zcluster.shipping.setup.own_modules import note_objects
 
         note_objects()
-    if "zcluster.system.fence" in sys.modules and any(map(_needs_isolation, session.items)):
+    unmarked = (item for item in session.items if item.get_closest_marker(ALLOW_MARKER) is None)
+    if "zcluster.system.fence" in sys.modules and any(map(_needs_isolation, unmarked)):
         from zcluster.testing.isolation import warn_of_imports
 
         warn_of_imports(BEGAN_NS)
@@ -132,9 +140,6 @@ def zcluster_jobs(request: pytest.FixtureRequest) -> Iterator[JobsUnderTest]:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
     """Add the events and logs of its clusters, and its unfinished jobs, to a failed test's report."""
     outcome = yield
-    if NOTICES:  # xdist passes the attributes of a report on
-        outcome.get_result().zcluster_notices = NOTICES.copy()
-        NOTICES.clear()
     clusters = CLUSTERS.get(item.nodeid)
     if clusters:
         report = outcome.get_result()
@@ -143,10 +148,3 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
 
             for cluster in clusters:
                 report.sections += sections(cluster)
-
-
-def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Show the notices. They are no warnings, which `-W error` would raise."""
-    reports = (report for reports in terminalreporter.stats.values() for report in reports)
-    for notice in sorted({*NOTICES, *(one for report in reports for one in getattr(report, "zcluster_notices", ()))}):
-        terminalreporter.write_line(f"zcluster: {notice}.", yellow=True)

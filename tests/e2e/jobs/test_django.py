@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+import zcluster
 from tests.adapters.conftest import require
 from tests.adapters.postgres_server import DATABASE, USER, PostgreSQL, run_statement
 from tests.bin_scripts import load_script
@@ -119,19 +120,18 @@ ON_SQLITE = "-m pytest -W error -p no:zcluster -p zcluster.testing.plugin with_p
 
 @pytest.mark.medium(only=["manage"])
 @pytest.mark.parametrize(
-    ("command", "emptied", "named"),
+    ("command", "emptied"),
     [
-        ("-W error -m django test --buffer with_unittest", ["careless"], ["careless"]),
-        ("without_runner.py", [], []),
-        (ON_SQLITE, ["careless", "wanted"], ["careless"]),
-        (f"{ON_SQLITE} -o zcluster_protect_databases=true", ["wanted"], []),
-        (f"{ON_SQLITE} -o zcluster_protect_databases=false", ["careless", "wanted"], []),
+        ("-W error -m django test --buffer with_unittest", ["wanted"]),
+        ("without_runner.py", []),
+        (ON_SQLITE, ["wanted"]),
+        (f"{ON_SQLITE} -o zcluster_protect_databases=false", ["careless", "wanted", "pooled"]),
     ],
-    ids=["manage", "no-runner", "pytest", "setting-on", "setting-off"],
+    ids=["manage", "no-runner", "pytest", "setting-off"],
 )
-def test_a_real_database_is_protected_or_named(tmp_path: Path, command: str, emptied: list, named: list) -> None:
+def test_a_real_database_is_used_only_on_request(tmp_path: Path, command: str, emptied: list) -> None:
     project = shutil.copytree(ROOT / "tests" / "django_sqlite", tmp_path / "project")
-    aliases = ("default", "memory", "careless", "wanted")
+    aliases = ("default", "memory", "careless", "wanted", "pooled")
 
     def query(alias: str, statement: str) -> list:
         with closing(sqlite3.connect(project / f"{alias}.db")) as database:
@@ -144,7 +144,25 @@ def test_a_real_database_is_protected_or_named(tmp_path: Path, command: str, emp
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
     assert [alias for alias in aliases if not query(alias, "select id from invoices")] == emptied
-    assert re.findall(r"real database '(\w+)\.db'.*protect_databases=True", output) == named
+
+
+@pytest.mark.medium(only=["manage"])
+@pytest.mark.parametrize(
+    "command",
+    ["-m django test fenced", "-m pytest -p no:zcluster -p zcluster.testing.plugin fenced.py"],
+    ids=["manage", "pytest"],
+)
+def test_an_ordinary_test_cannot_reach_the_running_cluster(tmp_path: Path, command: str) -> None:
+    project = shutil.copytree(ROOT / "tests" / "django_sqlite", tmp_path / "project")
+    words = [python_with_django(), *command.split()]
+    with zcluster.LocalCluster(nodes=1, workers=0) as cluster, cluster.connect() as client:
+        variables = os.environ | {"DJANGO_SETTINGS_MODULE": "early_settings", "ZCLUSTER_NAME": str(cluster.directory)}
+        done = subprocess.run(
+            words, cwd=project, env=variables, capture_output=True, text=True, timeout=280, check=False
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert list(client.kv.list()) == ["allowed"]
+        assert not client.jobs.list()
 
 
 def test_guide_shows_code_that_is_tested() -> None:

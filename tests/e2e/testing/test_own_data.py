@@ -77,7 +77,7 @@ client.kv.get("connected at import")
     lambda: handle.down(purge=True),
 ])
 def test_refused(zcluster_shared, use):
-    with pytest.raises(zcluster.Conflict, match="existed before pytest"):
+    with pytest.raises(zcluster.Conflict, match="existed before the tests"):
         use()
 
 async def put():
@@ -86,6 +86,10 @@ async def put():
 def test_a_cleared_environment_changes_nothing(zcluster_shared):
     with unittest.mock.patch.dict(os.environ, clear=True), pytest.raises(zcluster.Conflict):
         zcluster.connect(OWN)
+
+def test_a_server_is_refused(zcluster_shared, tmp_path):
+    with pytest.raises(zcluster.Conflict, match="not the test's database"):
+        zcluster.connect(f"postgresql:///shop?host={tmp_path}")
 
 def test_a_command_is_refused(zcluster_shared):
     assert subprocess.run([sys.executable, "-m", "zcluster", "-c", OWN, "down", "--purge"]).returncode == 6
@@ -117,7 +121,7 @@ def test_tests_with_our_fixtures_cannot_reach_it(own: zcluster.LocalCluster, tmp
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", str(tmp_path)]
     environment = os.environ | {"ZCLUSTER_NAME": str(own.directory)}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert "12 passed" in done.stdout, done.stdout
+    assert "13 passed" in done.stdout, done.stdout
     assert "was opened while the tests were being imported" in done.stdout
     with own.connect() as client:
         assert client.kv.list() == DATA

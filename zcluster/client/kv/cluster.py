@@ -29,6 +29,7 @@ from zcluster.client.shield import interruptible, reentered, shielded
 from zcluster.config import ClusterSpec, Settings, command
 from zcluster.errors import Closed, Compacted, Error, NotSupported
 from zcluster.platform.clock import monotonic_ns
+from zcluster.system import fence
 from zcluster.system.settings_watch import SettingsWatch
 from zcluster.transport import liveness
 
@@ -252,6 +253,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
 
         A finalizer that has interrupted another call gets a second, spare connection.
         """
+        fence.recheck(self.spec.directory)
         connection = self._connections.get(liveness.forks) or self._connect(self._connections)
         if not connection.channel.is_entered():
             return connection

@@ -35,6 +35,7 @@ from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, NotSupported
 from zcluster.machines.kv.operations import OPERATIONS
 from zcluster.platform.clock import monotonic_ns
+from zcluster.system import fence
 from zcluster.transport import liveness
 
 T = TypeVar("T")
@@ -144,6 +145,7 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
 
         This also drops the connections of closed loops.
         """
+        fence.recheck(self.spec.directory)
         latest = self._latest
         if (
             latest is not None

@@ -357,6 +357,8 @@ COVERED: Final = re.compile(
 
 def read(requested: set[str]) -> dict[str, Any]:
     """Return the settings of this process by name."""
+    if "django.conf" in sys.modules:  # a Django test's own pool is kept from the real databases too
+        importlib.import_module(_REDIRECTION)
     values = {}
     for name, setting in (SETTINGS | REGISTRIES).items():
         module = sys.modules.get(setting.module)
