@@ -57,6 +57,11 @@ def uses_django() -> bool:
     return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
 
 
+def in_test_environment() -> bool:
+    """Return whether Django's `setup_test_environment` is in force, as in `manage.py test` and with pytest-django."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
 def before_drop(action: Callable[[], None]) -> None:
     """Have Django call a function before it creates, copies or drops a test database. Only the first call counts."""
 

@@ -12,9 +12,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zcluster.databases.connections import uses_django
+from zcluster.databases.connections import in_test_environment, uses_django
 from zcluster.system import fence
-from zcluster.system.fence import in_test_environment
 
 Places = dict[str, tuple[dict[str, Any], bool | None]]
 """The place of each alias, and whether it may be used. None: only if the place is a test database."""

@@ -121,7 +121,7 @@ async def enqueue(exchange: Exchange) -> Response:
         value_bytes_max = kv.backend.current_settings().value_bytes_max
         template = await run_async(kv, enqueueing.named_template(request.function, chosen, value_bytes_max))
         job = template.make(request.args, request.kwargs, command=kv.backend.command)
-        recipe = _store(exchange.caller, job, template.queue, chosen)
+        recipe = _store(exchange.caller, job, template.record.function, template.queue, chosen)
         return await receipts.run_once(exchange.caller, slot, recipe, {"id": job.id, "queue": template.queue})
 
     async def store_with_room(slot: ReceiptSlot | None) -> Any:
@@ -136,8 +136,8 @@ async def enqueue(exchange: Exchange) -> Response:
     return response
 
 
-def _store(caller: Caller, job: NewJob, queue: str, chosen: Options) -> Steps[dict[str, str]]:
-    """Store a job unless its id or its `unique` text is taken. The token must have the right on any job it meets."""
+def _store(caller: Caller, job: NewJob, function: str, queue: str, chosen: Options) -> Steps[dict[str, str]]:
+    """Store a job unless its id or its `unique` text is taken. The token must have the right on those it replaces."""
     keys = QueueKeys(queue)
     if chosen.replace and "jobs/*" not in caller.token.write:
         for other in (yield from single_job.select("waiting", queue, None, None)):
@@ -148,11 +148,10 @@ def _store(caller: Caller, job: NewJob, queue: str, chosen: Options) -> Steps[di
         if not holder and (yield partial(quota.transact, writes)):
             return {"id": job.id, "queue": queue}
         holder = holder or job.id
-        function = yield from _function_of(queue, holder)
-        if function is None or not (yield from confirm_read(keys.jobs + holder)):
+        function_of_holder = yield from _function_of(queue, holder)
+        if function_of_holder is None or not (yield from confirm_read(keys.jobs + holder)):
             continue
-        is_other = function != records.JOB.read(job.id, job.write.value or b"").function
-        if is_other or not caller.readable.allows(f"jobs/{function}"):
+        if function_of_holder != function:
             raise Conflict("a job of another function has this `id` or `unique` text; choose another")
         return {"id": holder, "queue": queue}
 

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -38,9 +39,9 @@ _WAY_OUT: Final = (
 )
 
 
-def in_test_environment() -> bool:
-    """Return whether Django's `setup_test_environment` is in force, as in `manage.py test` and with pytest-django."""
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+def _in_django_tests() -> bool:
+    """The module that knows belongs to a higher layer, so it is loaded by name, and only beside Django's test tools."""
+    return "django.test.utils" in sys.modules and import_module("zcluster.databases.connections").in_test_environment()
 
 
 def began_ns() -> int:
@@ -50,7 +51,7 @@ def began_ns() -> int:
     given = in_process or os.environ.get(VARIABLE, "")
     if given.isdecimal():
         return int(given)
-    return _start_of_program_ns() if in_test_environment() else 0
+    return _start_of_program_ns() if _in_django_tests() else 0
 
 
 def _is_lifted_by_django() -> bool:
@@ -61,10 +62,8 @@ def _is_lifted_by_django() -> bool:
 @cache
 def _start_of_program_ns() -> int:
     """The workers of `manage.py test --parallel` count from the start of their parent."""
-    import multiprocessing
-
-    parent = multiprocessing.parent_process()
-    stat = (parent and parent.pid and platform.read_stat(parent.pid)) or platform.read_stat(os.getpid())
+    parent = sys.modules["multiprocessing"].parent_process() if "multiprocessing" in sys.modules else None
+    stat = (parent and platform.read_stat(parent.pid)) or platform.read_stat(os.getpid())
     assert stat is not None, "this process is alive"
     return int((file_time() - stat.age_seconds) * _SECOND_NS)
 
@@ -184,7 +183,7 @@ def _database_of(address: str) -> tuple[str, str]:
 
 def _is_made_by_django(name: str) -> bool:
     """Return whether an alias leads to this database, and the name is one that Django gives a test database."""
-    if not in_test_environment():
+    if not _in_django_tests():
         return False
     return any(
         name == given["NAME"] and name.startswith(str(given["TEST"]["NAME"] or "test_"))

@@ -220,6 +220,13 @@ def test_a_token_cannot_reach_other_jobs_through_options(client, port):
     assert other.info().state == "waiting"
 
 
+def test_a_job_of_another_function_does_not_stand_in_for_a_new_one(call, client):
+    client.jobs.options(id="order-1", unique="order-2", delay=999).enqueue("deployed:collect")
+    for options in ({"id": "order-1"}, {"unique": "order-2"}):
+        assert call("POST", "/jobs", {"function": "deployed:echo", "args": [1], **options}).problem == (409, "Conflict")
+    assert call("POST", "/jobs", {"function": "deployed:collect", "unique": "order-2"}).json["id"] == "order-1"
+
+
 def test_services_batch_across_requests_and_report_failures(call):
     with ThreadPoolExecutor(4) as pool:
         sizes = pool.map(lambda item: call("POST", "/services/Tools/batch_size", {"args": [item]}).json, range(4))

@@ -15,6 +15,8 @@ from zcluster.admin.lifecycle import up
 from zcluster.system import kept_variables
 from zcluster.system import process as system
 
+pytestmark = pytest.mark.medium
+
 PRODUCTION = {"SHOP_DATABASE": "made-up-production"}
 DEVELOPMENT = {"SHOP_DATABASE": "scratch", "SHOP_TOKEN": "made-up"}
 
