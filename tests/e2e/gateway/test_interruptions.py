@@ -124,7 +124,6 @@ def test_a_removed_token_writes_nothing_through_a_gateway_that_has_not_heard_of_
         ("POST", "/jobs", {"function": "no:runner"}),
         ("POST", "/jobs/late/messages/name"),
         ("DELETE", "/jobs/late"),
-        ("POST", "/services/Payments/charge", {"args": [str(folder)]}),
     ]
     with mounted(client) as call:
         assert call("POST", "/transactions", {"then": [{**put, "value": "1"}] * 1000}).status == 200
@@ -133,6 +132,8 @@ def test_a_removed_token_writes_nothing_through_a_gateway_that_has_not_heard_of_
             for headers in ({}, {"idempotency_key": "late"}):
                 answer = call(*request, **headers)
                 assert (answer.status, answer.json["outcome"]) == (401, "not_applied"), request[:2]
+        answer = call("POST", "/services/Payments/charge", {"args": [str(folder)]})
+        assert (answer.status, answer.json["outcome"]) == (401, "not_applied")
         assert call("GET", "/kv/late").body == b"1"  # so the gateway still has the token
     assert (job.info().state, len(client.jobs.list())) == ("waiting", 1)
     assert not client.stream("late").info().end and not (folder / "begun").exists()

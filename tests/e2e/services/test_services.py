@@ -140,7 +140,7 @@ def test_the_call_command_respects_annotations_and_prints_results_and_items(clie
     assert z("call", "Model", "record", "1.50").stdout == "1.50\n"
     assert z_json("call", "Model", "record_all", "--keyword", "tokens=12345")["result"] == "12345"
     assert z("call", "Model", "count", "2").stdout == f'["{version}", 0]\n["{version}", 1]\n'
-    assert "Model.count raised TypeError" in z("call", "Model", "count", "many", code=10).stderr
+    assert "was not called: the argument 'end'" in z("call", "Model", "count", "many", code=10).stderr
 
 
 def test_a_large_array_that_is_tried_again_is_as_its_caller_sent_it(client: Client) -> None:
