@@ -90,8 +90,8 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes], ahead_b
         async with exchange.waiting(), aclosing(source):
             async for chunk in source:
                 if not has_begun:
-                    headers = list(_HEADERS)
-                    await send_message(exchange, {"type": "http.response.start", "status": 200, "headers": headers})
+                    start = {"type": "http.response.start", "status": 200, "headers": list(_HEADERS)}
+                    await send_message(exchange, start)
                     has_begun = True
                 if exchange.scope["method"] == "HEAD":
                     break

@@ -2,7 +2,6 @@
 
     plugin      the fixtures, markers and hooks that pytest loads; imports the rest only when a test uses them
     fixtures    the cluster of one test, and the cluster that tests share
-    isolation   makes a test's cluster the default; `system.fence` keeps tests from the developer's own
     cluster     ClusterUnderTest: a private cluster that records the operations of the test's clients
     database    the schema that such a cluster uses in the application's PostgreSQL database
     protection  keeps a test's work from Django's real databases
@@ -15,7 +14,7 @@
     report      the report of a failed test; `job_report` adds its jobs
 
 The package combines `LocalCluster`, the faults of `chaos` and the `checker` in a form that suits tests. It does not
-start clusters (`admin`) or check histories (`checker`) itself.
+start clusters (`admin`), check histories (`checker`) or fence off the developer's clusters (`system.fence`) itself.
 
 The user guide is docs/testing.md.
 """

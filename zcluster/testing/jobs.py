@@ -19,9 +19,8 @@ from zcluster.jobs.model.info import JobInfo
 from zcluster.jobs.runner.job_runner import JobRunner
 from zcluster.system import fence
 from zcluster.testing import BEGAN_NS
-from zcluster.testing.cluster import ClusterUnderTest
+from zcluster.testing.cluster import ClusterUnderTest, as_default
 from zcluster.testing.consumers import ConsumersUnderTest
-from zcluster.testing.isolation import as_default
 from zcluster.testing.job_report import describe_jobs, jobs_text
 from zcluster.text.escaping import escape_lines
 from zcluster.text.formatting import plural

@@ -9,6 +9,7 @@ Fixtures: `zcluster_cluster`, `zcluster_shared`, `zcluster_jobs`. Markers: `zclu
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager, nullcontext
 
@@ -83,9 +84,15 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         note_objects()
     unmarked = (item for item in session.items if item.get_closest_marker(ALLOW_MARKER) is None)
     if "zcluster.system.fence" in sys.modules and any(map(_needs_isolation, unmarked)):
-        from zcluster.testing.isolation import warn_of_imports
+        from zcluster.system import fence
 
-        warn_of_imports(BEGAN_NS)
+        for directory in sorted(fence.reached):
+            if fence.existed_before(directory, BEGAN_NS):
+                text = (
+                    f"zcluster: your own cluster in {directory} was opened while the tests were being imported, so any "
+                    "writes made during the imports went to it. Connect when the client is first needed instead"
+                )
+                warnings.warn(pytest.PytestWarning(text), stacklevel=1)
 
 
 @pytest.hookimpl(hookwrapper=True)
