@@ -81,16 +81,3 @@ def _shows_errors_of_items(node: Any) -> bool:
     inner: list[Any] = []
     _copy(node, inner)
     return any(one["type"] in {*_COLLECTIONS, "definition-ref"} for one in inner)
-
-
-def required_classes(schema: Any) -> list[type]:
-    """Return the classes of which a schema takes only ready instances."""
-    if schema["type"] == "is-instance":
-        return [schema["cls"]]
-    if schema["type"] in ("function-before", "function-wrap"):  # it may make them
-        return []
-    inner: list[Any] = []
-    for key in ("schema", "items_schema", "values_schema", "definitions", "fields"):
-        part = schema.get(key, [])
-        inner += part if type(part) is list else part.values() if key == "fields" else [part]
-    return [cls for one in inner for cls in required_classes(one)]
