@@ -161,7 +161,8 @@ def test_a_call_does_not_close_the_cursor_of_a_generator(client):
 
 
 def test_a_transaction_that_was_left_open_does_not_reach_the_next_job(postgresql, client):
-    client.jobs.enqueue("with_django:leave_transaction_open").result(60)
+    with pytest.raises(zcluster.JobFailed, match="returned inside a transaction"):
+        client.jobs.enqueue("with_django:leave_transaction_open").result(60)
     client.jobs.enqueue("with_django:wait_after_commit", "next job").result(60)
     assert rows_named(postgresql, "next job") == 1
     assert rows_named(postgresql, "left open") == 0

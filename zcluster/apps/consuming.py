@@ -20,7 +20,7 @@ from zcluster.apps.contents import find_declarations
 from zcluster.base.raising import drop_traceback
 from zcluster.base.types import SECOND
 from zcluster.coordination.steps import is_outage, run
-from zcluster.databases.connections import connection_care, keep_sessions
+from zcluster.databases.connections import check_atomic_blocks, connection_care, count_atomic_blocks, keep_sessions
 from zcluster.errors import Closed, Compacted, Error, InvalidInput, LeaseExpired, Timeout, Unknown, WrongType
 from zcluster.jobs import hooks, host
 from zcluster.jobs.workflow import event_loop, stacks
@@ -144,7 +144,9 @@ class MemberLoop:
     def _handle(self, batch: BaseBatch[Any]) -> None:
         with self._attempt(batch) as attempt:
             with self._calling(batch, attempt), connection_care(is_async=False), hooks.within(self._hooks, batch):
+                atomic_blocks = count_atomic_blocks()
                 _check_result(self._function, self._function(batch))
+                check_atomic_blocks(atomic_blocks)
             while not interrupt.requested:
                 with _ignoring_outage():
                     settle_attempt(batch)

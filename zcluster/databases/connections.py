@@ -21,6 +21,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
+from zcluster.errors import InvalidInput
+
 LOGGER: Final = logging.getLogger("zcluster.databases")
 
 _NO_CARE: Final = nullcontext()
@@ -93,6 +95,22 @@ def _keep_own_sessions() -> None:
         if connection.connection is not None:
             _kept[connection] = _Session.of(connection)
             connection.health_check_enabled = True  # so that no call fails after a restart of the database
+
+
+def count_atomic_blocks() -> int:
+    """Return the number of Django's `atomic` blocks that are open on this thread."""
+    if not uses_django():
+        return 0
+    return sum(len(one.atomic_blocks) for one in sys.modules["django.db"].connections.all(initialized_only=True))
+
+
+def check_atomic_blocks(count_before: int) -> None:
+    """Raise InvalidInput if a function has returned with a further block open, whose writes will be rolled back."""
+    if count_atomic_blocks() > count_before:
+        raise InvalidInput(
+            "the function has returned inside a transaction of Django, so its writes are rolled back; leave each "
+            "`atomic` block before the return"
+        )
 
 
 def connection_care(*, is_async: bool, suspended: Collection[object] = ()) -> AbstractContextManager[None]:
