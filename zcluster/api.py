@@ -396,6 +396,7 @@ class Client(metaclass=HidesInternals):
             StorageError: The scratch files or the output cannot be written.
             WrongType: `mapper` or `reducer` is not callable, or `inputs` is not iterable.
             InvalidInput: `partitions` is below 1, `fold` comes with `combine`, or an input file cannot be read.
+            NotSupported: The reducer has changed values that are on disk, and reads them again.
             Unpicklable: The code or an argument cannot be pickled.
             WorkerDied: A task's worker died in each attempt.
         """

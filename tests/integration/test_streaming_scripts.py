@@ -25,3 +25,13 @@ def test_a_failed_script_is_reported_while_its_child_holds_the_output(tmp_path):
         pytest.raises(JobFailed, match=r"(?s)exited with code 3.*error:\nwhy"),
     ):
         list(output)
+
+
+def test_a_script_that_writes_an_endless_line_fails(tmp_path, monkeypatch):
+    monkeypatch.setattr("zcluster.mapreduce.lines.LINE_BYTES_MAX", 1 << 20)
+    launcher = Launcher(tmp_path, os.environ, Messages(b"reporter:"), True, "a file", lambda: None)
+    with (
+        pytest.raises(JobFailed, match=r"on a file, the mapper .* wrote a line longer than the limit of 1 MiB"),
+        launcher.run(parse_command("mapper", "cat /dev/zero"), []) as output,
+    ):
+        list(output)

@@ -21,10 +21,10 @@ Python jobs:
     result     the result of `map_reduce`
     batches    splits of an arbitrary iterable, sized by measured time
     lines      splits of text files, whose bytes come from `input_files` and `compression`
-    rows       splits of CSV, TSV and JSON Lines files; `delimited` parses CSV and TSV, and `suspicions` warns
-               about lines that may have been misread
+    rows       splits of CSV, TSV and JSON Lines files; `delimited` parses CSV and TSV, and `suspicions` recognizes
+               rows that may not be what they are read as
     functions  the job that calls the mapper, the combiner and the reducer
-    copies     notices about functions that each task copies, and about changes to those copies, which are lost
+    copies     notices about functions that each task copies
     folding    applies a job's `fold`, an associative function of two values, to many values
     groups     the values of one key, in memory or on disk
     changes    detects whether a value was modified after it was unpickled

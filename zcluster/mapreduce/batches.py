@@ -30,8 +30,6 @@ short_repr: Final = _short.repr
 class Batch:
     """Consecutive items of the input: a split with a single block, as `lines` has them."""
 
-    suspicions = ()
-
     def __init__(self, first: int, items: list[Any]) -> None:
         self.first = first
         self.items = items

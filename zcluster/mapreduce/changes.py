@@ -1,4 +1,4 @@
-"""Tell whether a value was changed since it was loaded, by comparing it with a new copy from the same pickle.
+"""Tell whether values were changed since they were loaded, by comparing them with new copies from the same pickles.
 
 `==` cannot tell: many classes lack it or compare only some fields, arrays return arrays, and NaN differs from itself.
 """
@@ -9,10 +9,46 @@ import io
 import pickle
 from collections.abc import Callable
 from functools import cached_property
+from sys import getrefcount
 from types import FunctionType
 from typing import Any
 
 from zcluster.mapreduce.codec import Codec
+
+
+class LoadedValues:
+    """The unpickled values of one block, each until nothing else refers to it. Only then are its changes final.
+
+    Attributes:
+        size: the bytes of their pickles.
+    """
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._values: dict[int, Any] = {}  # by position in the block
+        self._own_references: dict[int, int] = {}  # a value with a cycle has more than others
+
+    def unpack(self, packed: list[Any]) -> list[Any]:
+        """Return the values of the block. Those that were not released are the same objects as before."""
+        values = self._values
+        new = [position for position, data in enumerate(packed) if type(data) is bytes and position not in values]
+        values.update({position: pickle.loads(packed[position]) for position in new})
+        self._own_references.update({position: getrefcount(values[position]) for position in new})
+        self.size += sum(len(packed[position]) for position in new)
+        return list(map(values.get, range(len(packed)), packed))
+
+    def release(self, read_packed: Callable[[], list[Any]]) -> bool:
+        """Forget the values to which nothing else refers, and return whether any of them was changed."""
+        values = self._values
+        unused = [position for position, own in self._own_references.items() if getrefcount(values[position]) <= own]
+        if not unused:
+            return False
+        pickles = list(map(read_packed().__getitem__, unused))
+        self.size -= sum(map(len, pickles))
+        released = list(map(values.pop, unused))
+        self._values = dict(values.items())  # a dictionary never shrinks
+        self._own_references = {position: self._own_references[position] for position in values}
+        return is_changed(released, list(map(pickle.loads, pickles)))
 
 
 def is_changed(value: Any, original: Any) -> bool:

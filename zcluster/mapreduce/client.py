@@ -16,7 +16,6 @@ from zcluster.mapreduce.functions import FunctionJob, Mapper, Reduced, Reducer
 from zcluster.mapreduce.lines import Lines
 from zcluster.mapreduce.result import MapReduceResult
 from zcluster.mapreduce.rows import Rows
-from zcluster.mapreduce.suspicions import Reporter
 from zcluster.tasks.client.pool import TaskPool
 
 PARTITIONS_PER_WORKER: Final = 2
@@ -56,9 +55,9 @@ def map_reduce(
         by_size = inputs.size // PARTITION_BYTES if isinstance(inputs, Lines | Rows) else 0
         partitions = max(PARTITIONS_PER_WORKER * workers, min(by_size, DEFAULT_PARTITIONS_MAX))
     elif isinstance(partitions, bool) or not isinstance(partitions, int):
-        raise WrongType(f"partitions must be a whole number or None, not {partitions!r}")
+        raise WrongType(f"partitions must be a whole number or None, not {short_repr(partitions)}")
     elif partitions < 1:
-        raise InvalidInput(f"partitions must be at least 1, not {partitions}")
+        raise InvalidInput(f"partitions must be at least 1, not {short_repr(partitions)}")
 
     observer = Observer((mapper, reducer, combine, fold), workers)
     job = FunctionJob(mapper, reducer, combine, fold, observer.probes)
@@ -66,9 +65,8 @@ def map_reduce(
     with Run(pool, partitions, output, scratch, progress) as run:
         if isinstance(inputs, Lines | Rows):
             size = inputs.size
-            reporter = Reporter()
             splits = inputs.splits(split_size(size, workers))
-            run.map(job, splits, size, lambda result: reporter.report(observer.accept(result).suspicions))
+            run.map(job, splits, size, observer.accept)
         else:
             batches = Batches(inputs, SPLITS_PER_WORKER * workers)
 

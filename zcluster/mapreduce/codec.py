@@ -14,7 +14,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from zcluster.base.pickles import dump_by_name
-from zcluster.errors import Unpicklable
+from zcluster.errors import NotSupported, Unpicklable
 from zcluster.shipping.payload import BY_NAME
 
 Classes = Mapping[bytes, type]
@@ -48,7 +48,7 @@ class Codec:
             pass
         try:
             return dump_by_name(value, self._reduce)
-        except MemoryError, RecursionError:
+        except MemoryError, RecursionError, NotSupported:  # the last is from a reducer that returns changed values
             raise
         except Exception as error:
             raise Unpicklable(f"a {type(value).__name__} cannot be pickled for the shuffle: {error}") from error

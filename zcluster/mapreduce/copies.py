@@ -1,4 +1,4 @@
-"""Notices about work on copies: each task loads its own functions, and each reading of `StoredValues` its own values.
+"""Notices about work on copies: each task loads its own functions.
 
     program   `Observer` puts `Probes` into the job, and turns the tasks' observations into notices, each once
     task      `Watch` reads the probes, and returns the step's value inside an `Observed`
@@ -36,13 +36,11 @@ class Observed(NamedTuple):
 
     Attributes:
         drawn: the positions of the generators from which it has drawn without seeding them.
-        lost_change: says which key's values have lost a change; empty if none have.
     """
 
     value: Any
     load_s: float
     drawn: list[int]
-    lost_change: str
 
 
 class Watch:
@@ -61,13 +59,13 @@ class Watch:
                     if type(method) is MethodType:  # a subclass may keep its seed under that name
                         vars(generator)[name] = partial(_seed, self._states, position, method)
 
-    def finish(self, value: T, lost_change: str = "") -> T | Observed:
+    def finish(self, value: T) -> T | Observed:
         """Return the task's result for the value of its step."""
         if self._probes is None:
             return value
         began, _, ended, generators = self._probes
         drawn = [position for position, state in self._states.items() if _state(generators[position]) != state]
-        return Observed(value, ended.elapsed - began.elapsed, drawn, lost_change)
+        return Observed(value, ended.elapsed - began.elapsed, drawn)
 
 
 def _seed[T](states: dict[int, bytes], position: int, method: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
@@ -98,8 +96,6 @@ class Observer:
         """Return the step's value in a task's result."""
         if not isinstance(result, Observed):
             return result
-        if result.lost_change:
-            self._notify("change", result.lost_change)
         self._draws.update(result.drawn)
         if any(self._draws[position] > 1 for position in result.drawn):
             self._notify(

@@ -2,29 +2,32 @@
 
     read_table    the first lines of a file --> `Table`, once for each file
     record_ends   offsets at which a large file can be cut, found by following the quotes from its first record on
-    Records       a range of whole records --> dictionaries
+    read_records  a range of whole records --> dictionaries
 
-Python's `csv` parses the fields, in strict mode. Only what cannot be read is an error; what looks odd becomes one of
-the `suspicions`. Bytes, encodings and line ends do not live here: see `lines`.
+Python's `csv` parses the fields, in strict mode. A line that cannot be read is an error, and so is one with two
+plausible meanings (see `suspicions`). Bytes, encodings and line ends do not live here: see `lines`.
 """
 
 from __future__ import annotations
 
 import importlib.util
 import re
-from collections.abc import Container, Iterable, Iterator
-from copy import copy
-from itertools import chain, count, dropwhile, filterfalse, islice, repeat, tee
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, count, dropwhile, filterfalse, islice, repeat
 from typing import Any, Final, NamedTuple
 
-from zcluster.errors import InvalidInput
+from zcluster.errors import InvalidInput, TooLarge
 from zcluster.mapreduce.batches import short_repr
-from zcluster.mapreduce.lines import Block, FileRange
-from zcluster.mapreduce.suspicions import Suspicion, name_like_a_value
+from zcluster.mapreduce.lines import LINE_BYTES_MAX, Block, FileRange
+from zcluster.mapreduce.suspicions import encloses_rows, is_like_a_title, name_like_a_value
 
 DELIMITERS: Final = ",;\t|"
 SAMPLE_ROWS: Final = 20
-"""This many rows below the header are examined to choose the delimiter."""
+"""This many rows below the header are examined to choose the delimiter ..."""
+SAMPLE_CHARACTERS: Final = 1 << 20
+"""... or fewer that have this size."""
+COLUMNS_MAX: Final = 1_000_000
 FIELD_CHARACTERS_MAX: Final = 32 << 20
 """Without a limit, a quote that is never closed would pull the rest of the file into memory."""
 BLANK: Final = " \t\x1a"
@@ -32,6 +35,7 @@ BLANK: Final = " \t\x1a"
 
 _TAB_SUFFIXES: Final = (".tsv", ".tab")
 _EXCEL_DELIMITER: Final = re.compile(r'"?sep=([^"])"?[,;\t]*')
+_QUOTED: Final = re.compile(r'"[^"]*"')
 _SKIP_ADVICE: Final = "pass skip= with the number of lines above the header"
 _COMMENT_ADVICE: Final = "pass comment= with its first characters"
 
@@ -115,11 +119,23 @@ class _Reader:
         ahead = self._source.blocks()
         previous = 0  # the first line of the previous block
         checked = 0  # the first line of the last block that `ahead` has given
+        length = 0  # of the blocks that the current row has outlasted
         for block in blocks:
-            if self.position < previous and block.first > checked:
-                checked = _find_closing_quote(ahead, block.first, self._dialect.delimiter)
+            if self.position < previous:
+                length += sum(map(len, block.lines)) + len(block.lines)
+                if block.first > checked:
+                    checked = _find_closing_quote(ahead, block.first, self._dialect.delimiter)
+            else:
+                length = 0
+            if length > LINE_BYTES_MAX or _has_too_many_fields("".join(block.lines[:1]), self._dialect.delimiter):
+                raise _csv.Error("row limit")
             previous = block.first
             yield [line + "\n" for line in block.lines[max(0, self.position - block.first) :]]
+
+
+def _has_too_many_fields(line: str, delimiter: str) -> bool:
+    """Judge the first line of a block, which alone can be long. As fields, it would take many times its memory."""
+    return line.count(delimiter) >= COLUMNS_MAX and _QUOTED.sub("", line).count(delimiter) >= COLUMNS_MAX
 
 
 def _find_closing_quote(blocks: Iterator[Block], first: int, delimiter: str) -> int:
@@ -145,17 +161,21 @@ class Table(NamedTuple):
     """The layout of one file.
 
     Attributes:
-        names: one for each field of a row; None for a column without a name.
-        header_line: counted from 1; None if the caller has named the columns.
+        names: one for each column.
+        nameless: those of them that stand for an empty field of the header.
+        width: the most fields that a row may have. Those beyond the columns must be empty.
+        header: its fields; empty if the caller has named the columns.
+        header_line: counted from 1.
         body_start: the number of lines above the first record.
-        suspicions: about the first row.
     """
 
     dialect: Dialect
-    names: tuple[str | None, ...]
-    header_line: int | None
+    names: tuple[str, ...]
+    nameless: tuple[str, ...]
+    width: int
+    header: list[str]
+    header_line: int
     body_start: int
-    suspicions: tuple[Suspicion, ...] = ()
 
 
 class _Sample(NamedTuple):
@@ -194,12 +214,18 @@ def read_table(source: FileRange, options: Options) -> Table | None:
     """Read the layout from the top of a whole file. Return None if it has no rows.
 
     Raises:
-        InvalidInput: The first row does not parse, the delimiter is ambiguous, or the file cannot be read.
+        InvalidInput: The first row does not parse or is ambiguous, or the file cannot be read.
     """
     above = options.skip or 0  # the number of lines above the samples
-    # A `tee` can be copied, so each delimiter is tried on the same lines without reading them again.
-    (blocks,) = tee(dropwhile(lambda block: block.first + len(block.lines) <= above, source.blocks()), 1)
-    first_line = next((block.lines[above - block.first] for block in copy(blocks)), "")
+    head = list(islice(_blocks_below(source, above), 2))
+
+    def blocks() -> Iterator[Block]:
+        """Read the file again for each delimiter only if its first blocks are not enough."""
+        yield from head
+        if len(head) == 2:
+            yield from _blocks_below(source, head[1].first + len(head[1].lines))
+
+    first_line = next((block.lines[above - block.first] for block in head), "")
     delimiter = options.delimiter
     excel_hint = _EXCEL_DELIMITER.fullmatch(first_line)  # a first line such as "sep=;"
     if excel_hint:
@@ -214,41 +240,42 @@ def read_table(source: FileRange, options: Options) -> Table | None:
         if sample.error is not None:
             raise _unparsable(source.locate(above + sample.start), sample.error)
         return None
-    if options.columns is None:
-        names = _column_names([field.strip() for field in sample.rows[0]])
-        header_line = above + sample.start + 1
-        body_start = above + sample.end
-        body = sample.rows[1:]
-    else:
-        names = options.columns
-        header_line = None
-        body_start = above
-        body = sample.rows
-    texts = _header_suspicions(sample, names, options)
-    if not delimiter and len(names) == 1:
-        texts.update(_one_column_suspicions(samples))
-    elif not delimiter and options.columns is None:
-        texts.update(_delimiter_suspicions(samples, sample))
-    suspicions = tuple(Suspicion(kind, source, above + sample.start, text) for kind, text in texts.items())
-    if len(body) > 1 and all(len(row) == len(names) + 1 and _is_blank(row[-1:]) for row in body):
-        names = (*names, None)  # a delimiter ends each row
-    return Table(sample.dialect, names, header_line, body_start, suspicions)
+    first = [field.strip() for field in sample.rows[0]]
+    doubt = _doubt_about_first_row(first, sample.rows[1:], options)
+    if doubt:
+        raise InvalidInput(f"{source.locate(above + sample.start)} {doubt}")
+    names = options.columns or _column_names(first)
+    width = len(names)
+    body = sample.rows if options.columns else sample.rows[1:]
+    if body and all(len(row) == width + 1 and _is_blank(row[-1:]) for row in body):
+        width += 1  # a delimiter ends each row
+    if options.columns:
+        return Table(sample.dialect, names, (), width, [], 0, above)
+    if options.skip is None and sum(map(bool, first)) == 1:  # a value further right would show that this is a title
+        names = names[: first.index(max(first)) + 1]
+    nameless = tuple(name for name, field in zip(names[1:], first[1:], strict=False) if not field)
+    return Table(sample.dialect, names, nameless, width, first, above + sample.start + 1, above + sample.end)
 
 
-def _sample(source: FileRange, blocks: Iterator[Block], above: int, dialect: Dialect) -> _Sample:
-    """Parse the first rows below `above` lines, from a copy of `blocks`."""
+def _blocks_below(source: FileRange, above: int) -> Iterator[Block]:
+    return dropwhile(lambda block: block.first + len(block.lines) <= above, source.blocks())
+
+
+def _sample(source: FileRange, blocks: Callable[[], Iterator[Block]], above: int, dialect: Dialect) -> _Sample:
+    """Parse the first rows below `above` lines."""
     reader = _Reader(dialect, source, above)
     rows: list[list[str]] = []
-    start = end = 0
+    start = end = size = 0
     failure = None
     try:
-        for fields in reader.rows(copy(blocks)):
+        for fields in reader.rows(blocks()):
             if not _is_blank(fields):
                 rows.append(fields)
+                size += len(fields) + sum(map(len, fields))
                 end = end or reader.position - above
             elif not rows:
                 start = reader.position - above
-            if len(rows) > SAMPLE_ROWS:
+            if len(rows) > SAMPLE_ROWS or (len(rows) > 2 and size > SAMPLE_CHARACTERS):
                 break
     except _csv.Error as error:
         failure = error
@@ -263,6 +290,9 @@ def _choose_delimiter(samples: list[_Sample], source: FileRange, above: int, opt
     regular = [each for each in dividing if each.is_regular]
     if options.columns is not None:
         regular = [each for each in regular if each.width == len(options.columns)]
+    elif len(regular) == 1:  # another delimiter may give more columns, and have lost only because of short rows
+        wider = [each for each in dividing if each.error is None and each.width > regular[0].width]
+        regular += [each for each in wider if all(1 < len(row) <= each.width for row in each.rows)]
     if len(regular) > 1:
         tabs = [each for each in regular if each.dialect.delimiter == "\t"]
         if tabs and source.file.suffix in _TAB_SUFFIXES:
@@ -279,84 +309,52 @@ def _choose_delimiter(samples: list[_Sample], source: FileRange, above: int, opt
     usual = "\t" if source.file.suffix in _TAB_SUFFIXES else ","
     candidates = [each for each in samples if each.start == latest_start]
     chosen = next((each for each in candidates if each.dialect.delimiter == usual), candidates[0])
-    if chosen.width_max > 1:
-        raise InvalidInput(
-            f"{source.locate(above + chosen.start)} ({short_repr(chosen.rows[0][0])}) has one field, but "
-            f"{chosen.dialect.delimiter!r} divides a line below it. If it is a title, {_SKIP_ADVICE}; if it is a "
-            f"comment, {_COMMENT_ADVICE}; if the file has one column, pass a delimiter= that it does not contain"
-        )
+    for each in samples:
+        is_divided = [len(row) > 1 for row in each.rows[1:]]
+        is_table = sum(is_divided) > len(is_divided) / 2 or sum(is_divided[-3:]) == 3
+        if is_table or (each is chosen and any(is_divided)):
+            raise InvalidInput(
+                f"{source.locate(above + each.start)} ({short_repr(each.rows[0][0])}) has one field, but "
+                f"{each.dialect.delimiter!r} divides a line below it. If it is a title, {_SKIP_ADVICE}; if it is a "
+                f"comment, {_COMMENT_ADVICE}; if the file has one column, pass a delimiter= that it does not contain"
+            )
     return chosen
 
 
-def _one_column_suspicions(samples: list[_Sample]) -> dict[str, str]:
-    """Return the doubt about a table of one column, if another delimiter divides one of its rows."""
-    for each in samples:
-        if each.width_max > 1:
-            text = (
-                f"has one field, so the table has one column, but {each.dialect.delimiter!r} divides a line below it. "
-                f"If it is a title, {_SKIP_ADVICE}; otherwise pass a delimiter= that the file does not contain"
-            )
-            return {"title": text}
-    return {}
-
-
-def _delimiter_suspicions(samples: list[_Sample], chosen: _Sample) -> dict[str, str]:
-    """Return the doubt about the delimiter, if another gives more columns and lost only because of short rows."""
-    for each in samples:
-        if each.error is None and each.width > chosen.width and all(1 < len(row) <= each.width for row in each.rows):
-            ours = chosen.dialect.delimiter
-            theirs = each.dialect.delimiter
-            return {"delimiter": f"is divided at {ours!r}, but {theirs!r} would give more columns; pass delimiter="}
-    return {}
-
-
-def _column_names(header: list[str]) -> tuple[str | None, ...]:
+def _column_names(header: list[str]) -> tuple[str, ...]:
     """Return a different name for each column. An empty first name stays, as for the index that pandas and R write."""
-    names: list[str | None] = []
-    taken = set(header)
-    seen = set()
-    for position, name in enumerate(header):
-        if position and not name:
-            names.append(None)
-        elif name in seen:
-            names.append(_unused_name(name, taken))
-        else:
-            names.append(name)
-        seen.add(name)
-        taken.add(names[-1] or "")
+    names: dict[str, None] = {}
+    written = set(header)
+    repeats: Counter[str] = Counter()
+    for position, field in enumerate(header):
+        name = stem = field if field or not position else f"column {position + 1}"
+        while name in names or (name != field and name in written):
+            repeats[stem] += 1
+            name = f"{stem}.{repeats[stem]}"
+        names[name] = None
     return tuple(names)
 
 
-def _unused_name(name: str, taken: Container[str | None]) -> str:
-    """Append ".1", or the first number that gives a new name."""
-    return next(f"{name}.{number}" for number in count(1) if f"{name}.{number}" not in taken)
-
-
-def _header_suspicions(sample: _Sample, names: tuple[str | None, ...], options: Options) -> dict[str, str]:
-    """Return the doubts about the first row, by kind."""
-    first = [field.strip() for field in sample.rows[0]]
-    texts = {}
+def _doubt_about_first_row(first: list[str], below: list[list[str]], options: Options) -> str | None:
+    """Say why the first row may not be the header, or with `columns` not a record. `skip` ends the doubt."""
+    if options.skip is not None:
+        return None
     if options.columns is not None:
-        if tuple(first) == options.columns:
-            texts["header"] = "looks like a header, but is read as a record; leave out columns=, or pass skip="
-        return texts
-    for name, unique in zip(first, names, strict=True):
-        if unique and unique != name:
-            texts["names"] = (
-                f"names several columns {short_repr(name)}, so a later one is called {short_repr(unique)}; "
-                "to choose the names, pass columns=[...] and skip="
-            )
-            break
-    if options.skip is None and first[0].startswith("# ") and not options.comments:
-        texts["header"] = "is read as the header; if it is a comment, pass comment='#', and otherwise skip=0"
-    elif options.skip is None:
-        value = name_like_a_value(first, sample.rows[1:])
-        if value:
-            texts["header"] = (
-                f"is read as the header, but {short_repr(value)} resembles the values below it. If the file has no "
-                f"header, pass columns=[...]; otherwise {_SKIP_ADVICE} (skip=0 for none)"
-            )
-    return texts
+        if list(map(str.casefold, first)) == list(map(str.casefold, options.columns)):
+            return "has the names of columns=. If it is a header, leave out columns=; if it is a record, pass skip=0"
+        return None
+    if is_like_a_title(first, below):
+        return (
+            f"({short_repr(first)}) may be a title above the header. If it is, {_SKIP_ADVICE}; if it is a comment, "
+            f"{_COMMENT_ADVICE}; if it is the header, pass skip=0"
+        )
+    name = name_like_a_value(first, below)
+    if name:
+        return (
+            f"may be a record, because {short_repr(name)} resembles a value. If the file has no header, pass "
+            f"columns=[...]; otherwise {_SKIP_ADVICE} (skip=0 for none)"
+        )
+    return None
 
 
 # -- cutting ----------------------------------------------------------------------------------------------------------
@@ -411,105 +409,93 @@ def record_ends(source: FileRange, table: Table, step: int) -> Iterator[int]:
 
 
 # -- the records ------------------------------------------------------------------------------------------------------
-class Records:
-    """The records of a range, each with the index of its first line in the range. Iterating raises InvalidInput.
+def read_records(source: FileRange, table: Table, keeps_notes: bool) -> Iterator[tuple[int, dict[str, str]]]:
+    """Yield the records of a range, each with the index of its first line in the range.
 
-    Attributes:
-        suspicions: the first of each kind so far.
+    Args:
+        keeps_notes: a line with a single field is a record too.
+
+    Raises:
+        InvalidInput: A row does not parse, or is ambiguous.
     """
-
-    def __init__(self, source: FileRange, table: Table) -> None:
-        self.suspicions: dict[str, Suspicion] = {}
-        self._source = source
-        self._table = table
-        if not source.start:
-            self.suspicions.update((each.kind, each) for each in table.suspicions)
-
-    def suspect(self, kind: str, index: int, text: str) -> None:
-        """Note a suspicion about the line `index` of the range, unless there is already one of this kind."""
-        self.suspicions.setdefault(kind, Suspicion(kind, self._source, index, text))
-
-    def __iter__(self) -> Iterator[tuple[int, dict[str, Any]]]:
-        source = self._source
-        table = self._table
-        above = 0 if source.start else table.body_start
-        reader = _Reader(table.dialect, source, above)
-        names: tuple[Any, ...] = table.names
-        width = -1 if None in names else len(names)  # with a nameless column, every row takes the slow path
-        doubtful_starts = {"", names[0]}  # such a row may be blank, or repeat the header
-        index = above
-        try:
-            for fields in reader.rows(source.blocks()):
-                following = reader.position
-                if following > index + 1:
-                    self._check_quoted_line_ends(fields, index)
-                first = fields[0].strip(BLANK) if len(fields) == width else ""
-                if first not in doubtful_starts and first[0] != "\ufeff":
-                    yield index, dict(zip(names, fields))  # noqa: B905  (the lengths are equal, and `strict` is slow)
-                elif not _is_blank(fields):
-                    self._check_unusual(fields, index)
-                    yield index, self._unusual_record(fields, index)
-                index = following
-        except _csv.Error as error:
-            raise _unparsable(source.locate(index), error) from None
-
-    @property
-    def _title_advice(self) -> str:
-        if self._table.header_line is None:
-            return ""
-        return f"; if line {self._table.header_line} is a title or a comment, pass skip= or comment="
-
-    def _check_unusual(self, fields: list[str], index: int) -> None:
-        """Refuse a row with values beyond the last column, and note what else is odd about it."""
-        names = self._table.names
-        header_line = self._table.header_line
-        if len(fields) > len(names):
-            header = f"the header in line {header_line}" if header_line else "columns="
-            text = (
-                f"has {len(fields)} fields, but {header} has {len(names)}: {short_repr(fields)}. "
-                f"Correct the row, or pass delimiter= or columns={self._title_advice}"
-            )
-            if not _is_blank(fields[len(names) :]):
-                raise InvalidInput(f"{self._source.locate(index)} {text}")
-            self.suspect("long", index, text)
-        if fields[0].startswith("\ufeff"):
-            self.suspect("joined", index, "begins with a byte-order mark, as if files had been joined")
-        elif header_line and [field.strip() for field in fields] == [name or "" for name in names[: len(fields)]]:
-            self.suspect("joined", index, "repeats the header, as if files had been joined; pass the separate files")
-        if len(fields) == 1 and any(names[1:]):
-            text = f"has only one field, {short_repr(fields[0])}, and is read as a record; if it is a note, "
-            self.suspect("note", index, text + _COMMENT_ADVICE)
-
-    def _unusual_record(self, fields: list[str], index: int) -> dict[str, str]:
-        """Fill a short row. A column without a name appears only in the records that have a value in it."""
-        names = self._table.names
-        record = {}
-        for number, (name, field) in enumerate(zip(names, chain(fields, repeat("")), strict=False), 1):
-            if name is not None:
-                record[name] = field
-            elif field.strip(BLANK):
-                key = f"column {number}"
-                if key in names:
-                    key = _unused_name(key, names)
-                record[key] = field
-                text = f"has {short_repr(field)} in a column without a name, whose key is {key!r}{self._title_advice}"
-                self.suspect("unnamed", index, text)
-        return record
-
-    def _check_quoted_line_ends(self, fields: list[str], index: int) -> None:
-        """Note a suspicion if a quoted field of a TSV file encloses whole rows.
-
-        Many TSV files have no quoting. In those, two stray quotes would join the rows between them.
-        """
-        dialect = self._table.dialect
-        if dialect.delimiter == "\t" and dialect.quoted is None:
-            lines = [line for line in "\t".join(fields).split("\n") if line]
-            if len(lines) > 1 and all(line.count("\t") == len(fields) - 1 for line in lines):
-                text = (
-                    "begins one record whose quotes enclose whole rows; pass quoted=False if quotes are ordinary "
-                    "characters in this file, and otherwise quoted=True"
+    index = 0 if source.start else table.body_start
+    reader = _Reader(table.dialect, source, index)
+    names = table.names
+    width = -1 if table.nameless else len(names)  # with a nameless column, every row takes the slow path
+    doubtful_starts = {"", names[0]}  # such a row may be blank, or repeat the header
+    may_be_unquoted = table.dialect.quoted is None and table.dialect.delimiter in "\t|"
+    try:
+        for fields in reader.rows(source.blocks()):
+            following = reader.position
+            if (
+                may_be_unquoted
+                and following > index + 1
+                and encloses_rows(fields, table.dialect.delimiter, table.width)
+            ):
+                raise InvalidInput(
+                    f"{source.locate(index)} opens a quote that encloses whole rows. Pass quoted=False if quotes are "
+                    "ordinary characters in this file, and otherwise quoted=True"
                 )
-                self.suspect("quotes", index, text)
+            first = fields[0].strip(BLANK) if len(fields) == width else ""
+            if first not in doubtful_starts and first[0] != "\ufeff":
+                yield index, dict(zip(names, fields))  # noqa: B905  (the lengths are equal, and `strict` is slow)
+            elif not _is_blank(fields):
+                problem = _problem_of(fields, table, keeps_notes)
+                if problem:
+                    raise InvalidInput(f"{source.locate(index)} {problem}")
+                yield index, _unusual_record(fields, table)
+            index = following
+    except _csv.Error as error:
+        raise _unparsable(source.locate(index), error) from None
+
+
+def _problem_of(fields: list[str], table: Table, keeps_notes: bool) -> str | None:
+    """Say why a row is not certainly a record of this table."""
+    names = table.names
+    if fields[0].startswith("\ufeff"):
+        return (
+            "begins with a byte-order mark, as if files had been joined. Pass the separate files, or "
+            "comment='\\ufeff' to leave out each such line"
+        )
+    if len(fields) > table.width or not _is_blank(fields[len(names) :]):
+        header = f"the header in line {table.header_line}" if table.header else "columns="
+        return (
+            f"has {len(fields)} fields, but {header} has {len(names)}: {short_repr(fields)}. Correct the row, or pass "
+            f"delimiter=, or columns= with a name for each field{_title_advice(table)}"
+        )
+    if len(table.header) > 1 and fields[0].strip() == names[0] and list(map(str.strip, fields)) == table.header:
+        return (
+            "repeats the header, as if files had been joined. Pass the separate files, or columns= and either comment= "
+            f"to leave out the headers, or skip={table.body_start} to read this line as a record"
+        )
+    if len(fields) == 1 and not keeps_notes:
+        return doubt_about_note(fields[0], table)
+    return None
+
+
+def doubt_about_note(text: str, table: Table) -> str | None:
+    """Say what decides the meaning of a row with a single value, unless the table has a single column."""
+    if len(table.names) - len(table.nameless) < 2:
+        return None
+    return (
+        f"has only one value, {short_repr(text)}. If it is a note, {_COMMENT_ADVICE}; if it is a record, pass "
+        f"drop_totals=False{_title_advice(table)}"
+    )
+
+
+def _title_advice(table: Table) -> str:
+    if not table.header:
+        return ""
+    return f"; if line {table.header_line} is a title or a comment, pass skip= or comment="
+
+
+def _unusual_record(fields: list[str], table: Table) -> dict[str, str]:
+    """Fill a short row. A column without a name appears only in the records that have a value in it."""
+    record = dict(zip(table.names, chain(fields, repeat("")), strict=False))
+    for name in table.nameless:
+        if not record[name].strip(BLANK):
+            del record[name]
+    return record
 
 
 def rows_after(source: FileRange, table: Table, limit: int) -> list[list[str]] | None:
@@ -528,6 +514,9 @@ def rows_after(source: FileRange, table: Table, limit: int) -> list[list[str]] |
 
 
 def _unparsable(where: str, error: Exception) -> InvalidInput:
+    if "row limit" in str(error):
+        limits = f"{COLUMNS_MAX:,} fields or {LINE_BYTES_MAX:,} characters"
+        return TooLarge(f"{where}: the row that begins here has more than {limits}; write one record on each line")
     reason = "text follows the closing quote of a field"
     if "end of data" in str(error):
         reason = "a quote is never closed"

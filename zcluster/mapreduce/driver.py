@@ -9,9 +9,11 @@ from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
-from zcluster.errors import Error, InvalidInput, TaskTimeout, WorkerDied, WrongType
+from zcluster.errors import Error, InvalidInput, TaskTimeout, TooLarge, WorkerDied, WrongType
 from zcluster.mapreduce import files
+from zcluster.mapreduce.batches import short_repr
 from zcluster.mapreduce.codec import Codec
+from zcluster.mapreduce.input_files import PATH_LENGTH_MAX
 from zcluster.mapreduce.job import Job, Layout, Outcome, Split, map_task, reduce_task
 from zcluster.mapreduce.output import Output
 from zcluster.mapreduce.scratch import Scratch, default_place
@@ -27,6 +29,7 @@ SMALL_SHARE_BYTES: Final = 4 << 20
 SPLIT_BYTES_MAX: Final = 32 << 20
 IN_FLIGHT_PER_WORKER: Final = 2
 PARTITIONS_MAX: Final = 100_000
+NAME_BYTES_MAX: Final = 255
 
 Where = str | os.PathLike[str]
 Collect = Callable[[Any], object]
@@ -66,7 +69,7 @@ class Run:
     Raises:
         Conflict: The output exists.
         StorageError: The scratch or staging directory cannot be created.
-        InvalidInput: There are too many partitions, or a path is empty or a URL.
+        InvalidInput: There are too many partitions, or a path is empty, too long or a URL.
         WrongType: `output` or `scratch` is not a path.
     """
 
@@ -79,7 +82,7 @@ class Run:
         progress: bool = False,
     ) -> None:
         if partitions > PARTITIONS_MAX:
-            raise InvalidInput(f"partitions must be at most {PARTITIONS_MAX:,}, not {partitions:,}")
+            raise InvalidInput(f"partitions must be at most {PARTITIONS_MAX:,}, not {short_repr(partitions)}")
         self._pool = pool
         self._progress = progress
         self._spills: dict[int, list[str]] = {}
@@ -207,7 +210,14 @@ def _wait_for_one(futures: list[TaskFuture[Outcome]]) -> None:
 def _absolute(name: str, path: Where) -> Path:
     """Check a directory argument and make it absolute, because workers may have another current directory."""
     if not isinstance(path, str | os.PathLike):
-        raise WrongType(f"{name} must be the path of a directory, not {path!r}")
-    if not os.fspath(path) or "://" in os.fspath(path):
-        raise InvalidInput(f"{name} must be the path of a local or mounted directory, not {path!r}")
-    return Path(path).expanduser().absolute()
+        raise WrongType(f"{name} must be the path of a directory, not {short_repr(path)}")
+    text = os.fspath(path)
+    if not text or "://" in text or "\0" in text:
+        raise InvalidInput(f"{name} must be the path of a local or mounted directory, not {short_repr(path)}")
+    if len(text) > PATH_LENGTH_MAX or max(map(len, os.fsencode(text).split(b"/"))) > NAME_BYTES_MAX:
+        limits = f"{PATH_LENGTH_MAX:,} characters, and each name in it {NAME_BYTES_MAX} bytes"
+        raise TooLarge(f"{name} may have {limits}, unlike {short_repr(path)}")
+    try:
+        return Path(text).expanduser().absolute()
+    except RuntimeError:
+        raise InvalidInput(f"{name} begins with the home of an unknown user: {text}") from None

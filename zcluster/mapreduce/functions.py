@@ -28,7 +28,6 @@ from zcluster.mapreduce.groups import SMALL_BITS, SMALL_TYPES, VALUE_BYTES, Stor
 from zcluster.mapreduce.job import Job, Task
 from zcluster.mapreduce.keys import encode_key
 from zcluster.mapreduce.shuffle import Records, partition_of
-from zcluster.mapreduce.suspicions import Suspicion
 from zcluster.mapreduce.text import format_line
 from zcluster.platform.clock import monotonic
 
@@ -50,11 +49,10 @@ Reducer = Callable[[Any, Any], Any]
 
 
 class Mapped(NamedTuple):
-    """The result of a map task: the size of its input, its duration, and its doubts about the input."""
+    """The result of a map task: the size of its input, and its duration."""
 
     size: int
     seconds: float
-    suspicions: tuple[Suspicion, ...] = ()
 
 
 class Reduced(NamedTuple):
@@ -91,27 +89,19 @@ class FunctionJob(Job):
         watch = Watch(self.probes)
         began = monotonic()
         buffer = _MapBuffer(self, task)
-        suspicions: dict[Suspicion, None] = {}
         if isinstance(split, Batch):
             buffer.map_items(split.items, split.locate)
         else:
             for block in split.blocks():
                 task.check()
-                suspicions.update(dict.fromkeys(block.suspicions))
-                try:
-                    buffer.map_items(block.items, block.locate)
-                except Exception as error:
-                    for each in block.suspicions:  # one of them may be the cause, and no result will carry them
-                        error.add_note(each.describe())
-                    raise
+                buffer.map_items(block.items, block.locate)
         buffer.combine()
         buffer.spill()
-        return watch.finish(Mapped(split.size, monotonic() - began, tuple(suspicions)))
+        return watch.finish(Mapped(split.size, monotonic() - began))
 
     def reduce(self, batches: Iterator[Records], task: Task) -> Reduced | Observed:
         """Run a reduce task: fold and reduce the values of each key, and write the results to a file in blocks."""
         watch = Watch(self.probes)
-        lost_change = ""
         path, file = task.create(task.layout.results, "result")
         fold = self.fold
         reducer = self.reducer
@@ -136,11 +126,7 @@ class FunctionJob(Job):
                     room -= length_hint(result)
             except Exception as error:
                 error.add_note(f"while reducing the key {short_repr(key)}")
-                if type(values) is StoredValues and values.has_lost_change:
-                    error.add_note(_describe_lost_change(key))
                 raise
-            if type(values) is StoredValues and values.has_lost_change:
-                lost_change = _describe_lost_change(key)
             keys.append(key)
             results.append(result)
             room -= 2 * VALUE_BYTES + key_length
@@ -151,16 +137,7 @@ class FunctionJob(Job):
                 results = []
                 room = files.BLOCK_BYTES
         files.write_block(file, task.codec.dumps_block((keys, results)))
-        return watch.finish(Reduced(task.number, count + len(keys), Extent(str(path), 0, file.tell())), lost_change)
-
-
-def _describe_lost_change(key: Any) -> str:
-    return (
-        f"the reducer has changed values of the key {short_repr(key)}, and then read them again or returned them. "
-        "This key has so many values that each reading loads them from disk, so the changes were lost. "
-        "Reading can change a value too, as with a defaultdict. If the reducer needs the changes, begin it with "
-        "`values = list(values)`, or do all its work in one pass"
-    )
+        return watch.finish(Reduced(task.number, count + len(keys), Extent(str(path), 0, file.tell())))
 
 
 class _MapBuffer:

@@ -7,17 +7,16 @@ of a mutable value, and gives every value a known size. Since `bytes` values are
 from __future__ import annotations
 
 import pickle
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
-from itertools import chain, pairwise
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from operator import eq, index, length_hint
 from pathlib import Path
-from random import Random
 from typing import Any, Final, Self
 
+from zcluster.errors import NotSupported
 from zcluster.mapreduce import files
-from zcluster.mapreduce.changes import is_changed
+from zcluster.mapreduce.changes import LoadedValues
 from zcluster.mapreduce.codec import Codec
 from zcluster.mapreduce.files import Extent
 
@@ -25,10 +24,6 @@ VALUE_BYTES: Final = 64
 """The memory of a packed value in a list, without its `len`."""
 SMALL_BITS: Final = 128
 SMALL_TYPES: Final = frozenset((float, bool, type(None)))
-SAMPLE_VALUES_MAX: Final = 128
-"""This many stored values are watched for changes, or a quarter of a block if fewer, and as many ends of blocks."""
-SAMPLE_BYTES_MAX: Final = 8 << 20
-"""Bounds the watched values together. A large value has a block of its own, and so is the end of a block."""
 
 
 def pack(value: Any, codec: Codec) -> Any:
@@ -62,11 +57,8 @@ def cut(values: list[Any]) -> Iterator[tuple[int, list[Any]]]:
 class StoredValues(Sequence[Any]):
     """The values of a key that has too many for memory: a read-only sequence in a file, which pickles as a list.
 
-    Each reading loads new copies. To notice a change that is lost in this way, the sequence keeps a sample of the
-    values that it has given out, and compares each with the next copy for its position. One pass compares nothing.
-
-    Attributes:
-        has_lost_change: a value was changed, and a later reading has given it as it was stored.
+    A value stays the same object while the reducer holds it. Any other is loaded again for each reading, which raises
+    NotSupported if that would undo a change.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -75,8 +67,9 @@ class StoredValues(Sequence[Any]):
         self._counts = [0]  # of the values before each block, and then of all
         self._offsets = [0]
         self._cached: tuple[int, list[Any]] = (0, [])  # the position of a block's first value, and the block
-        self._given: dict[int, Any] = {}  # by position
-        self.has_lost_change = False
+        self._loaded: dict[int, LoadedValues] = {}  # by block
+        self._changed: set[int] = set()  # the blocks of which a changed value was released
+        self._room = 0  # the bytes to load before the next release
 
     def move_in(self, packed: list[Any]) -> Self:
         """Append packed values, and empty their list."""
@@ -92,65 +85,47 @@ class StoredValues(Sequence[Any]):
         self._path.unlink(missing_ok=True)
         self._file.raw.close()
 
-    def _block(self, number: int) -> list[Any]:
+    def _packed(self, number: int) -> list[Any]:
         (data,) = Extent(str(self._path), self._offsets[number], self._offsets[number + 1]).blocks()
-        return unpack(pickle.loads(data))
+        packed: list[Any] = pickle.loads(data)
+        return packed
 
-    @cached_property
-    def _sample(self) -> set[int]:
-        """The positions to watch: both ends, and random ones, which no period of the data can evade.
+    def _block(self, number: int) -> list[Any]:
+        """Return the values of a block, after releasing those that the reducer has let go."""
+        if number in self._loaded:
+            self._release(number)
+        if number in self._changed:
+            raise NotSupported(
+                "the reducer has changed values, and then read them again or returned them. This key has so many "
+                "values that each reading loads them from disk, so the changes would be lost. Reading can change a "
+                "value too, as with a defaultdict. Begin the reducer with `values = list(values)`, or do all its work "
+                "in one pass"
+            )
+        if self._room <= 0:
+            # The first block stays until it is read again. It shows changes through parts that outlive their values.
+            for each in list(self._loaded)[1:]:
+                self._release(each)
+            # The more the reducer holds, the rarer the releases, so that their time stays linear.
+            self._room = sum(loaded.size for loaded in list(self._loaded.values())[1:])
+        self._room -= self._offsets[number + 1] - self._offsets[number]
+        packed = self._packed(number)
+        if bytes not in set(map(type, packed)):
+            return packed
+        return self._loaded.setdefault(number, LoadedValues()).unpack(packed)
 
-        A reducer that goes by index loses its changes only between blocks, so the last values of blocks are added.
-        """
-        count = min(SAMPLE_VALUES_MAX, len(self), len(self) * files.BLOCK_BYTES // (4 * self._offsets[-1]))
-        chooser = Random(0)
-        block_ends = [end - 1 for end in self._counts[1:]]
-        chosen = {
-            0,
-            block_ends[0],
-            block_ends[-1],
-            *chooser.sample(range(len(self)), count),
-            *chooser.sample(block_ends, min(count, len(block_ends))),
-        }
-        return set(self._fitting(sorted(chosen)))
-
-    def _fitting(self, positions: Iterable[int]) -> Iterator[int]:
-        """Yield the positions whose values fit into SAMPLE_BYTES_MAX, judging by the mean size in their blocks."""
-        room = SAMPLE_BYTES_MAX
-        for position in positions:
-            end = bisect_right(self._counts, position)
-            size = (self._offsets[end] - self._offsets[end - 1]) // (self._counts[end] - self._counts[end - 1])
-            if size <= room:
-                room -= size
-                yield position
-
-    def _watch(self, position: int, value: Any) -> None:
-        """Note that a value of the sample is being given out."""
-        earlier = self._given.get(position, value)
-        self._given[position] = value
-        if earlier is not value and not self.has_lost_change:
-            self.has_lost_change = is_changed(earlier, value)
-
-    def _pieces(self) -> Iterator[list[Any]]:
-        """Yield all values in lists. Each value of the sample begins a list, so it is watched only when it is read."""
-        sample = sorted(self._sample)
-        for number, (first, end) in enumerate(pairwise(self._counts)):
-            block = self._block(number)
-            start = 0
-            for position in sample[bisect_left(sample, first) : bisect_left(sample, end)]:
-                yield block[start : position - first]
-                start = position - first
-                self._watch(position, block[start])
-            del block[:start]
-            yield block
-            del block  # before the next one is loaded
+    def _release(self, number: int) -> None:
+        loaded = self._loaded[number]
+        if loaded.release(lambda: self._packed(number)):
+            self._changed.add(number)
+        if number in self._changed or not loaded.size:
+            del self._loaded[number]
 
     def __len__(self) -> int:
         return self._counts[-1]
 
     def __iter__(self) -> Iterator[Any]:
         # With a generator in it, the iterator cannot be pickled as a result, which would outlive the file.
-        return chain.from_iterable(self._pieces())
+        return chain.from_iterable(self._block(number) for number in range(len(self._counts) - 1))
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, list | StoredValues) and len(self) == len(other) and all(map(eq, self, other))
@@ -167,10 +142,7 @@ class StoredValues(Sequence[Any]):
         if not first <= position < first + len(block):
             number = bisect_right(self._counts, range(len(self))[position]) - 1
             first, block = self._cached = self._counts[number], self._block(number)
-        value = block[position - first]
-        if position in self._sample:
-            self._watch(position, value)
-        return value
+        return block[position - first]
 
     def __reduce__(self) -> tuple[Any, ...]:
         return list, (), None, iter(self)

@@ -17,15 +17,19 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from zcluster.errors import InvalidInput
+from zcluster.errors import InvalidInput, TooLarge
+from zcluster.mapreduce.batches import short_repr
 from zcluster.mapreduce.compression import SUFFIXES, compression_of, decompress
 
 CHUNK_BYTES: Final = 256 << 10
 SAMPLE_BYTES: Final = 512
+PATH_LENGTH_MAX: Final = 4096
+PATTERN_LEVELS_MAX: Final = 100
 HIDDEN: Final = (".", "_")
 """Prefixes of the names that a directory does not contribute, such as `_SUCCESS` and `.DS_Store`."""
 
 _WILDCARD: Final = re.compile(r"[*?[]")
+_REPEATED_ANY_DEPTH: Final = re.compile(r"(?<![^/])\*\*/(?=\*\*(?:/|$))")
 _NEGATED_SET: Final = re.compile(r"\[\^(\]?+[^\]]*\])|\[!?+\]?+[^\]]*\]")
 """A set in brackets. The group matches after a ^, which negates the set in shells and Hadoop, but not in `fnmatch`."""
 _BINARY: Final = re.compile(rb"(?!\xff\xfe|\xfe\xff)[^\0-\x08]*[\0-\x08]")
@@ -50,8 +54,10 @@ def local_path(location: str) -> str:
     """Return the path of a path or a `file:` URI.
 
     Raises:
-        InvalidInput: Raised for any other URI.
+        InvalidInput: Raised for any other URI, and for a path that is too long.
     """
+    if len(location) > PATH_LENGTH_MAX:
+        raise TooLarge(f"a path has at most {PATH_LENGTH_MAX:,} characters, unlike {short_repr(location)}")
     if location.startswith(("file:///", "file://localhost/")):
         return "/" + location.split("/", 3)[3]
     if "://" in location:
@@ -77,7 +83,10 @@ def find_files(pattern: str, *, hidden: tuple[str, ...] = (".",), required: bool
         matches = [str(path)]
     else:  # the part of the pattern that exists is a name, even if it contains brackets
         root = next(parent for parent in path.parents if os.path.lexists(parent))
-        matches = sorted(_expand(str(root), path.relative_to(root).parts, hidden, frozenset()))
+        parts = Path(_REPEATED_ANY_DEPTH.sub("", str(path.relative_to(root)))).parts
+        if len(parts) > PATTERN_LEVELS_MAX:
+            raise TooLarge(f"a pattern has at most {PATTERN_LEVELS_MAX} levels, unlike {short_repr(pattern)}")
+        matches = sorted(_expand(str(root), parts, hidden, frozenset()))
     if not matches and required:
         problem = "no file matches" if _WILDCARD.search(pattern) else "there is no file or directory"
         raise InvalidInput(f"{problem} {path}")

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import codecs
 import os
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, pairwise
+from contextlib import suppress
+from itertools import chain, islice, pairwise
 from typing import Any, Final, NamedTuple, Protocol
 
-from zcluster.errors import InvalidInput, WrongType
+from zcluster.errors import InvalidInput, TooLarge, WrongType
+from zcluster.mapreduce.batches import short_repr
 from zcluster.mapreduce.input_files import InputFile, find_files, local_path, snapshot
 from zcluster.text.formatting import plural
 
@@ -28,29 +29,19 @@ COMPRESSION_RATIO: Final = 5
 """The assumed ratio, for dividing the work evenly."""
 OPEN_COST_BYTES: Final = 4096
 """Opening a file counts as reading this much, so that a split has a bounded number of files."""
-LONG_LINE_BYTES: Final = 1 << 20
-"""A reader can refuse a longer line by its beginning, before all of it is in memory."""
+LINE_BYTES_MAX: Final = 128 << 20
+"""A line is in memory several times while it is decoded. Without a limit, a file without line ends would take all."""
+PATHS_MAX: Final = 1_000_000
 
-_BYTE_ORDER_MARKS: Final = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # before UTF-16, whose mark it begins with
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
-_WITHOUT_MARK: Final = {"utf-8-sig": "utf-8", "utf-16": "utf-16-le", "utf-32": "utf-32-le"}
 _STATEFUL_ENCODINGS: Final = ("iso2022", "utf-7", "hz")
-_HEAD_BYTES: Final = 4096
-"""This much of a file shows whether it is UTF-16 or UTF-32."""
-_CONTROL_CHARACTER: Final = re.compile(r"[\0\x02-\x08]")
 
 
 def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors: str = "strict") -> Lines:
     """Return the lines of text files, without their line ends, as an input for `map_reduce` or to iterate over.
 
-    Lines end with LF, CRLF or CR. Files compressed with gzip, bzip2 or xz are recognized by their content, and
-    decompressed. A damaged file, or another format such as zip, is an error. A compressed or UTF-16 file cannot be
-    divided among tasks.
+    Lines end with LF, CRLF or CR, and have at most 128 MiB. Files compressed with gzip, bzip2 or xz are recognized by
+    their content, and decompressed. A damaged file, or another format such as zip, is an error. A compressed or UTF-16
+    file cannot be divided among tasks.
 
     The files are chosen now, and read later. Data that is appended after a job has begun is not read. A file that is
     rewritten or removed meanwhile is an error.
@@ -59,8 +50,9 @@ def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors
         paths: files, directories or glob patterns (`**` matches any depth, and `[^1]` is like `[!1]`), or lists of
             them. A directory stands for all files below it, except for names that begin with `.` or `_`. A directory or
             pattern that also finds a file through a symbolic link includes it once.
-        encoding: of the files that have no byte-order mark.
-        errors: as for `open`. With "strict", bytes that do not decode raise InvalidInput with the file and the line.
+        encoding: of all the files. Its byte-order mark is left out, so "utf-8" means "utf-8-sig".
+        errors: as for `open`. With "strict", a NUL or bytes that do not decode raise InvalidInput with the file and
+            the line. Any other value lets a NUL through.
 
     Raises:
         InvalidInput: A path or pattern matches no file, or the encoding is unknown.
@@ -81,24 +73,27 @@ def choose_files(caller: str, paths: Sequence[PathName | Iterable[PathName]], en
     patterns: list[Any] = []
     for each in paths:
         if isinstance(each, Iterable) and not isinstance(each, str | bytes):
-            patterns.extend(each)
+            patterns.extend(islice(each, PATHS_MAX + 1))
         else:
             patterns.append(each)
     if not patterns:
         raise InvalidInput(f"{caller} needs at least one path or pattern")
+    if len(patterns) > PATHS_MAX:
+        raise TooLarge(f"{caller} takes at most {PATHS_MAX:,} paths; pass their directory or a pattern")
     for pattern in patterns:
         if not isinstance(pattern, str | bytes | os.PathLike):
             raise WrongType(f"{caller} takes paths and patterns, not {type(pattern).__name__}")
     try:
-        "".encode(encoding)
+        codec = codecs.lookup(encoding[:100]).name.removesuffix("-sig")
+        "\ufeff".encode(codec, "ignore")  # fails for codecs that are not for text files
         codecs.lookup_error(errors)
-    except LookupError as error:
-        raise InvalidInput(str(error)) from None
-    codec = codecs.lookup(encoding).name
+    except LookupError, TypeError, ValueError:
+        given = f"encoding={short_repr(encoding)} and errors={short_repr(errors)}"
+        raise InvalidInput(f"{caller} cannot decode text with {given}; both are names as for open()") from None
     files: list[str] = []
     for pattern in patterns:
         files.extend(find_files(local_path(os.fsdecode(pattern))))
-    return Lines(files, _WITHOUT_MARK.get(codec, codec), errors, caller)
+    return Lines(files, codec, errors, caller)
 
 
 class Lines:
@@ -151,7 +146,7 @@ class Lines:
 
 
 class Range(Protocol):
-    """A part of a file. Its blocks have the mapper's `items` and `suspicions`, and can `locate` an item."""
+    """A part of a file. Its blocks have the mapper's `items`, and can `locate` an item."""
 
     @property
     def size(self) -> int: ...
@@ -211,18 +206,16 @@ class Block(NamedTuple):
     def items(self) -> list[str]:
         return self.lines
 
-    @property
-    def suspicions(self) -> tuple[()]:
-        """Only the blocks of `rows` have any."""
-        return ()
-
     def locate(self, index: int) -> str:
         """Name the file and the line number of `lines[index]`. This may read the file, so it is for errors only."""
         return self.source.locate(self.first + index)
 
 
-class _DecodingFailed(Exception):
-    """The bytes after those that were yielded do not decode. The `__cause__` says why."""
+class LineTooLong(Exception):
+    """The line after those that were yielded has more than LINE_BYTES_MAX."""
+
+    def __str__(self) -> str:
+        return f"longer than the limit of {LINE_BYTES_MAX >> 20} MiB"
 
 
 class FileRange(NamedTuple):
@@ -247,114 +240,112 @@ class FileRange(NamedTuple):
 
     def cut(self, size: int) -> list[FileRange]:
         """Cut a whole file into equal ranges of at most `size` bytes, if it can be divided."""
-        encoding, _ = _choose_encoding(self.file.start, self.encoding)
         count = 1
-        if not self.file.compression and _cuts_at_line_feeds(encoding):
+        if not self.file.compression and _cuts_at_line_feeds(self.encoding):
             count = max(1, -(-self.end // size))  # rounded up
         borders = (self.end * number // count for number in range(count + 1))
         return [self._replace(start=start, end=end) for start, end in pairwise(borders)]
 
     def has_own_byte(self, character: str) -> bool:
         """Whether a divisible file writes a character as one byte that is never a part of another character."""
-        encoding, _ = _choose_encoding(self.file.start, self.encoding)
-        is_single_byte = len(bytes(range(256)).decode(encoding, "replace")) == 256
-        return character.isascii() and (encoding == "utf-8" or is_single_byte or character in "\t ,;")
+        is_single_byte = len(bytes(range(256)).decode(self.encoding, "replace")) == 256
+        return character.isascii() and (self.encoding == "utf-8" or is_single_byte or character in "\t ,;")
 
     def describe(self) -> str:
         if self.end - self.start == self.file.size:
             return self.file.path
         return f"{self.file.path}, bytes {self.start:,} to {self.end:,}"
 
-    def blocks(self, check_long: Callable[[int, str], None] | None = None) -> Iterator[Block]:
+    def blocks(self) -> Iterator[Block]:
         """Yield the decoded lines.
 
-        Args:
-            check_long: gets the index and the beginning of a long line, and may raise to refuse it.
-
         Raises:
-            InvalidInput: A line does not decode, or the file has changed or cannot be read.
+            InvalidInput: A line does not decode, holds a NUL or is too long, or the file has changed or cannot be read.
         """
+        decoding = (self.encoding, self.errors)
+        if not _cuts_at_line_feeds(self.encoding):
+            decoding = ("utf-8", "surrogatepass")  # see `_to_utf8`
         count = 0
-
-        def on_long_line(head: bytes) -> None:
-            if check_long is not None:
-                check_long(count, head.decode(encoding, "replace"))
-
-        try:
-            encoding, errors, chunks = self._read()
-            for data in whole_lines(chunks, on_long_line):
-                try:
-                    block_lines = data.decode(encoding, errors).split("\n")
-                except UnicodeDecodeError as error:
-                    count += data.count(b"\n", 0, error.start)
-                    raise _DecodingFailed from error
-                if not block_lines[-1]:  # always, unless an error handler has swallowed the last LF
-                    block_lines.pop()
-                following = count + len(block_lines)
-                yield Block(block_lines, self, count)
-                count = following
-        except _DecodingFailed as failure:
-            raise self._undecodable(failure, count) from failure.__cause__
+        for data in self._checked_blocks(lambda: count):  # noqa: B023
+            try:
+                block_lines = data.decode(*decoding).split("\n")
+            except UnicodeDecodeError as error:
+                raise self._undecodable(error, count + data.count(b"\n", 0, error.start)) from None
+            if not block_lines[-1]:  # always, unless an error handler has swallowed the last LF
+                block_lines.pop()
+            following = count + len(block_lines)
+            yield Block(block_lines, self, count)
+            count = following
 
     def byte_blocks(self) -> Iterator[bytes]:
-        """Yield blocks of whole lines, each ending in LF, undecoded. UTF-16 and UTF-32 are converted to UTF-8.
+        """Yield blocks of whole lines, each ending in LF. They are undecoded, or converted to UTF-8 if indivisible.
 
         Raises:
-            InvalidInput: The file has changed or cannot be read, or its conversion to UTF-8 fails.
+            InvalidInput: A line holds a NUL, is too long or cannot be converted, or the file cannot be read.
         """
         count = 0
+        for data in self._checked_blocks(lambda: count):  # noqa: B023
+            count += data.count(b"\n")
+            yield data
+
+    def _checked_blocks(self, count: Callable[[], int]) -> Iterator[bytes]:
+        """Yield blocks of whole lines. `count` returns the number of lines so far, which decoding gives for free."""
         try:
-            for data in whole_lines(self._read()[2]):
-                count += data.count(b"\n")
+            for data in whole_lines(self._chunks()):
+                if self.errors == "strict" and b"\0" in data:
+                    where = self.locate(count() + data.count(b"\n", 0, data.index(b"\0")))
+                    raise InvalidInput(f"{where} holds a NUL, as UTF-16 and binary data do; {self._remedy}")
                 yield data
-        except _DecodingFailed as failure:
-            raise self._undecodable(failure, count) from failure.__cause__
+        except UnicodeDecodeError as error:
+            raise self._undecodable(error, count()) from None
+        except LineTooLong as error:
+            advice = "write one record on each line, as `jq -c '.[]'` does for an array of JSON"
+            raise TooLarge(f"{self.locate(count())} is {error}; {advice}") from None
 
     def raw_blocks(self, skip: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the lines of a whole, divisible file after the first `skip`, in unchanged blocks with their offsets."""
-        _, offset = _choose_encoding(self.file.start, self.encoding)
-        for block in _regroup(self.file.chunks(offset, self.end)):
-            length = 0  # of the lines to skip in this block
-            if skip:
-                skipped = block.splitlines(keepends=True)[:skip]
-                skip -= len(skipped)
-                length = sum(map(len, skipped))
-            if length < len(block):
-                yield offset + length, block[length:]
-            offset += len(block)
+        """Yield the lines of a whole, divisible file after the first `skip`, in unchanged blocks with their offsets.
+
+        They end before a line that is too long, which is for its reader to refuse.
+        """
+        offset = len(self.file.start) - len(self._without_mark(self.file.start))
+        with suppress(LineTooLong):
+            for block in _regroup(self.file.chunks(offset, self.end)):
+                length = 0  # of the lines to skip in this block
+                if skip:
+                    skipped = block.splitlines(keepends=True)[:skip]
+                    skip -= len(skipped)
+                    length = sum(map(len, skipped))
+                if length < len(block):
+                    yield offset + length, block[length:]
+                offset += len(block)
 
     def locate(self, index: int) -> str:
         """Name the file and the line number of this range's line `index`."""
         try:
             number = index + 1
             if self.start:
-                before = self._replace(start=0, end=self.start)
-                number += sum(data.count(b"\n") for data in before.byte_blocks())
-        except InvalidInput:  # the file has changed; the error that is being reported matters more
+                before = self._replace(start=0, end=self.start)._chunks()
+                number += sum(data.count(b"\n") for data in whole_lines(before))
+        except InvalidInput, LineTooLong:  # the error that is being reported matters more
             return f"{self.file.path}, line {index + 1} after byte {self.start}"
         return f"{self.file.path}, line {number}"
 
-    def _read(self) -> tuple[str, str, Iterator[bytes]]:
-        """Return the encoding and the error handler that decode the bytes of the lines, and those bytes in chunks."""
+    def _chunks(self) -> Iterator[bytes]:
+        """Return the bytes of the lines in chunks."""
         start = self._next_line_start(self.start, self.end)
         end = start
         if start < self.end:
             end = self._next_line_start(self.end, self.file.size)
         chunks = self.file.chunks(start, end)
-        head = next(chunks, b"")
-        is_whole = not start and end == self.file.size
-        file_head = head
-        if not is_whole:
-            file_head = b"".join(self.file.chunks(0, min(self.file.size, _HEAD_BYTES)))
-        encoding, mark_length = _choose_encoding(file_head, self.encoding)
-        if encoding == "utf-8" and not mark_length:
-            self._refuse_wide_encoding(file_head[:_HEAD_BYTES])
         if not start:
-            head = head[mark_length:]
-        chunks = chain([head], chunks)
-        if _cuts_at_line_feeds(encoding):
-            return encoding, self.errors, chunks
-        return "utf-8", "surrogatepass", _to_utf8(chunks, encoding, self.errors)
+            chunks = chain([self._without_mark(next(chunks, b""))], chunks)
+        if _cuts_at_line_feeds(self.encoding):
+            return chunks
+        return _to_utf8(chunks, self.encoding, self.errors)
+
+    def _without_mark(self, head: bytes) -> bytes:
+        """Remove the encoding's byte-order mark. The codec "utf-8-sig" would remove one from each block."""
+        return head.removeprefix("\ufeff".encode(self.encoding, "ignore"))
 
     def _next_line_start(self, offset: int, limit: int) -> int:
         """Return the first offset from `offset` to `limit` that follows an LF, or else `limit`."""
@@ -367,55 +358,18 @@ class FileRange(NamedTuple):
             offset += len(chunk)
         return limit
 
-    def _refuse_wide_encoding(self, head: bytes) -> None:
-        """Raise InvalidInput if a file that is read as UTF-8 seems to be UTF-16 or UTF-32."""
-        encoding = _wide_encoding(head)
-        if encoding:
-            advice = f'pass encoding="{encoding}" to {self.caller}'
-            if self.caller is None:
-                advice = f"convert it with: iconv -f {encoding[:6].upper()}{encoding[7:].upper()} -t UTF-8"
-            raise InvalidInput(f"{self.file.path} seems to be {encoding[:6].upper()}; {advice}")
+    @property
+    def _remedy(self) -> str:
+        if self.caller is None:
+            return "convert the file with `iconv -f UTF-16 -t UTF-8`, or pass --raw to keep its bytes"
+        examples = '"cp1252", "utf-16" or "utf-16-le"'
+        return f'pass the file\'s encoding= (such as {examples}) or errors="replace" to {self.caller}'
 
-    def _undecodable(self, failure: _DecodingFailed, index: int) -> InvalidInput:
-        error = failure.__cause__
-        assert isinstance(error, UnicodeDecodeError)
-        advice = "repair the file"
-        if self.caller:
-            advice = f'pass the file\'s encoding= or errors="replace" to {self.caller}'
+    def _undecodable(self, error: UnicodeDecodeError, index: int) -> InvalidInput:
+        data = short_repr(error.object[error.start : error.end])
         return InvalidInput(
-            f"{self.locate(index)}: {error.object[error.start : error.end]!r} is not valid {error.encoding} "
-            f"({error.reason}); {advice}"
+            f"{self.locate(index)}: {data} is not valid {self.encoding} ({error.reason}); {self._remedy}"
         )
-
-
-def _wide_encoding(head: bytes) -> str | None:
-    """Recognize UTF-16 and UTF-32 without a byte-order mark. They are often valid UTF-8, with a NUL beside each letter.
-
-    Latin text shows by its letters, and text in other scripts by its line ends.
-    """
-    if b"\0" not in head:
-        return None
-    for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
-        try:
-            text = codecs.getincrementaldecoder(encoding)().decode(head)
-        except UnicodeDecodeError:
-            continue
-        if len(text) < 2 or _CONTROL_CHARACTER.search(text):
-            continue
-        if sum(character <= "\xff" for character in text) > 0.8 * len(text):
-            return encoding
-        is_utf8 = "\ufffd" not in head.decode("utf-8", "replace")[:-1]
-        if text.count("\n") > (0.8 if is_utf8 else 0.2) * head.count(b"\n"):
-            return encoding
-    return None
-
-
-def _choose_encoding(head: bytes, default: str) -> tuple[str, int]:
-    """Return the encoding of a text that begins with `head`, and the length of its byte-order mark."""
-    for mark, name in _BYTE_ORDER_MARKS.items():
-        if head.startswith(mark):
-            return name, len(mark)
-    return default, 0
 
 
 def _cuts_at_line_feeds(encoding: str) -> bool:
@@ -432,20 +386,20 @@ def _to_utf8(chunks: Iterable[bytes], encoding: str, errors: str) -> Iterator[by
     except UnicodeDecodeError as error:
         # The lines before the error count towards its line number. The "?" shows that no LF follows a final CR.
         yield error.object[: error.start].decode(encoding, "replace").encode("utf-8", "surrogatepass") + b"?"
-        raise _DecodingFailed from error
+        raise
 
 
-def whole_lines(chunks: Iterable[bytes], on_long_line: Callable[[bytes], None] | None = None) -> Iterator[bytes]:
-    """Regroup chunks into blocks of whole lines, and end every line in LF."""
-    for block in map(_with_line_feeds, _regroup(chunks, on_long_line)):
+def whole_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Regroup chunks into blocks of whole lines, and end every line in LF. Raise LineTooLong for one that is."""
+    for block in map(_with_line_feeds, _regroup(chunks)):
         if block.endswith(b"\n"):
             yield block
         else:
             yield block + b"\n"
 
 
-def _regroup(chunks: Iterable[bytes], on_long_line: Callable[[bytes], None] | None = None) -> Iterator[bytes]:
-    """Regroup chunks into blocks that end where a line does. `on_long_line` gets the beginning of each long line."""
+def _regroup(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Regroup chunks into blocks that end where a line does."""
     pending: list[bytes] = []
     size = 0  # of `pending`
     for chunk in chunks:
@@ -458,9 +412,9 @@ def _regroup(chunks: Iterable[bytes], on_long_line: Callable[[bytes], None] | No
             size = 0
             yield block
         pending.append(chunk[cut:])
-        if on_long_line is not None and size <= LONG_LINE_BYTES < size + len(pending[-1]):
-            on_long_line(b"".join(pending))
         size += len(pending[-1])
+        if size > LINE_BYTES_MAX + 1:  # it may end in a CR
+            raise LineTooLong
     rest = b"".join(pending)
     if rest:
         yield rest

@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
 from itertools import chain, islice, pairwise
 from typing import Any, Final, NamedTuple
 
@@ -19,14 +18,26 @@ import msgspec
 
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.mapreduce.batches import short_repr
-from zcluster.mapreduce.delimited import BLANK, Options, Records, Table, read_table, record_ends, rows_after
+from zcluster.mapreduce.delimited import (
+    BLANK,
+    COLUMNS_MAX,
+    SAMPLE_CHARACTERS,
+    Options,
+    Table,
+    doubt_about_note,
+    read_records,
+    read_table,
+    record_ends,
+    rows_after,
+)
 from zcluster.mapreduce.lines import FileRange, Lines, PathName, Split, choose_files, group_ranges
-from zcluster.mapreduce.suspicions import Reporter, Suspicion, is_labelled_total, label_like_a_total
+from zcluster.mapreduce.suspicions import is_labelled_total, is_like_a_footnote, is_like_totals, total_label
 from zcluster.text.formatting import plural
 
 BLOCK_CHARACTERS: Final = 256 << 10
 NEAR_END_ROWS: Final = 10
-"""Totals are looked for among this many last rows of a file."""
+"""Totals and footnotes are looked for among this many last rows of a file."""
+SKIP_MAX: Final = 10**12
 JSON_SUFFIXES: Final = (".jsonl", ".ndjson", ".json")
 _JSON_START: Final = re.compile(r'\s*(?:\[\s*)?(?:\{\s*["}]|[\[{]\s*$)')
 
@@ -47,8 +58,10 @@ def rows(
     """Return the records of CSV, TSV and JSON Lines files as dictionaries, for `map_reduce` or to iterate over.
 
     The first line of a CSV or TSV file is its header, unless `skip`, `comment` or `columns` says otherwise. Every other
-    row that is not empty is a record of strings, and a short one is filled with "". A suspicious line gives a
-    RuntimeWarning, and one that cannot be read raises InvalidInput; both name the file and the line.
+    row that is not empty is a record of strings, and a short one is filled with "". A line that cannot be read raises
+    InvalidInput with the file and the line. So does an ambiguous one, and the message names the argument that decides:
+    a header that resembles a record or a title, a repeated header, a line with a single field, a row of totals at the
+    end, and quotes around whole rows in a file with tabs or bars. A row has at most 1,000,000 fields.
 
     A name that is used again gets ".1", ".2" and so on. A value in a column without a name gets a key like "column 3".
 
@@ -63,23 +76,25 @@ def rows(
         delimiter: one character. By default each file shows whether it is a comma, a semicolon, a tab or a bar.
         columns: the names of the columns, for files without a header.
         skip: the number of lines above the header, or above the first record if there is no header. With it, even
-            with 0, a header that resembles the data gives no warning.
+            with 0, the first row may resemble a record or a title.
         comment: leave out each line that begins with this text, or with one of several, outside a quoted field.
         quoted: False if double quotes are ordinary characters, as in many TSV files. True if they certainly are not.
         drop_totals: True leaves out the rows at the end of a file whose first field is "Total", "Totals", "Grand total"
-            or "Sum". Unless it is False, any other row like a total among the last ten gives a warning.
+            or "Sum", and any other row of totals among the last ten. False reads such rows as records, and also notes.
 
     Raises:
         InvalidInput: A path or pattern matches no file, or an argument has a wrong value.
         WrongType: A path, `columns`, `comment`, `quoted` or `drop_totals` has the wrong type.
     """
     if delimiter is not None and (not isinstance(delimiter, str) or len(delimiter) != 1 or delimiter in '"\r\n'):
-        raise InvalidInput(f"delimiter must be one character other than a quote or a line end, not {delimiter!r}")
-    if skip is not None and (type(skip) is not int or skip < 0):
-        raise InvalidInput(f"skip must be a number of lines, not {skip!r}")
+        raise InvalidInput(
+            f"delimiter must be one character other than a quote or a line end, not {short_repr(delimiter)}"
+        )
+    if skip is not None and (type(skip) is not int or not 0 <= skip <= SKIP_MAX):
+        raise InvalidInput(f"skip must be a number of lines from 0 to {SKIP_MAX:,}, not {short_repr(skip)}")
     for name, value in (("quoted", quoted), ("drop_totals", drop_totals)):
         if value is not None and not isinstance(value, bool):
-            raise WrongType(f"{name} must be True, False or None, not {value!r}")
+            raise WrongType(f"{name} must be True, False or None, not {short_repr(value)}")
     names = None if columns is None else _checked_columns(columns)
     options = Options(delimiter, names, skip, quoted, drop_totals, _checked_comments(comment))
     return Rows(choose_files("rows()", paths, encoding, errors), options)
@@ -88,11 +103,11 @@ def rows(
 def _checked_columns(columns: object) -> tuple[str, ...]:
     names = None
     if isinstance(columns, Iterable) and not isinstance(columns, str | set | frozenset):  # a set has no order
-        names = tuple(columns)
+        names = tuple(islice(columns, COLUMNS_MAX + 1))
     if names is None or not all(isinstance(name, str) for name in names):
         raise WrongType(f"columns must be a list of strings, not {short_repr(columns)}")
-    if not names or len(set(names)) < len(names):
-        raise InvalidInput(f"columns must have one name for each column, all different, not {short_repr(columns)}")
+    if not 0 < len(names) <= COLUMNS_MAX or len(set(names)) < len(names):
+        raise InvalidInput(f"columns must have 1 to {COLUMNS_MAX:,} names, all different, not {short_repr(columns)}")
     return names
 
 
@@ -126,15 +141,8 @@ class Rows:
         return f"<rows of {plural(len(self.paths), 'file')}>"
 
     def __iter__(self) -> Iterator[Row]:
-        return chain.from_iterable(self._reported_blocks())
-
-    def _reported_blocks(self) -> Iterator[list[Row]]:
-        """Yield the records of each block, after warning of the block's suspicions."""
-        reporter = Reporter()
-        for file in self._lines.files():
-            for block in RowRange(file, self._options).blocks():
-                reporter.report(block.suspicions, stacklevel=2)
-                yield block.items
+        ranges = (RowRange(file, self._options) for file in self._lines.files())
+        return chain.from_iterable(block.items for each in ranges for block in each.blocks())
 
     @property
     def size(self) -> int:
@@ -220,13 +228,11 @@ class RowBlock(NamedTuple):
 
     Attributes:
         line_indexes: for each record, the index of its first line in the range.
-        suspicions: about the range so far.
     """
 
     items: list[Row]
     line_indexes: list[int]
     source: FileRange
-    suspicions: tuple[Suspicion, ...] = ()
 
     def locate(self, index: int) -> str:
         """Name the file and the line of `items[index]`. This may read the file, so it is for errors only."""
@@ -235,51 +241,60 @@ class RowBlock(NamedTuple):
 
 def _delimited_blocks(source: FileRange, table: Table, drop_totals: bool | None) -> Iterator[RowBlock]:
     """Yield the records of a range. The last few wait for the last block, because they may be totals."""
-    records = Records(source, table)
     items: list[Row] = []
     indexes: list[int] = []
     room = BLOCK_CHARACTERS
-    for index, row in records:
+    for index, row in read_records(source, table, keeps_notes=drop_totals is False):
         items.append(row)
         indexes.append(index)
         room -= len("".join(row.values())) + 8 * len(row)
         if room < 0 and len(items) > NEAR_END_ROWS:
-            yield RowBlock(items[:-NEAR_END_ROWS], indexes[:-NEAR_END_ROWS], source, tuple(records.suspicions.values()))
+            yield RowBlock(items[:-NEAR_END_ROWS], indexes[:-NEAR_END_ROWS], source)
             items = items[-NEAR_END_ROWS:]
             indexes = indexes[-NEAR_END_ROWS:]
             room = BLOCK_CHARACTERS
     block = RowBlock(items, indexes, source)
     if drop_totals is not False:
-        _handle_totals(block, table, records, bool(drop_totals))
-    yield block._replace(suspicions=tuple(records.suspicions.values()))
+        _check_last_rows(block, table, bool(drop_totals))
+    yield block
 
 
-def _handle_totals(block: RowBlock, table: Table, records: Records, drop: bool) -> None:
-    """Examine the file's last rows among a range's last block: drop the totals that end it, and suspect the others."""
-    if not any(label_like_a_total(list(row.values())) for row in block.items[-NEAR_END_ROWS:]):
+def _check_last_rows(block: RowBlock, table: Table, drop: bool) -> None:
+    """Refuse footnotes, and drop or refuse totals, among those of the file's last rows that are in this block."""
+    if not any(
+        is_like_a_footnote([*row.values()]) or total_label(row) is not None for row in block.items[-NEAR_END_ROWS:]
+    ):
         return
     later = rows_after(block.source, table, NEAR_END_ROWS - 1)
     if later is None:
         return
-    first_near = max(0, len(block.items) + len(later) - NEAR_END_ROWS)
-    if drop and all(map(is_labelled_total, later)):
-        while len(block.items) > first_near and is_labelled_total(list(block.items[-1].values())):
-            block.items.pop()
-            block.line_indexes.pop()
-    for row, index in zip(block.items[first_near:], block.line_indexes[first_near:], strict=True):
-        fields = list(row.values())
-        label = label_like_a_total(fields)
-        if label:
-            advice = "skip it in your code"
-            if is_labelled_total(fields) and not drop:
-                advice = "pass drop_totals=True"
-            elif label == fields[0]:
-                advice = "pass comment= with its first characters"
-            text = (
-                f"may be a row of totals ({short_repr(label)}), but is read as a record. To leave it out, {advice}; "
-                "drop_totals=False ends this warning"
+    top, is_whole = _top_records(block.source, table)
+    for position in reversed(range(len(block.items))[len(later) - NEAR_END_ROWS :]):
+        row = block.items[position]
+        above = top[: -1 - len(later)] if is_whole else top
+        later.append(list(row.values()))
+        doubt = is_like_a_footnote(later[-1]) and doubt_about_note(later[-1][0], table)
+        if doubt:
+            raise InvalidInput(f"{block.locate(position)} {doubt}")
+        if drop and (all(map(is_labelled_total, later)) or is_like_totals(row, above, is_whole)):
+            del block.items[position], block.line_indexes[position]
+        elif not drop and is_like_totals(row, above, is_whole):
+            raise InvalidInput(
+                f"{block.locate(position)} ({short_repr(later[-1])}) may be a row of totals. Pass drop_totals=True to "
+                "leave it out, or drop_totals=False to read it as a record"
             )
-            records.suspect("totals", index, text)
+
+
+def _top_records(source: FileRange, table: Table) -> tuple[list[Row], bool]:
+    """Return the first records of a range's file, and whether they are all."""
+    records: list[Row] = []
+    room = SAMPLE_CHARACTERS
+    for _, row in read_records(source._replace(start=0, end=source.file.size), table, keeps_notes=True):
+        if room < 0:
+            return records, False
+        records.append(row)
+        room -= len("".join(row.values())) + 8 * len(row)
+    return records, True
 
 
 # -- JSON Lines -------------------------------------------------------------------------------------------------------
@@ -289,12 +304,7 @@ def _is_json(file: FileRange, options: Options) -> bool:
         return True
     if options.delimiter is not None or options.columns is not None:
         return False
-
-    def check_long(index: int, head: str) -> None:
-        if _JSON_START.match(head):
-            _refuse_array(file, options.skip or 0, options.comments, index, head)
-
-    lines = islice(chain.from_iterable(block.lines for block in file.blocks(check_long)), options.skip, None)
+    lines = islice(chain.from_iterable(block.lines for block in file.blocks()), options.skip, None)
     contents = (line for line in lines if line.strip(BLANK) and not line.startswith(options.comments))
     return bool(_JSON_START.match(next(contents, "")))
 
@@ -302,7 +312,7 @@ def _is_json(file: FileRange, options: Options) -> bool:
 def _json_blocks(source: FileRange, skip: int, comments: tuple[str, ...]) -> Iterator[RowBlock]:
     """Yield the objects of a range of JSON Lines, without blank lines, comments and the first `skip` lines."""
     decode = msgspec.json.Decoder(dict).decode
-    for lines in source.blocks(partial(_refuse_array, source, skip, comments)):
+    for lines in source.blocks():
         block = RowBlock([], [], source)
         for index, line in enumerate(lines.lines, lines.first):
             if index < skip or (comments and line.startswith(comments)):
@@ -318,33 +328,23 @@ def _json_blocks(source: FileRange, skip: int, comments: tuple[str, ...]) -> Ite
         yield block
 
 
-def _refuse_array(source: FileRange, skip: int, comments: tuple[str, ...], index: int, head: str) -> None:
-    """Raise InvalidInput if a record that begins with `head` is an array."""
-    if index >= skip and not head.startswith(comments) and head.lstrip(BLANK + "\ufeff").startswith("["):
-        raise _not_a_record(source, index, f"{head[:100]}...", "is not a JSON object")
-
-
 def _parse_leniently(line: str, source: FileRange, index: int) -> Row:
     """Accept what Python's `json` writes beyond the standard, such as NaN.
 
     Raises:
         InvalidInput: The line is not valid JSON, or not an object.
     """
+    problem = "is not a JSON object"
     try:
-        value = json.loads(line)
+        if not line.lstrip(BLANK).startswith("["):  # an array may be the whole file, which is slow to load
+            value = json.loads(line)
+            if isinstance(value, dict):
+                return value
     except json.JSONDecodeError as error:
         problem = f"is not valid JSON ({error.msg}: column {error.colno})"
     except (ValueError, RecursionError) as error:
         problem = f"cannot be loaded ({error})"
-    else:
-        if isinstance(value, dict):
-            return value
-        problem = "is not a JSON object"
-    raise _not_a_record(source, index, line, problem)
-
-
-def _not_a_record(source: FileRange, index: int, line: str, problem: str) -> InvalidInput:
-    return InvalidInput(
+    raise InvalidInput(
         f"{source.locate(index)} {problem}: {short_repr(line)}. JSON Lines has one whole object on each line; "
         "`jq -c '.[]'` converts an array, and `jq -c .` converts indented objects"
     )

@@ -1,95 +1,82 @@
-"""Warn about the lines of a table that can be read, but may not mean what `zcluster.rows` takes them for.
+"""Recognize the rows of a table that can be read, but may not be what `zcluster.rows` would take them for.
 
-A suspicion never changes a record. The process that reads a range collects its suspicions, and the program turns them
-into warnings, so that its filters apply and a file that many tasks read gives each warning once.
+The callers refuse such a row, and name the argument that decides its meaning. So each check is narrow enough for
+ordinary tables to pass. Rows of units and subtotals are records, as for `csv` and pandas.
 """
 
 from __future__ import annotations
 
+import math
 import re
-import warnings
-from collections import defaultdict
-from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import Final
 
-from zcluster.mapreduce.lines import FileRange
-
-FILES_MAX: Final = 10
-"""Each kind of suspicion is reported for this many files."""
-
-_NUMBER: Final = re.compile(r"(?<!\d)[-+]?\d[\d.,]*(?:[eE][-+]?\d+)?|\d[\d.,]*")
+_NUMBER: Final = re.compile(r"(?:(?<!\d)[-+])?\.?\d[\d.,]*(?:[eE][-+]?\d+)?")
 _WORD: Final = re.compile(r"[^\W\d]+")
-_YEAR: Final = re.compile(r"(?:19|20)\d\d")
+_YEAR: Final = re.compile(r"(?:1[89]|20)\d\d")
+_NEAR_YEAR: Final = re.compile(r"[12]\d{3}")
+_ADDRESS: Final = re.compile(r"\w@\w+\.\w|\w://")
+_MISSING: Final = frozenset(("", "-", ".", "?", "na", "n/a", "#n/a", "nan", "null", "none", "\\n"))
+_AMOUNT: Final = re.compile(r"[^\w.,]{0,3}[\d.,][\d.,'\s]{0,30}(?:[^\w.,]{0,3}|\s\w{1,3})")
+_FOOTNOTE: Final = re.compile(r"(?:data )?(?:source|note)s?:|[#*]+ |\u00a9|generated |exported ", re.IGNORECASE)
 _TOTAL_LABEL: Final = re.compile(r"(?:totals?|grand total|sum):?", re.IGNORECASE)
-_LIKE_A_TOTAL: Final = re.compile(r"\W*(?:(?:grand |sub-?)?totals?|sum)\b|.{1,40} totals?:?$", re.IGNORECASE)
+_LIKE_A_TOTAL: Final = re.compile(r"\W*(?:(?:grand |overall )?totals?|sum)\b", re.IGNORECASE)
 
 
-class Suspicion(NamedTuple):
-    """A doubt about one line.
+# -- the first row ----------------------------------------------------------------------------------------------------
+def is_like_a_title(first: list[str], below: list[list[str]]) -> bool:
+    """Return whether a later row is a better header: below a comment, or above columns that the first leaves empty."""
+    if first[0].startswith("# "):
+        return any(map(_is_like_names, below[:1]))
+    gaps = [position for position, name in enumerate(first) if position and not name]
+    fillers = (row for row in below if any(row[position].strip() for position in gaps if position < len(row)))
+    filler = next(fillers, None)
+    return filler is not None and _is_like_names(filler) and all(map(str.strip, filler[1 : gaps[0] + 1]))
 
-    Attributes:
-        kind: a file gets one warning of each kind.
-        source: the range that contains the line.
-        line_index: counted from the start of the range.
-        text: continues a sentence that begins with the file and the line.
+
+def _is_like_names(row: list[str]) -> bool:
+    return not any(_is_numeric(field) and not _YEAR.fullmatch(field) for field in map(str.strip, row))
+
+
+def name_like_a_value(names: list[str], below: list[list[str]]) -> str | None:
+    """Return a name that resembles the values below it, unless the other columns show that the row is a header.
+
+    >>> name_like_a_value(["Ada", "1990", "2020"], [["Bob", "1985", "2015"]])
+    '1990'
+    >>> name_like_a_value(["country", "1990", "2020"], [["Norway", "4.2", "5.4"]])
     """
-
-    kind: str
-    source: FileRange
-    line_index: int
-    text: str
-
-    def describe(self) -> str:
-        """Return the whole message. This may read the file, to count its lines."""
-        return f"{self.source.locate(self.line_index)} {self.text}"
-
-
-class Reporter:
-    """Issues the warnings for one pass over some files."""
-
-    def __init__(self) -> None:
-        self._paths: defaultdict[str, set[str]] = defaultdict(set)  # that were reported, by kind
-
-    def report(self, suspicions: Iterable[Suspicion], stacklevel: int = 1) -> None:
-        """Issue a RuntimeWarning for each suspicion that is the first of its kind in its file.
-
-        Args:
-            suspicions: of one block or one task.
-            stacklevel: as for `warnings.warn`, counted from the caller.
-        """
-        for suspicion in suspicions:
-            paths = self._paths[suspicion.kind]
-            if suspicion.source.file.path in paths or len(paths) >= FILES_MAX:
-                continue
-            paths.add(suspicion.source.file.path)
-            text = suspicion.describe()
-            if len(paths) == FILES_MAX:
-                text += ". Further files are not reported for this reason"
-            warnings.warn(text, RuntimeWarning, stacklevel=stacklevel + 1)
-
-
-def name_like_a_value(names: list[str], rows: list[list[str]]) -> str | None:
-    """Return a name in the header that resembles the values below it, unless the columns are years or are numbered.
-
-    Args:
-        names: the fields of the header.
-        rows: the first records. A repetition of the header among them has its own warning.
-    """
-    rows = [row for row in rows if [field.lstrip("\ufeff").strip() for field in row] != names]
+    below = [row for row in below if [field.lstrip("\ufeff").strip() for field in row] != names]  # joined files
     numbers = [name for name in names if name.isdecimal()]
-    is_series = all(map(_YEAR.fullmatch, numbers)) or numbers == [str(number) for number in range(len(numbers))]
+    is_numbered = len(numbers) > 1 and any(numbers == list(map(str, range(n, n + len(numbers)))) for n in (0, 1))
+    has_years = len(set(numbers)) > 1 and all(map(_YEAR.fullmatch, numbers))
+    headings = int(is_numbered and not names[0])  # columns in which the first row differs; pandas writes ",0,1"
+    alike: list[str] = []  # names that a header seldom has
+    possible: list[str] = []  # names that a header or a record may have
     for position, name in enumerate(names):
-        if not name or (is_series and len(numbers) > 1 and name in numbers):
+        values = [row[position].strip()[:100] for row in below if position < len(row)]
+        values = [value for value in values if value.lower() not in _MISSING]
+        form = _form(name[:100])
+        if name.lower() in _MISSING:
             continue
-        values = {row[position].strip() for row in rows if position < len(row)} - {""}
-        if name in values:
-            return name
-        has_digit = any(character.isdigit() for character in name)
-        if has_digit and _form(name) in map(_form, values):
-            return name
-        if has_digit and not values and not _WORD.search(name):
-            return name
+        if values and _is_heading(name, values, has_years):
+            headings += 1
+        elif _ADDRESS.search(name) or (form.lstrip("a") == form and "9" in form and form in map(_form, values)):
+            (possible if is_numbered and name.isdecimal() else alike).append(name)
+        elif name in values or ("9" in form and form in map(_form, values)) or (not values and _is_numeric(name)):
+            possible.append(name)
+    if alike and len(alike) >= headings:
+        return alike[0]
+    if possible and not headings:
+        return possible[0]
     return None
+
+
+def _is_heading(name: str, values: list[str], has_years: bool) -> bool:
+    """Return whether a name is a word above numbers, or a year above values of another kind."""
+    if not _YEAR.fullmatch(name):
+        return "a" in _form(name[:100]) and all(map(_is_numeric, values))
+    if has_years:
+        return 2 * len(list(filter(_NEAR_YEAR.fullmatch, values))) < len(values)
+    return not any(map(str.isdecimal, values))
 
 
 def _form(text: str) -> str:
@@ -101,13 +88,83 @@ def _form(text: str) -> str:
     return _WORD.sub("a", _NUMBER.sub("9", text))
 
 
+def _is_numeric(text: str) -> bool:
+    """Return whether a field is a number, a date or a time without any word."""
+    form = _form(text[:100])
+    return "9" in form and "a" not in form
+
+
+# -- the other rows ---------------------------------------------------------------------------------------------------
+def encloses_rows(fields: list[str], delimiter: str, width: int) -> bool:
+    """Return whether each line of a record could be a row. In a file without quoting, two stray quotes cause that."""
+    counts = [line.count(delimiter) for line in delimiter.join(fields).split("\n") if line]
+    is_enclosed = any(delimiter in field and "\n" in field for field in fields)
+    return is_enclosed and len(counts) > 1 and min(counts) > 0 and max(counts) == width - 1
+
+
+def is_like_a_footnote(fields: list[str]) -> bool:
+    """Return whether a row has nothing but a text such as "Source: ...". A spreadsheet pads it with empty fields."""
+    return _FOOTNOTE.match(fields[0]) is not None and not "".join(fields[1:]).strip()
+
+
 def is_labelled_total(fields: list[str]) -> bool:
-    """Return whether a row's first field is exactly a word such as "Total". Only such a row is ever dropped."""
+    """Return whether a row's first field is exactly a word such as "Total"."""
     return len(fields) > 1 and _TOTAL_LABEL.fullmatch(fields[0].strip()) is not None
 
 
-def label_like_a_total(fields: list[str]) -> str | None:
-    """Return a field such as "Total sales" or "Oslo total", if the row has one."""
-    if len(fields) < 2:
+def total_label(record: dict[str, str]) -> str | None:
+    """Return the column of a field such as "Total sales", if the record has one beside others."""
+    if len(record) < 2:
         return None
-    return next((field for field in fields if _LIKE_A_TOTAL.match(field.strip())), None)
+    return next((name for name, field in record.items() if _LIKE_A_TOTAL.match(field)), None)
+
+
+def is_like_totals(record: dict[str, str], above: list[dict[str, str]], is_whole: bool) -> bool:
+    """Return whether a record has a label such as "Total", and a column's sum or another shape than the others.
+
+    Args:
+        above: the records above it; only the first of them unless `is_whole`.
+    """
+    label = total_label(record)
+    if label is None:
+        return False
+    above = [row for row in above if not _LIKE_A_TOTAL.match(row.get(label, ""))]
+    is_exact = _TOTAL_LABEL.fullmatch(record[label].strip()) is not None
+    for name, field in record.items():
+        values = [row.get(name, "").strip() for row in above]
+        if name == label:
+            is_odd = is_exact and all(map(_is_numeric, values))
+        elif not field.strip() or field.startswith("="):  # a gap, or the formula of a spreadsheet
+            is_odd = is_exact and len(values) > 1 and all(value and not value.startswith("=") for value in values)
+        else:
+            is_odd = any(_is_sum(field.strip(), values, point, is_whole) for point in ".,")
+        if is_odd and values:
+            return True
+    return False
+
+
+def _is_sum(field: str, values: list[str], point: str, is_whole: bool) -> bool:
+    """Return whether a field is the sum of the values, but for rounding, or may be that of these and further ones."""
+    total = _amount(field, point)
+    if not total or all(map(_YEAR.fullmatch, [field, *values])):
+        return False
+    amounts = [_amount(value, point) for value in values]
+    if is_whole:
+        return math.isclose(total, sum(amounts), rel_tol=0.01)
+    if min(amounts, default=0) < 0:
+        return abs(total) > max(map(abs, amounts))
+    return total >= sum(amounts) > 0
+
+
+def _amount(text: str, point: str) -> float:
+    """Return the number in a field with this decimal point, or 0.
+
+    >>> _amount("$1,200.50", "."), _amount("1.200,50 EUR", ","), _amount("(3)", "."), _amount("2024-01-05", ".")
+    (1200.5, 1200.5, -3.0, 0.0)
+    """
+    digits = re.sub(rf"[^\d{point}]", "", text).replace(point, ".") if _AMOUNT.fullmatch(text) else ""
+    if digits.count(".") > 1 or not digits.strip("."):
+        return 0.0
+    if re.search("[-(\u2212]", text):
+        return -float(digits)
+    return float(digits)

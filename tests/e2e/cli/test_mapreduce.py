@@ -113,7 +113,7 @@ def test_bytes_reach_the_reducer_in_the_order_of_their_keys() -> None:
     Path("in/b.gz").write_bytes(gzip.compress(b"a\t1\tmore\nB\t0\n"))
     for name in ("in/empty", "in/_SUCCESS", "in/.a.crc", "in/_logs/log"):
         Path(name).write_text("" if name == "in/empty" else "hidden\n")
-    arguments = "--input in --input 'in/{*empty,*S,absent}' --mapper cat --reducer 'sed s/$/./'"
+    arguments = "--input in --input 'in/{*empty,*S,absent}' --mapper cat --reducer 'sed s/$/./' --raw"
 
     job(arguments)
 
@@ -135,9 +135,16 @@ def test_a_shipped_script_can_be_named_by_its_own_path(directory: Path) -> None:
     assert parts() == [b"A\tB!\n"]
 
 
-def test_utf16_without_a_byte_order_mark_is_refused() -> None:
+def test_an_input_with_a_nul_is_refused() -> None:
     Path("in").write_text("one\ntwo\n", "utf-16-le")
-    assert "iconv -f UTF-16LE" in " ".join(job("-input in -mapper cat", code=2).stderr.split())
+    error = " ".join(job("-input in -mapper cat", code=2).stderr.split())
+    assert "in, line 1 holds a NUL" in error and "iconv" in error and "--raw" in error
+    assert not Path("out").exists()
+
+
+def test_a_job_of_countless_map_tasks_is_refused() -> None:
+    Path("in").write_text("a\n" * 100_000)
+    assert "200,000 small map tasks" in " ".join(job("-input in -D mapred.max.split.size=1", code=2).stderr.split())
     assert not Path("out").exists()
 
 

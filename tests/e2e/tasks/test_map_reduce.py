@@ -271,6 +271,9 @@ def test_a_large_result_stays_on_disk_until_it_is_closed_or_dropped(client, plac
     ("arguments", "error", "text"),
     [
         ({"inputs": "log.txt"}, zcluster.WrongType, "zcluster.lines"),
+        ({"output": "x" * 300}, zcluster.TooLarge, "255 bytes"),
+        ({"output": "a\0"}, zcluster.InvalidInput, "must be the path"),
+        ({"partitions": 10**5_000}, zcluster.InvalidInput, "at most 100,000"),
         ({"inputs": 5}, zcluster.WrongType, "iterable"),
         ({"mapper": [1]}, zcluster.WrongType, "mapper must be a function"),
         ({"reducer": by_digit}, zcluster.WrongType, "not yield"),
@@ -377,8 +380,9 @@ def test_rows_of_a_divided_file_arrive_once_and_an_error_names_the_line(client: 
     assert dict(client.map_reduce(units, total, zcluster.rows(path), scratch=place)) == expected
     records = path.read_text()
     path.write_text(records + "Total;;124750\n")
-    with pytest.warns(RuntimeWarning, match="line 1002 may be a row of totals"):
+    with pytest.raises(zcluster.InvalidInput, match=r"line 1002 .* may be a row of totals"):
         client.map_reduce(units, total, zcluster.rows(path), scratch=place)
+    assert dict(client.map_reduce(units, total, zcluster.rows(path, drop_totals=True), scratch=place)) == expected
     path.write_text(records + "1;;many\n")
     with pytest.raises(ValueError, match="many") as error:
         client.map_reduce(units, total, zcluster.rows(path), scratch=place)

@@ -128,7 +128,7 @@ LOSING = {
     "edits and reads the last": lambda values: [edit_and_return(values)[-1]],
     "edits the first, and reads all": edit_the_first,
 }
-"""These lose their changes if the values are on disk."""
+"""These would lose their changes if the values are on disk, and may be refused."""
 REDUCERS = {**SAFE, **LOSING, "raises StopIteration": find_nothing}
 
 

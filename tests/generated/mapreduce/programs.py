@@ -1,6 +1,6 @@
 """Run several generated jobs at once on one client, from threads and coroutines, and judge them by their models.
 
-The judge also counts the calls of each function, reads the notices, and looks for files that are left.
+The judge also counts the calls of each function, expects no notice, and looks for files that are left.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ async def run_all(client: zcluster.Client, calls: list[Call], directory: Path) -
     return [task.result() for task in tasks]
 
 
-def judge(call: Call, found: Any, notices: list[str]) -> str | None:
+def judge(call: Call, found: Any) -> str | None:
     """Return what is wrong with the outcome of a call, if anything is."""
     job = call.job
     try:
@@ -128,6 +128,8 @@ def judge(call: Call, found: Any, notices: list[str]) -> str | None:
         if found != (RuntimeError if call.is_async else LookupError, StopIteration):
             return f"the reducer raises StopIteration, but the outcome is {found!r:.300}"
         return None
+    if job.habit in LOSING and isinstance(found, tuple) and found[0] is zcluster.NotSupported:
+        return None
     if isinstance(found, tuple):
         return f"it raised {found}"
     if any(reading != found[0] for reading in found):
@@ -135,10 +137,8 @@ def judge(call: Call, found: Any, notices: list[str]) -> str | None:
     if found[0].keys() != expected.keys():
         return "the keys differ"
     wrong = [key for key in expected if found[0][key] != expected[key]]
-    if wrong and job.habit not in LOSING:
+    if wrong:
         return f"the results of {wrong[:3]} are wrong"
-    if len(notices) != bool(wrong) or not all(any(repr(key) in text for key in wrong) for text in notices):
-        return f"the keys {wrong[:3]} have lost changes, and the notices are {notices}"
     job.log.touch()
     calls = [f"map {number}" for number in range(job.count)] + [f"reduce {key}" for key in expected]
     if sorted(job.log.read_text().splitlines()) != sorted(calls):
@@ -154,9 +154,9 @@ def check_seed(client: zcluster.Client, seed: int, directory: Path) -> list[str]
     with redirect_stderr(io.StringIO()) as errors:
         outcomes = asyncio.run(run_all(client, calls, directory))
     lines = errors.getvalue().splitlines()
-    findings = [f"seed {seed} printed {line!r}" for line in lines if "list(values)" not in line]
+    findings = [f"seed {seed} printed {line!r}" for line in lines]
     for call, found in zip(calls, outcomes, strict=True):
-        problem = judge(call, found, [line for line in lines if f"'{call.job.name} key" in line])
+        problem = judge(call, found)
         if problem:
             findings.append(f"seed {seed}: {problem}: {call}")
     gc.collect()

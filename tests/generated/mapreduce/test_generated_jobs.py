@@ -1,4 +1,4 @@
-"""Jobs of `map_reduce` that share a client give what a dictionary of lists gives, or a notice."""
+"""Jobs of `map_reduce` that share a client give what a dictionary of lists gives, or refuse to lose a change."""
 
 import pytest
 

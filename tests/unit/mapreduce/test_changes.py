@@ -1,16 +1,18 @@
-"""The values of a frequent key notice a change that a later reading loses, and nothing else."""
+"""The values of a frequent key keep a change, or refuse the reading that would lose it."""
 
 import pickle
 import threading
 import tracemalloc
 from collections import OrderedDict
+from contextlib import suppress
 from functools import cached_property
-from itertools import islice
+from itertools import accumulate, islice
 
 import numpy as np
 import pytest
 
-from zcluster.mapreduce import files, groups
+from zcluster.errors import NotSupported
+from zcluster.mapreduce import files
 from zcluster.mapreduce.changes import is_changed
 from zcluster.mapreduce.codec import Codec
 from zcluster.mapreduce.functions import FunctionJob
@@ -37,52 +39,67 @@ def edit(values):
     ("changed", "read"),
     [
         (iter, list),
-        (iter, pickle.dumps),
+        (iter, Codec().dumps),
         (iter, lambda values: values[-1]),
         (iter, lambda values: values[:3]),
-        (lambda values: [values[0]], list),
         (reversed, list),
         (lambda values: islice(values, 1, 499, 2), list),
         (lambda values: islice(values, 200, 300), list),
+        (lambda values: [max(values, key=lambda value: value == [333])], list),
+        (lambda values: sorted(values)[250:251], list),
     ],
-    ids=range(8),
+    ids=range(9),
 )
-def test_a_lost_change_is_noticed(values, changed, read):
+def test_a_reading_that_would_lose_a_change_is_refused(values, changed, read):
     edit(changed(values))
-    assert not values.has_lost_change
-    read(values)
-    assert values.has_lost_change
+    with pytest.raises(NotSupported, match=r"list\(values\)"):
+        read(values)
 
 
-def test_a_running_total_by_index_is_noticed(values, monkeypatch):
-    monkeypatch.setattr(groups, "SAMPLE_VALUES_MAX", 0)
-    for position in range(1, len(values)):
-        values[position][0] += values[position - 1][0]
-    assert values.has_lost_change
+@pytest.mark.parametrize("position", range(0, 500, 71))
+def test_the_change_of_any_single_value_is_found(values, position):
+    edit(value for value in values if value == [position])
+    with pytest.raises(NotSupported):
+        list(values)
 
 
-@pytest.mark.parametrize("start", range(100, 400, 50))
-def test_a_running_total_that_begins_in_a_later_block_is_noticed(values, start):
-    for position in range(start, start + 100):
-        values[position][0] += values[position - 1][0]
-    assert values.has_lost_change
+def test_changes_to_parts_that_outlive_their_values_are_found(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "BLOCK_BYTES", 4_000)
+    stored = StoredValues(tmp_path).move_in([pickle.dumps({"tags": []})] * 500)
+    edit([value["tags"] for value in stored])
+    with pytest.raises(NotSupported):
+        list(stored)
+    stored.remove_file()
 
 
-def test_a_change_that_no_reading_misses_is_not_noticed(values):
-    edit(islice(values, 1, None))
-    assert next(iter(values)) == [0]
-    edit([values[0]])
-    assert values[0] == [0, 0]
-    assert not values.has_lost_change
+def test_a_value_that_the_reducer_holds_keeps_its_changes(values):
+    held = max(values, key=lambda value: value == [333])
+    held.append(0)
+    assert list(values) == [[number, 0] if number == 333 else [number] for number in range(500)]
 
 
-def test_one_pass_compares_nothing(values, monkeypatch):
-    compared = []
-    monkeypatch.setattr(groups, "is_changed", lambda *pair: compared.append(pair))
-    edit(values)
-    assert compared == []
-    list(values)
-    assert 2 < len(compared) < 100
+def test_a_running_total_by_index_is_right_or_refused(values):
+    with suppress(NotSupported):
+        for position in range(1, len(values)):
+            values[position][0] += values[position - 1][0]
+        assert [value[0] for value in values] == list(accumulate(range(500)))
+
+
+def test_changes_in_the_last_pass_are_allowed(values):
+    assert len(list(values)) == 500
+    assert sum(value.pop() for value in values) == sum(range(500))
+
+
+@pytest.mark.parametrize("kind", ["plain", "cycle"])
+def test_one_pass_releases_its_values(tmp_path, monkeypatch, kind):
+    monkeypatch.setattr(files, "BLOCK_BYTES", 20_000)
+    value = [bytes(5_000)]
+    if kind == "cycle":
+        value.append(value)
+    stored = StoredValues(tmp_path).move_in([pickle.dumps(value)] * 100)
+    assert sum(1 for _ in stored) == 100
+    assert sum(loaded.size for loaded in stored._loaded.values()) < 60_000
+    stored.remove_file()
 
 
 def test_one_pass_over_large_values_among_small_ones_keeps_few_of_them(tmp_path):
@@ -99,7 +116,7 @@ def test_one_pass_over_large_values_among_small_ones_keeps_few_of_them(tmp_path)
     assert peak < 16 << 20
 
 
-def test_an_error_after_a_lost_change_names_the_remedy(tmp_path):
+def test_a_lost_change_fails_the_task_and_names_the_key(tmp_path):
     def largest(key, rows):
         for row in rows:
             row["amount"] = 1
@@ -107,9 +124,9 @@ def test_an_error_after_a_lost_change_names_the_remedy(tmp_path):
 
     job = FunctionJob(list, largest, None)
     records = [(b"shop", 3 << 20, "", [pickle.dumps({})])] * 2
-    with pytest.raises(KeyError) as caught:
+    with pytest.raises(NotSupported) as caught:
         Task(job, Layout(1, tmp_path, tmp_path, None), 0).run(job.reduce, iter([records]), is_last=True)
-    assert "'shop'" in caught.value.__notes__[-1] and "list(values)" in caught.value.__notes__[-1]
+    assert "'shop'" in caught.value.__notes__[-1]
 
 
 class Account:

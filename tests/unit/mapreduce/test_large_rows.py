@@ -22,7 +22,7 @@ TABLE = f'a,"",{"c" * 94}\n' * 8_000
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
     monkeypatch.setattr(input_files, "CHUNK_BYTES", 4_096)
-    monkeypatch.setattr(lines, "LONG_LINE_BYTES", 10_000)
+    monkeypatch.setattr(lines, "LINE_BYTES_MAX", 20_000)
 
 
 def in_splits(rows, size=200_000):
@@ -33,10 +33,10 @@ def in_splits(rows, size=200_000):
 @pytest.mark.parametrize(
     ("name", "data", "options", "message"),
     [
-        ("a.json", ARRAY.encode(), {}, "line 1 is not a JSON object.*jq"),
-        ("a", f"\n {ARRAY}".encode("utf-8-sig"), {}, "line 2 is not a JSON object"),
-        ("a.json", f"title\n{ARRAY}".encode(), {"skip": 1}, "line 2 is not a JSON object"),
-        ("a.gz", gzip.compress(f'{{"id": 1}}\n{ARRAY}'.encode("utf-16")), {}, "line 2 is not a JSON object"),
+        ("a.json", ARRAY.encode(), {}, "line 1 is longer.*jq"),
+        ("a", f"\n {ARRAY}".encode("utf-8-sig"), {}, "line 2 is longer"),
+        ("a.json", f"title\n{ARRAY}".encode(), {"skip": 1}, "line 2 is longer"),
+        ("a.gz", gzip.compress(f'{{"id": 1}}\n{ARRAY}'.encode()), {}, "line 2 is longer"),
         ("a.csv", f'"x,y,z\n{TABLE}'.encode(), {}, "line 1: .* never closed"),
         ("a.csv", f'x,y,z\n1,"2\n{TABLE}'.encode(), {}, "line 2: .* never closed"),
         ("a.csv", f'x,y,z\n{TABLE[:700]}1,"2\n{TABLE}"3"\n'.encode(), {"comment": "#"}, "line 9: .* text follows"),
@@ -66,10 +66,20 @@ def test_a_large_mistake_is_refused_in_little_memory(tmp_path, read, name, data,
     ],
     ids=["object", "skipped", "comment", "header"],
 )
-def test_a_long_line_that_is_no_array_of_records_is_read(tmp_path, name, text, options, expected):
+def test_a_long_line_that_is_no_array_of_records_is_read(tmp_path, monkeypatch, name, text, options, expected):
+    monkeypatch.setattr(lines, "LINE_BYTES_MAX", 1_000_000)
     (tmp_path / name).write_text(text, "utf-8")
     rows = zcluster.rows(tmp_path / name, **options)
     assert list(rows) == in_splits(rows) == expected
+
+
+@pytest.mark.parametrize("row", ["1," * 6_000, '"\n",' * 6_000], ids=["one line", "many lines"])
+def test_a_row_with_too_many_fields_is_refused(tmp_path, monkeypatch, row):
+    monkeypatch.setattr(delimited, "COLUMNS_MAX", 100)
+    monkeypatch.setattr(delimited, "LINE_BYTES_MAX", 10_000)
+    (tmp_path / "a").write_text(f'a,b\n1,"{"," * 6_000}"\n{row}')
+    with pytest.raises(zcluster.TooLarge, match=r"line 3: .* more than 100 fields"):
+        list(zcluster.rows(tmp_path / "a"))
 
 
 @pytest.fixture

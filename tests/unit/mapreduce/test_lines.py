@@ -10,6 +10,7 @@ import pickle
 import random
 import tarfile
 from contextlib import suppress
+from itertools import repeat
 from pathlib import Path
 
 import pytest
@@ -44,33 +45,34 @@ def read(splits) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "data",
+    ("data", "encoding"),
     [
-        TEXT.encode(),
-        TEXT.encode()[:-1],
-        TEXT.replace("\n", "\r\n").encode("utf-8-sig"),
-        TEXT.replace("\n", "\r").encode(),
-        TEXT.replace("\n", "\r\n").encode("utf-16"),
-        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-        TEXT.encode("utf-32"),
-        gzipped(TEXT.encode("utf-8-sig")),
-        gzipped(TEXT.encode("utf-16")),
-        gzipped(TEXT.encode()[:8]) + gzipped(b"") + gzipped(TEXT.encode()[8:]),
-        bz2.compress(TEXT.encode()[:8]) + bz2.compress(TEXT.encode()[8:]),
-        lzma.compress(TEXT.encode(), preset=0),
-        xz(TEXT.encode()[:8]) + bytes(8) + xz(b"") + xz(TEXT.encode()[8:]) + bytes(4),
-        b"".join(bz2.compress(bytes([byte])) for byte in TEXT.encode("utf-16")),
+        (TEXT.encode(), "utf-8"),
+        (TEXT.encode()[:-1], "utf-8-sig"),
+        (TEXT.replace("\n", "\r\n").encode("utf-8-sig"), "UTF8"),
+        (TEXT.replace("\n", "\r").encode(), "utf-8"),
+        (TEXT.replace("\n", "\r\n").encode("utf-16"), "utf-16"),
+        (codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"), "utf-16"),
+        (codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"), "utf-16-be"),
+        (TEXT.encode("utf-32"), "utf-32"),
+        (gzipped(TEXT.encode("utf-8-sig")), "utf-8-sig"),
+        (gzipped(TEXT.encode("utf-16")), "utf-16"),
+        (gzipped(TEXT.encode()[:8]) + gzipped(b"") + gzipped(TEXT.encode()[8:]), "utf-8"),
+        (bz2.compress(TEXT.encode()[:8]) + bz2.compress(TEXT.encode()[8:]), "utf-8"),
+        (lzma.compress(TEXT.encode(), preset=0), "utf-8"),
+        (xz(TEXT.encode()[:8]) + bytes(8) + xz(b"") + xz(TEXT.encode()[8:]) + bytes(4), "utf-8"),
+        (b"".join(bz2.compress(bytes([byte])) for byte in TEXT.encode("utf-16")), "utf-16"),
     ],
-    ids=range(14),
+    ids=range(15),
 )
-def test_every_form_of_a_file_gives_the_same_lines(tmp_path, data):
-    lines = zcluster.lines(write(tmp_path / "file", data))
+def test_every_form_of_a_file_gives_the_same_lines(tmp_path, data, encoding):
+    lines = zcluster.lines(write(tmp_path / "file", data), encoding=encoding)
     assert list(lines) == list(lines) == LINES
     for size in (1, 7, 1000):
         assert read(lines.splits(size)) == LINES
 
 
-@pytest.mark.parametrize("data", [b"", codecs.BOM_UTF8, codecs.BOM_UTF16_LE, gzipped(b""), bz2.compress(b"")])
+@pytest.mark.parametrize("data", [b"", codecs.BOM_UTF8, gzipped(b""), bz2.compress(b"")])
 def test_an_empty_file_has_no_lines(tmp_path, data):
     lines = zcluster.lines(write(tmp_path / "file", data))
     assert list(lines) == read(lines.splits(1)) == []
@@ -81,9 +83,11 @@ def test_splits_agree_with_open_on_lines_and_their_numbers(tmp_path, monkeypatch
     for _ in range(deep(60)):
         monkeypatch.setattr(input_files, "CHUNK_BYTES", choices.randint(4, 20))
         text = "".join(choices.choices(["a", "é", "\n", "\r", "\r\n", "\ufeff", "long" * 10], k=choices.randint(0, 20)))
-        path = write(tmp_path / "file", text.encode(choices.choice(["utf-8-sig", "utf-8-sig", "utf-16"])))
+        encoding = choices.choice(["utf-8", "utf-8", "utf-16-le"])
+        path = write(tmp_path / "file", f"\ufeff{text}".encode(encoding))
         expected = [line.removesuffix("\n") for line in io.StringIO(text, newline=None)]
-        blocks = [block for split in zcluster.lines(path).splits(choices.randint(1, 40)) for block in split.blocks()]
+        splits = zcluster.lines(path, encoding=encoding).splits(choices.randint(1, 40))
+        blocks = [block for split in splits for block in split.blocks()]
         assert [(line, block.locate(index)) for block in blocks for index, line in enumerate(block.lines)] == [
             (line, f"{path}, line {number}") for number, line in enumerate(expected, 1)
         ]
@@ -100,27 +104,51 @@ def test_large_files_are_cut_and_small_ones_share_a_split(tmp_path):
 
 
 @pytest.mark.parametrize("encoding", ["shift_jis", "iso2022_jp", "utf-16-be", "utf-16-le", "gb18030"])
-def test_encoding_applies_to_files_without_a_byte_order_mark(tmp_path, encoding):
+def test_a_file_is_read_in_the_given_encoding(tmp_path, encoding):
     write(tmp_path / "a", "日本\n上表\n".encode(encoding))
-    write(tmp_path / "b", "é".encode("utf-8-sig"))
-    assert read(zcluster.lines(tmp_path, encoding=encoding).splits(3)) == ["日本", "上表", "é"]
+    assert read(zcluster.lines(tmp_path, encoding=encoding).splits(3)) == ["日本", "上表"]
 
 
 @pytest.mark.parametrize(
-    "data",
+    ("data", "encoding", "line"),
     [
-        b"fine\r\n" * 99 + b"caf\xe9\nmore\n",
-        gzipped(b"fine\n" * 99 + b"caf\xe9\nmore\n"),
-        ("fine\r\n" * 99 + "caf\ud800\nmore\n").encode("utf-16", "surrogatepass"),
+        (b"fine\r\n" * 99 + b"caf\xe9\nmore\n", "utf-8", "caf\ufffd"),
+        (gzipped(b"fine\n" * 99 + b"caf\xe9\nmore\n"), "utf-8", "caf\ufffd"),
+        (("fine\r\n" * 99 + "caf\ud800\nmore\n").encode("utf-16", "surrogatepass"), "utf-16", "caf\ufffd"),
+        (b"fine\r" * 99 + b"key\0value\nmore\n", "utf-8", "key\0value"),
+        (b"fine\n" * 99 + b"\0\nmore\n", "cp1252", "\0"),
+        (("fine\n" * 99 + "key\0value\nmore\n").encode("utf-16"), "utf-16", "key\0value"),
     ],
-    ids=["plain", "gzip", "utf-16"],
+    ids=range(6),
 )
-def test_bytes_that_do_not_decode_name_the_file_and_line(tmp_path, monkeypatch, data):
+def test_a_nul_or_bytes_that_do_not_decode_name_the_file_and_line(tmp_path, monkeypatch, data, encoding, line):
     monkeypatch.setattr(input_files, "CHUNK_BYTES", 32)
     path = write(tmp_path / "file", data)
-    with pytest.raises(zcluster.InvalidInput, match=f"{path}, line 100: .*errors="):
-        read(zcluster.lines(path).splits(100))
-    assert list(zcluster.lines(path, errors="replace"))[-2:] == ["caf\ufffd", "more"]
+    with pytest.raises(zcluster.InvalidInput, match=f"{path}, line 100[: ].*encoding=.*errors="):
+        read(zcluster.lines(path, encoding=encoding).splits(100))
+    assert list(zcluster.lines(path, encoding=encoding, errors="replace"))[-2:] == [line, "more"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be"])
+@pytest.mark.parametrize("text", ["one\ntwo\n", "上海\r\n東京\r\n", "один\nдва\n"], ids=range(3))
+def test_a_wide_encoding_is_refused_unless_it_is_given(tmp_path, text, encoding):
+    path = write(tmp_path / "file", text.encode(encoding))
+    with pytest.raises(zcluster.InvalidInput, match=r"file, line \d.*encoding="):
+        list(zcluster.lines(path))
+    assert list(zcluster.lines(path, encoding=encoding)) == text.split()
+
+
+@pytest.mark.parametrize("read_file", [zcluster.lines, zcluster.rows])
+@pytest.mark.parametrize("compress", [bytes, gzipped])
+def test_a_line_beyond_the_limit_is_refused_with_its_number(tmp_path, monkeypatch, read_file, compress):
+    monkeypatch.setattr(input_files, "CHUNK_BYTES", 16)
+    monkeypatch.setattr("zcluster.mapreduce.lines.LINE_BYTES_MAX", 100)
+    top = b"a\r\n" * 40 + b"x" * 100 + b"\r\n"
+    assert len(list(zcluster.lines(write(tmp_path / "file", compress(top))))) == 41
+    source = read_file(write(tmp_path / "file", compress(b"name\n" + top + b"x" * 200 + b"\nlast\n")))
+    for size in (30, 1_000):
+        with pytest.raises(zcluster.TooLarge, match="file, line 43 is longer than the limit"):
+            [block for split in source.splits(size) for block in split.blocks()]
 
 
 def tar_archive() -> bytes:
@@ -139,16 +167,12 @@ def tar_archive() -> bytes:
         ("a.zst", b"\x28\xb5\x2f\xfd....", "has the zstd format"),
         ("a.snappy", b"....", "has the snappy format"),
         ("a.tgz", tar_archive(), "has the tar format"),
-        ("a.txt", "one\ntwo\n".encode("utf-16-le"), 'seems to be UTF-16; pass encoding="utf-16-le"'),
-        ("a.txt", "上海\r\n東京\r\n".encode("utf-16-be"), 'seems to be UTF-16; pass encoding="utf-16-be"'),
-        ("a.txt", "один\nдва\n".encode("utf-16-le"), 'seems to be UTF-16; pass encoding="utf-16-le"'),
-        ("a.gz", gzipped("one\n".encode("utf-32-le")), 'seems to be UTF-32; pass encoding="utf-32-le"'),
         ("a.gz", gzipped(gzipped(b"one\n")), "is compressed twice"),
         ("a.xz", b"?" + xz(b"one\n")[1:], "is damaged"),
         ("a.xz", xz(b"one\n") + bytes(3) + xz(b"two\n"), "is damaged"),
         ("a.bz2", bz2.compress(b"one\n") + b"two\n", "is damaged"),
     ],
-    ids=range(14),
+    ids=range(10),
 )
 def test_a_file_that_would_be_misread_is_an_error(tmp_path, name, data, message):
     with pytest.raises(zcluster.InvalidInput, match=f"{name} {message}"):
@@ -167,11 +191,6 @@ def test_no_damage_to_a_later_stream_loses_lines(tmp_path, monkeypatch, compress
             list(zcluster.lines(write(tmp_path / "file", first + second[: max(1, position)])))
 
 
-def test_text_with_nul_separators_is_not_taken_for_utf16(tmp_path):
-    expected = ["key\0value", "\0no key", "other\0", "ab\0cd"]
-    assert list(zcluster.lines(write(tmp_path / "file", "\n".join(expected).encode()))) == expected
-
-
 def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monkeypatch):
     root = tmp_path / "run [1]"
     for name in ("a b.log", "c[1].log", "c1.log", "d/e.log", "d/f/g.txt", "d/_SUCCESS", "d/.hidden/h"):
@@ -188,6 +207,7 @@ def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monke
         (zcluster.lines(Path("d").glob("*.log")), ["d/e.log"]),
         (zcluster.lines("[^a]?.log", "[!cl]*.log"), ["c1.log", "a b.log"]),
         (zcluster.lines("d/**/*.txt"), ["d/f/g.txt"]),
+        (zcluster.lines("d/" + "**/" * 1_000 + "*.txt"), ["d/f/g.txt"]),
     ]
     monkeypatch.chdir("/")
     for lines, expected in cases:
@@ -233,11 +253,14 @@ def test_arguments_that_give_no_lines_are_errors(tmp_path):
         ([tmp_path / "pipe"], "not a regular file"),
         ([[]], "at least one path"),
         ([""], "not a path"),
+        (["x" * 5_000], "at most 4,096 characters"),
+        (["*/../" * 700], "at most 100 levels"),
+        ([repeat("file")], "at most 1,000,000 paths"),
         (["s3://bucket/logs"], "s3://bucket/logs is not a local path"),
     ]:
         with pytest.raises(zcluster.InvalidInput, match=message):
             list(zcluster.lines(*arguments))
-    for options in ({"encoding": "utf-9"}, {"encoding": "hex"}, {"errors": "skip"}):
+    for options in ({"encoding": "utf-9"}, {"encoding": "hex"}, {"encoding": None}, {"errors": "skip"}):
         with pytest.raises(zcluster.InvalidInput):
             zcluster.lines(path, **options)
     with path.open() as file, pytest.raises(zcluster.WrongType, match="not the open file"):

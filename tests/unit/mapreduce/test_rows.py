@@ -7,6 +7,8 @@ import json
 import math
 import pickle
 import random
+import re
+from collections import Counter
 
 import pytest
 
@@ -42,7 +44,6 @@ def read(rows):
     """Return the rows, which must be the same whole and in splits of any size."""
     whole = list(rows)
     for size in (1, 9, 10_000):
-        assert not any(block.suspicions for block in blocks(rows, size))
         assert [row for block in blocks(rows, size) for row in block.items] == whole
     return whole
 
@@ -55,7 +56,6 @@ FORMS = {
     "spaces after commas": with_delimiter(", "),
     "mark and CRLF": CLEAN.replace("city", '"city"').replace("\n", "\r\n").encode("utf-8-sig"),
     "CR": CLEAN.replace("\n", "\r"),
-    "UTF-16": with_delimiter("\t").encode("utf-16"),
     "gzip": gzip.compress(CLEAN.encode(), mtime=0),
     "no last line end": CLEAN[:-1],
     "empty rows": "\n;;\n" + with_delimiter(";").replace("3\n", '3\n\n ; ;\n"";"";""\n  \n') + ";;\n\x1a",
@@ -106,8 +106,12 @@ def test_every_form_of_a_file_gives_the_same_rows(rows_of, form):
         ('a,b\n"x\n#y",#1\n// z\n2,3\n', {"comment": ["#", "//"]}, [{"a": "x\n#y", "b": "#1"}, {"a": "2", "b": "3"}]),
         ('a,b\n§,"x\n1,2\n', {"comment": "§"}, [{"a": "1", "b": "2"}]),
         ("# exported\n" + JSON_LINES + "# end\n", {"comment": "#"}, ROWS),
+        (with_delimiter("\t").encode("utf-16"), {"encoding": "utf-16"}, ROWS),
+        ("a,a,a.1,a\n1,2,3,4\n", {}, [{"a": "1", "a.2": "2", "a.1": "3", "a.3": "4"}]),
+        ("a,,b\n1,,2\n3,x,4\n", {}, [{"a": "1", "b": "2"}, {"a": "3", "column 2": "x", "b": "4"}]),
+        ("a,,column 2\n1,2,3\n", {}, [{"a": "1", "column 2.1": "2", "column 2": "3"}]),
     ],
-    ids=range(30),
+    ids=range(34),
 )
 def test_unusual_files_are_read_as_written(rows_of, data, options, expected):
     assert read(rows_of(data, **options)) == expected
@@ -128,8 +132,8 @@ def test_unusual_files_are_read_as_written(rows_of, data, options, expected):
         (CLEAN.encode("cp1252"), {}, r"line 4: .*encoding=.* to rows\(\)"),
         (JSON_LINES + '{"city": "Be', {}, "line 3 is not valid JSON"),
         (JSON_LINES + "[1]\n", {}, "line 3 is not a JSON object"),
-        (JSON_LINES + "[" * 100_000, {}, "line 3 (cannot be loaded|is not valid JSON)"),
-        (json.dumps(ROWS, indent=2), {}, "line 1 is not valid JSON.*jq"),
+        (JSON_LINES + "[" * 100_000, {}, "line 3 is not a JSON object"),
+        (json.dumps(ROWS, indent=2), {}, "line 1 is not a JSON object.*jq"),
         ("Sales\n" + JSON_LINES, {"name": "file.jsonl"}, "line 1 is not valid JSON"),
     ],
     ids=range(15),
@@ -141,56 +145,154 @@ def test_what_cannot_be_read_is_an_error_that_names_the_line(rows_of, data, opti
             blocks(rows, size)
 
 
+AB = {"columns": ["a", "b"]}
+ABC = {"columns": ["a", "b", "c"]}
+SALES = "city,units\nOslo,3\nLima,4\n"
+AMBIGUOUS = {  # the file, its error, and the arguments that decide it, each with the number of records
+    "numbers": ("Oslo,3\nBern,4\n", "line 1 may be a record.*columns=.*skip=0", [(AB, 2), ({"skip": 0}, 1)]),
+    "prices": ('tea,$3.50\ncake,"$1,200"\n', "line 1 may be a record", [(AB, 2)]),
+    "times": ("9:30 AM,in\n5:00 PM,out\n", "line 1 may be a record", [(AB, 2)]),
+    "flags": ("Ann,yes\nBob,yes\n", "line 1 may be a record", [(AB, 2)]),
+    "addresses": ("Ann,ann@a.org\nBob,bob@b.org\n", "line 1 may be a record", [(AB, 2)]),
+    "years": ("Ada,1990,2020\nBob,1985,2015\n", "line 1 may be a record", [(ABC, 2), ({"skip": 0}, 1)]),
+    "bits": ("Ada,0,1\nBob,1,1\n", "line 1 may be a record", [(ABC, 2)]),
+    "a missing value": ("Ada,NA,3\nBob,4,5\n", "line 1 may be a record", [(ABC, 2)]),
+    "a word for a number": ("Ada,unknown,3\nBob,4,5\n", "line 1 may be a record", [(ABC, 2)]),
+    "one record": ("Ada,3\n", "line 1 may be a record", [(AB, 1), ({"skip": 0}, 0)]),
+    "comment": ("# by Ann, today\na, b\n1, 2\n", "line 1 .*comment=", [({"comment": "#"}, 1), ({"skip": 0}, 2)]),
+    "title": ("\nSales\na;b\n1;2\n", "line 2 .* has one field.*skip=", [({"skip": 2}, 1), ({"delimiter": ","}, 2)]),
+    "padded title": ("Sales,\n,\n" + SALES, "line 1 .* may be a title.*skip=", [({"skip": 2}, 2), ({"skip": 0}, 3)]),
+    "long title": ("Sales,\n" + "text,\n" * 30 + SALES, "line 32 .*line 1 is a title.*skip=", [({"skip": 31}, 2)]),
+    "groups": ("Place,,Sales,\ncity,shop,2023,2024\nOslo,x,3,4\n", "line 1 .* may be a title", [({"skip": 1}, 1)]),
+    "title with a comma": ("Sales, north\na;b\n1;2\n", "line 2 .*line 1 is a title", [({"skip": 1}, 1)]),
+    "delimiter": ("a,b;c;d\n1,2;3\n", "line 1 can be divided in several ways", [({"delimiter": ";"}, 1)]),
+    "extra field": (SALES + "Rome,1,\n", "line 4 has 3 fields.*columns=", [({**ABC, "skip": 1}, 3)]),
+    "shifted field": ("a,b\n" + "x,1,\n" * 30 + "y,1,5\n", "line 32 has 3 fields", [({**ABC, "skip": 1}, 31)]),
+    "note": (SALES + "See us\n", "line 4 has only one", [({"comment": "See"}, 2), ({"drop_totals": False}, 3)]),
+    "padded note": (SALES + ",\nSource: us,\n", "line 5 has only one", [({"comment": "Source"}, 2)]),
+    "joined": (SALES * 2, "line 4 repeats the header", [({**AB, "comment": "city,"}, 4), ({**AB, "skip": 1}, 5)]),
+    "joined with marks": (f"\ufeff{SALES}" * 2, "line 4 begins with a byte-order mark", [({"comment": "\ufeff"}, 4)]),
+    "quotes": ('a\tb\n"x\t1\ny"\t2\n', "line 2 opens a quote", [({"quoted": False}, 2), ({"quoted": True}, 1)]),
+    "quotes in two columns": ('a|b|c\n1|"x|y\n2|z|12"\n', "line 2 opens a quote", [({"quoted": False}, 2)]),
+    "total": (SALES + "TOTAL:,7\n\n,\n", "line 4 .* totals", [({"drop_totals": True}, 2), ({"drop_totals": False}, 3)]),
+    "total with more words": (SALES + "Total sales,7\n", "line 4 .* totals", [({"drop_totals": True}, 2)]),
+    "total above the mean": (SALES + "Sum,7\nMean,3.5\n", "line 4 .* totals", [({"drop_totals": True}, 3)]),
+    "rounded total": ("a;b\nx;1.200,4 €\ny;-0,5 €\nTotal;1.200 €\n", "line 4 .* totals", [({"drop_totals": True}, 2)]),
+    "formula": (SALES + "Total,=SUM(B2:B3)\n", "line 4 .* totals", [({"drop_totals": True}, 2)]),
+    "total of days": ("day,b\n2024-01-05,1:30\nTotal,1:30\n", "line 3 .* totals", [({"drop_totals": True}, 1)]),
+    "total further right": ("a,b,c\n1,x,3\n2,y,4\n,Total,7\n", "line 4 .* totals", [({"drop_totals": True}, 2)]),
+}
+
+
+@pytest.mark.parametrize("case", AMBIGUOUS)
+def test_an_ambiguous_line_is_refused_until_an_argument_decides_it(rows_of, case):
+    data, message, decisions = AMBIGUOUS[case]
+    rows = rows_of(data)
+    for size in (1, 9, 10_000):
+        with pytest.raises(zcluster.InvalidInput, match=f"{rows.paths[0]}, {message}"):
+            blocks(rows, size)
+    for options, count in decisions:
+        assert len(read(rows_of(data, **options))) == count
+
+
+def test_a_header_above_named_columns_is_refused(rows_of):
+    with pytest.raises(zcluster.InvalidInput, match=r"line 1 has the names of columns=.*skip=0"):
+        list(rows_of(SALES, columns=["City", "Units"]))
+    assert len(read(rows_of(SALES, columns=["city", "units"], skip=0))) == 3
+
+
 @pytest.mark.parametrize(
-    ("data", "options", "message", "last"),
+    "data",
     [
-        ("Oslo,3\nBern,4\n", {}, "line 1 is read as the header.*columns=", {"Oslo": "Bern", "3": "4"}),
-        ('tea,$3.50\ncake,"$1,200"\n', {}, "line 1 is read as the header", {"tea": "cake", "$3.50": "$1,200"}),
-        ("9:30 AM,in\n5:00 PM,out\n", {}, "line 1 is read as the header", {"9:30 AM": "5:00 PM", "in": "out"}),
-        ("Ann,yes\nBob,yes\n", {}, "line 1 is read as the header", {"Ann": "Bob", "yes": "yes"}),
-        ("# by Ann, today\na, b\n", {}, "line 1 .*comment='#'", {"# by Ann": "a", "today": "b"}),
-        ("\nSales\na;b\n", {}, "line 2 has one field.*skip=", {"Sales": "a;b"}),
-        ("Sales,\na,b\n", {}, "line 2 has 'b' in a column without a name.*title", {"Sales": "a", "column 2": "b"}),
-        ("a,a,a.1\n1,2,3\n", {}, "line 1 names several columns 'a'", {"a": "1", "a.2": "2", "a.1": "3"}),
-        ("a,b\n1,2\n3,4,\n", {}, "line 3 has 3 fields", {"a": "3", "b": "4"}),
-        ("a,b\n1,2\nSource: us\n", {}, "line 3 has only one field.*comment=", {"a": "Source: us", "b": ""}),
-        ("1\n2;3\n", {"columns": ["a", "b"]}, "line 1 has only one field", {"a": "2", "b": "3"}),
-        (CLEAN + CLEAN + CLEAN, {}, "line 5 repeats the header", ROWS[-1]),
-        (CLEAN + "\ufeff" + CLEAN, {}, "line 5 begins with a byte-order mark", ROWS[-1]),
-        ('a\tb\n"x\t1\ny"\t2\n', {}, "line 2 .*quoted=False", {"a": "x\t1\ny", "b": "2"}),
-        (CLEAN, {"columns": ["city", "note", "units"]}, "line 1 looks like a header", ROWS[-1]),
-        ("a,b\nTOTAL:,7\n\n,\n", {}, "line 2 may be a row of totals.*drop_totals=True", {"a": "TOTAL:", "b": "7"}),
-        ("a,b\nTotal sales,7\n", {"drop_totals": True}, "line 2 .*comment=", {"a": "Total sales", "b": "7"}),
-        ("a,b\n,Oslo total\n" + "x,2\n" * 9, {}, "line 2 may be a row of totals", {"a": "x", "b": "2"}),
-        ("a,b\nsum,1\n\nx,2\n", {"drop_totals": True}, "line 2 may be a row of totals", {"a": "x", "b": "2"}),
-        ("a,b;c;d\n1,2;3\n", {}, "line 1 is divided at ','.*delimiter=", {"a": "1", "b;c;d": "2;3"}),
+        "country,1990,2020\nNorway,4.2,5.4\n",
+        "country,1990,2020\nNorway,4241,5379\n",
+        "country,2020\nNorway,5.4\n",
+        ",0,1\n0,5,7\n",
+        "id,1,2,3\n17,5,3,2\n",
+        "ID10,KIND10\n17001,C1\n",
+        "group,weight\ngroup,3\n",
+        "# of items,price\n3,1.50\n",
+        "site,depth\n,m\nA,20\n",
+        "word\n" + "other\n" * 25 + "word\ntotal\n",
+        "remark\ngood\nlate; broken\nfine\n",
+        "firm,stations\nAral,40\nShell,35\nTotal,28\n",
+        "firm,stations\nAral,4\nShell,3\nTotal,28\n",
+        "film,year,note\nAlien,1979,good\nTotal Recall,1990,\n",
+        "city,units\nOslo,3\nOslo,4\nSubtotal,7\nLima,1\nLima total,1\n",
+        "sex,year,count\nMen,2020,5\nTotal,2020,9\nMen,2021,6\nTotal,2021,13\n",
+        'id\tnote\n1\t"two\nlines"\n',
+        'id,note\n1,"Main Street\nOslo, Norway"\n',
     ],
-    ids=range(20),
+    ids=range(18),
 )
-def test_what_looks_suspicious_is_read_with_one_warning_that_names_the_line(rows_of, data, options, message, last):
-    rows = rows_of(data, **options)
-    with pytest.warns(RuntimeWarning, match=f"{rows.paths[0]}, {message}") as caught:
-        whole = list(rows)
-    assert whole[-1] == last
-    assert [warning.filename for warning in caught] == [__file__]
-    for size in (1, 9):
-        divided = blocks(rows, size)
-        assert [row for block in divided for row in block.items] == whole
-        assert next(each.describe() for block in divided for each in block.suspicions) == str(caught[0].message)
+def test_an_ordinary_table_that_looks_odd_is_read_as_by_csv(rows_of, data):
+    expected = list(csv.DictReader(io.StringIO(data), delimiter="\t" if "\t" in data else ","))
+    assert read(rows_of(data)) == expected
+
+
+@pytest.mark.parametrize(("unit", "total"), [(3, 300), (-3, -300)])
+def test_the_total_of_a_large_table_is_judged_by_its_first_records(rows_of, monkeypatch, unit, total):
+    monkeypatch.setattr("zcluster.mapreduce.rows.SAMPLE_CHARACTERS", 200)
+    records = "firm,units\n" + f"x,{unit}\n" * 100
+    with pytest.raises(zcluster.InvalidInput, match=r"line 102 .* totals"):
+        list(rows_of(f"{records}Total,{total}\n"))
+    assert len(list(rows_of(f"{records}Total,{unit}\n"))) == 101
+
+
+def spreadsheet(choose):
+    """Return the names and the records of a table, and all its rows, which may lack the header or have additions."""
+    kinds = {
+        "city": lambda: choose.choice(["Oslo", "São Paulo", "Rome, Italy", "Total", "Sum"]),
+        "note": lambda: "".join(
+            choose.choices(["word", '"', "\n", ",", ";", "\t", "|", " ", "#"], k=choose.randrange(5))
+        ),
+        "year": lambda: str(choose.randint(1980, 2020)),
+        "price": lambda: f"{choose.uniform(-5, 900):.2f}",
+        "day": lambda: f"2024-01-{choose.randint(1, 28):02}",
+    }
+    names = ["city", "units", *choose.sample(list(kinds)[1:], choose.randint(0, 4))]
+    kinds["units"] = lambda: str(choose.randint(1, 50))
+    records = [[kinds[name]() for name in names] for _ in range(choose.choice([2, 3, 8, 30]))]
+    records[0][0] = "Lima"
+    padding = [""] * (len(names) - 2)
+    total = sum(int(record[1]) for record in records if record[0] not in ("Total", "Sum"))
+    layouts = [
+        *[[names, *records]] * 5,
+        records,
+        [["Report"], [], names, *records],
+        [["Report", "", *padding], names, *records],
+        [names, *records, ["Grand total", str(total), *padding]],
+        [names, *records, ["Source: us", "", *padding]],
+        [names, *records, names, *records],
+    ]
+    return names, records, choose.choice(layouts)
+
+
+def test_what_csv_writes_is_read_back_or_refused(rows_of):
+    choose = random.Random(SEED)
+    outcomes = Counter()
+    for _ in range(deep(200)):
+        names, records, layout = spreadsheet(choose)
+        file = io.StringIO()
+        quoting = choose.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+        line_end = choose.choice(["\n", "\r\n"])
+        csv.writer(file, delimiter=choose.choice(",;\t|"), quoting=quoting, lineterminator=line_end).writerows(layout)
+        rows = rows_of(file.getvalue().encode(choose.choice(["utf-8", "utf-8-sig"])))
+        is_clean = layout == [names, *records]
+        try:
+            found = [row for block in blocks(rows, choose.choice([40, 10_000])) for row in block.items]
+        except zcluster.InvalidInput as error:
+            assert re.search(r", line \d+\b.*\w=", str(error)), "a refusal names the line and an argument"
+            outcomes[is_clean, "refused"] += 1
+        else:
+            assert found == [dict(zip(names, record, strict=True)) for record in records], file.getvalue()
+            outcomes[is_clean, "read"] += 1
+    assert outcomes[True, "read"] > 5 * outcomes[True, "refused"]
 
 
 def test_totals_are_dropped_wherever_a_block_ends(rows_of, monkeypatch):
     monkeypatch.setattr("zcluster.mapreduce.rows.BLOCK_CHARACTERS", 1)
     assert len(read(rows_of("a,b\n" + "x,1\n" * 25 + "Total,25\nGrand total,25\n", drop_totals=True))) == 25
-
-
-def test_many_files_with_the_same_fault_give_few_warnings(rows_of, tmp_path):
-    for number in range(12):
-        rows_of("a,b\nTotal,1\n", f"{number}.csv")
-    with pytest.warns(RuntimeWarning) as caught:
-        assert len(list(zcluster.rows(tmp_path))) == 12
-    assert len(caught) == 10
-    assert "Further files are not reported" in str(caught[-1].message)
 
 
 def test_splits_agree_with_the_csv_module_on_records_and_their_lines(rows_of, monkeypatch):
@@ -213,7 +315,7 @@ def test_splits_agree_with_the_csv_module_on_records_and_their_lines(rows_of, mo
             expected.append((row, f"line {line}"))
             line = reader.line_num + 1
         line_end = choices.choice(["\n", "\r\n", "\r"])
-        rows = rows_of(text.replace("\n", line_end), delimiter=delimiter)
+        rows = rows_of(text.replace("\n", line_end), delimiter=delimiter, quoted=True)
         assert len(list(rows.splits(1))) == (1 if line_end == "\r" else max(1, len(expected)))
         assert expected == [
             (row, block.locate(index).rpartition(", ")[2])
@@ -230,12 +332,6 @@ def test_a_large_file_is_divided_evenly(rows_of, record):
     assert len(counts) == 4
     assert max(counts) - min(counts) <= 2
     assert sum(split.size for split in splits) == rows.size
-
-
-def test_columns_keeps_a_first_record_that_looks_like_a_header_of_years(rows_of):
-    people = "Ada,1990,2020\nBob,1985,2019\n"
-    assert read(rows_of(people)) == [{"Ada": "Bob", "1990": "1985", "2020": "2019"}]
-    assert [row["name"] for row in read(rows_of(people, columns=["name", "first", "last"]))] == ["Ada", "Bob"]
 
 
 def test_each_file_has_its_own_header_and_format(rows_of, tmp_path):
@@ -255,6 +351,8 @@ def test_a_long_field_is_read_without_changing_the_limit_of_the_csv_module(rows_
         {"delimiter": "\\t"},
         {"skip": -1},
         {"skip": True},
+        {"skip": 10**30},
+        {"columns": ()},
         {"columns": "ab"},
         {"columns": ["a", "a"]},
         {"quoted": '"'},

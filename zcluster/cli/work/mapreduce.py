@@ -85,9 +85,9 @@ writes an unsorted part file. With the reducer aggregate, the mapper prints keys
 output has one line for each. The functions are LongValueSum, LongValueMax, LongValueMin, DoubleValueSum,
 StringValueMax, StringValueMin, UniqValueCount and ValueHistogram.
 
-Lines are bytes, in any encoding. CRLF and CR become LF, and a byte-order mark is removed. A file that has the mark of
-UTF-16 or UTF-32 is converted to UTF-8, and one in those encodings without the mark is refused. Each map task reads one
-file, or one part of an uncompressed file above 16 MiB. A part may begin inside a quoted CSV field, and a large
+Lines are bytes, in any encoding that ASCII is part of, and have at most 128 MiB. CRLF and CR become LF, and UTF-8's
+byte-order mark is removed. An input with a NUL, such as UTF-16, is refused unless you pass --raw. Each map task reads
+one file, or one part of an uncompressed file above 16 MiB. A part may begin inside a quoted CSV field, and a large
 split.minsize keeps files whole.
 
 The key is the text before the first tab. Reducers get their lines in the byte order of the keys. A line without a tab
@@ -273,6 +273,7 @@ _PAIRS: Final[dict[str, Any]] = {"multiple": True, "callback": _assignments, "me
 @click.option("--env", "variables", help="Set an environment variable for the scripts.", **_PAIRS)
 @click.option("-D", "--define", "definitions", help="Set a property of Hadoop's job configuration.", **_PAIRS)
 @click.option("--scratch", type=AnyFile(), metavar="DIR", help="Where intermediate files go (default: $TMPDIR).")
+@click.option("--raw", is_flag=True, help="Pass on input lines that hold a NUL, instead of refusing them.")
 @pass_app
 def mapreduce(
     app: App,

@@ -13,11 +13,11 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from zcluster.errors import InvalidInput
+from zcluster.errors import InvalidInput, JobFailed
 from zcluster.mapreduce import job
 from zcluster.mapreduce.files import reporting
 from zcluster.mapreduce.job import Job, Task
-from zcluster.mapreduce.lines import FileRange, whole_lines
+from zcluster.mapreduce.lines import FileRange
 from zcluster.mapreduce.shuffle import partition_of
 from zcluster.mapreduce.streaming import properties as names
 from zcluster.mapreduce.streaming.aggregate import aggregate
@@ -26,6 +26,8 @@ from zcluster.mapreduce.streaming.properties import Properties, as_environment, 
 from zcluster.mapreduce.streaming.scripts import Command, Launcher, Messages, parse_command
 
 RECORD_OVERHEAD_BYTES: Final = 150
+COMBINED_BYTES_MAX: Final = 512 << 20
+"""A combiner's output is kept in memory. Its input is about `job.BUFFER_BYTES`."""
 BATCH_RECORDS: Final = 4096
 _SUFFIXES: Final = {"GzipCodec": ".gz", "BZip2Codec": ".bz2"}
 
@@ -141,8 +143,7 @@ class StreamingJob(Job):
             if mapper:
                 if input_format:
                     blocks = (format_lines(input_format.parse(block), self._map_input_separator) for block in blocks)
-                output = running.enter_context(launcher.run(mapper, blocks))
-                blocks = whole_lines(output)
+                blocks = running.enter_context(launcher.run(mapper, blocks))
                 line_format = self._map_format
             batches = map(line_format.parse, blocks)
             count = self._spill_all(batches, task, launcher) if task.partitions else self._write(batches, task)
@@ -180,9 +181,16 @@ class StreamingJob(Job):
     def _combine(self, combiner: Command, records: list[Record], launcher: Launcher) -> list[Record]:
         records.sort(key=self.sort_key)
         combined: list[Record] = []
+        size = 0
         with launcher.run(combiner, self._reducer_input(_in_batches(records))) as output:
-            for block in whole_lines(output):
+            for block in output:
                 combined += self._combine_format.parse(block)
+                size += len(block)
+                if size + len(combined) * RECORD_OVERHEAD_BYTES > COMBINED_BYTES_MAX:
+                    raise JobFailed(
+                        f"on {launcher.subject}, the output of the combiner ({combiner.text}) takes more than "
+                        f"{COMBINED_BYTES_MAX >> 20} MiB of memory; a combiner must shrink its input, so leave it out"
+                    )
         return combined
 
     # -- reduce -------------------------------------------------------------------------------------------------------
@@ -196,7 +204,7 @@ class StreamingJob(Job):
                 if first:  # without input the reducer is not started, because Hadoop would discard its output
                     blocks = self._reducer_input(chain([first], batches))
                     output = running.enter_context(launcher.run(self.commands["reducer"], blocks))
-                    batches = map(self._reduce_format.parse, whole_lines(output))
+                    batches = map(self._reduce_format.parse, output)
             count = self._write(batches, task)
         return Report(f"reduce {task.number}", count, launcher.messages)
 

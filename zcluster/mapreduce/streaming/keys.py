@@ -14,8 +14,8 @@ Record = tuple[bytes, bytes]
 
 _OPTION: Final = re.compile(
     r"""\s* (?: -(?P<flags>[nr]+)
-              | -k\s* (?P<field>[1-9]\d*) (?:\.(?P<byte>[1-9]\d*))? (?P<start_flags>[nr]*)
-                (?:, (?P<end_field>\d+) (?:\.(?P<end_byte>\d+))? (?P<end_flags>[nr]*))?
+              | -k\s* (?P<field>[1-9]\d{0,8}) (?:\.(?P<byte>[1-9]\d{0,8}))? (?P<start_flags>[nr]*)
+                (?:, (?P<end_field>\d{1,9}) (?:\.(?P<end_byte>\d{1,9}))? (?P<end_flags>[nr]*))?
             ) (?:\s+|\Z)""",
     re.VERBOSE | re.ASCII,
 )
@@ -105,7 +105,7 @@ def parse_key_fields(options: str, separator: bytes) -> KeyFields:
         if option is None:
             raise InvalidInput(
                 f"cannot understand the key field options {options!r}; they are -n, -r and -kSTART[,END][n][r], "
-                "where START and END are FIELD or FIELD.BYTE, counted from 1"
+                "where START and END are FIELD or FIELD.BYTE, counted from 1, with at most 9 digits"
             )
         if option["flags"]:
             common_flags += option["flags"]

@@ -10,12 +10,16 @@ import glob
 import os
 import re
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
-from zcluster.errors import InvalidInput
+from zcluster.errors import InvalidInput, TooLarge
 from zcluster.mapreduce.input_files import HIDDEN, find_files, local_path
 
-_TOKEN: Final = re.compile(r"\\.|\[[!^]?+\]?+(?:\\.|[^\]\\/])*\]|.", re.DOTALL)
+BRACES_MAX: Final = 100
+ALTERNATIVES_MAX: Final = 10_000
+
+_TOKEN: Final = re.compile(r"\\.|\[[!^]?+\]?+(?:\\.|[^\]\\/]){0,255}+\]|.", re.DOTALL)
 """An escaped character, a set in brackets, or any other character."""
 
 
@@ -35,7 +39,10 @@ def _find(tokens: list[str]) -> list[str]:
     pattern = local_path("".join(tokens))
     alternatives = [pattern]
     if not os.path.lexists(pattern):
-        alternatives = ["".join(map(_unescape, each)) for each in _expand_braces(_TOKEN.findall(pattern))]
+        expanded = list(islice(_expand_braces(_TOKEN.findall(pattern)), ALTERNATIVES_MAX + 1))
+        if len(expanded) > ALTERNATIVES_MAX:
+            raise TooLarge(f"a pattern's braces may give at most {ALTERNATIVES_MAX:,} alternatives; use a wildcard")
+        alternatives = ["".join(map(_unescape, each)) for each in expanded]
     required = len(alternatives) == 1
     paths = [path for each in alternatives for path in find_files(each, hidden=HIDDEN, required=required)]
     if not paths:
@@ -57,6 +64,8 @@ def _split_at_commas(tokens: list[str]) -> list[list[str]]:
 
 
 def _expand_braces(tokens: list[str]) -> Iterator[list[str]]:
+    if tokens.count("{") > BRACES_MAX:
+        raise TooLarge(f"a pattern has at most {BRACES_MAX} pairs of braces; use a wildcard")
     opening = None
     for position, token in enumerate(tokens):
         if token == "{":

@@ -80,6 +80,9 @@ _OLD_NAMES: Final = SUPPORTED | {
 }
 _NEW_NAMES: Final = {old: new for new, old in _OLD_NAMES.items() if old}
 
+NUMBER_MAX: Final = 2**63 - 1
+"""Java's largest long, which jobs pass as the size of a split that is never reached."""
+
 _HADOOP_PREFIXES: Final = ("mapreduce.", "mapred.", "stream.", "textinputformat.")
 _ESCAPE: Final = re.compile(r"\\(?:[tn]|[0-7]{1,3}|x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4})")
 _HARMLESS: Final = re.compile(
@@ -129,8 +132,8 @@ class Properties:
 
     def number(self, name: str, default: int, minimum: int = 0) -> int:
         value = self.values.get(name, str(default)).strip()
-        if not re.fullmatch(r"[0-9]{1,19}", value) or int(value) < minimum:
-            raise InvalidInput(f"{name} must be a whole number of at least {minimum}, not {value!r}")
+        if not re.fullmatch(r"[0-9]{1,19}", value) or not minimum <= int(value) <= NUMBER_MAX:
+            raise InvalidInput(f"{name} must be a whole number from {minimum} to {NUMBER_MAX}, not {value!r}")
         return int(value)
 
     def flag(self, name: str, default: bool) -> bool:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from zcluster.errors import TooLarge
 from zcluster.mapreduce.driver import Run, split_size
 from zcluster.mapreduce.input_files import local_path
 from zcluster.mapreduce.lines import Lines
@@ -22,6 +23,8 @@ from zcluster.tasks.client.pool import TaskPool
 
 SPLIT_BYTES_MIN: Final = 16 << 20
 """Each split starts a process, and scripts written for Hadoop expect to see a small file whole."""
+SMALL_SPLITS_MAX: Final = 100_000
+"""Properties may ask for this many splits below SPLIT_BYTES_MIN."""
 VARIABLE_LENGTH_MAX: Final = 20_000
 """A longer list of inputs is cut in the environment, where the system limits each variable."""
 
@@ -32,6 +35,7 @@ class Request(NamedTuple):
     Attributes:
         definitions: the properties, of which later ones override earlier ones.
         environment: the scripts' variables, to which the properties are added.
+        raw: the inputs may hold NULs.
     """
 
     inputs: Sequence[str]
@@ -44,6 +48,7 @@ class Request(NamedTuple):
     files: Sequence[str] = ()
     archives: Sequence[str] = ()
     scratch: str | None = None
+    raw: bool = False
 
 
 @dataclass
@@ -92,7 +97,8 @@ class Plan:
         self._job = StreamingJob(request.mapper, request.combiner, request.reducer, self._properties)
         self._shipped = choose_shipped(request.files, request.archives)
         self._output = local_path(request.output)
-        self._lines = Lines((path for argument in request.inputs for path in find_inputs(argument)), caller=None)
+        paths = (path for argument in request.inputs for path in find_inputs(argument))
+        self._lines = Lines(paths, errors="surrogateescape" if request.raw else "strict", caller=None)
 
     def run(self, pool: TaskPool, on_stderr: Callable[[str, str], object], progress: bool = False) -> Summary:
         """Run the job.
@@ -130,7 +136,13 @@ class Plan:
         size = max(SPLIT_BYTES_MIN, split_size(total, workers))
         if maps := number(names.MAPS, 0):
             size = -(-total // maps)
-        return max(1, number(names.SPLIT_MIN, 0), min(size, number(names.SPLIT_MAX, 0) or size))
+        size = max(1, number(names.SPLIT_MIN, 0), min(size, number(names.SPLIT_MAX, 0) or size))
+        if size < SPLIT_BYTES_MIN and total // size > SMALL_SPLITS_MAX:
+            raise TooLarge(
+                f"the job would have {total // size:,} small map tasks, and the limit is {SMALL_SPLITS_MAX:,}; "
+                f"lower {names.MAPS}, or raise {names.SPLIT_MAX}"
+            )
+        return size
 
     def _prepare_scripts(self, scratch: Path, output: Path, maps: int) -> None:
         """Give the job its working directory and environment, and find its programs."""

@@ -23,6 +23,7 @@ import psutil
 from zcluster import platform
 from zcluster.errors import InvalidInput, JobFailed
 from zcluster.mapreduce.input_files import CHUNK_BYTES
+from zcluster.mapreduce.lines import LineTooLong, whole_lines
 
 CHECK_MS: Final = 1000
 """How often a task whose script is silent checks that its run goes on."""
@@ -174,10 +175,10 @@ class Launcher(NamedTuple):
 
     @contextmanager
     def run(self, command: Command, blocks: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
-        """Start a script with this input, and provide its output. The script does not outlive the `with` block.
+        """Start a script with this input, and provide its output in whole lines. It does not outlive the `with` block.
 
         Raises:
-            JobFailed: Raised at the end of the output if the script has failed.
+            JobFailed: Raised at the end of the output if the script has failed, or for a line that is too long.
         """
         with ExitStack() as cleanup:
             # Holding the read end too lets us see what the script has left unread, and spares us broken pipes.
@@ -203,7 +204,11 @@ class Launcher(NamedTuple):
                 if unread.read(1):
                     self.messages.stopped_early.add(command.role)
 
-            yield output()
+            try:
+                yield whole_lines(output())
+            except LineTooLong as error:
+                script = f"the {command.role} ({command.text})"
+                raise JobFailed(f"on {self.subject}, {script} wrote a line {error}; end each record with LF") from None
 
     def _exchange(
         self,
