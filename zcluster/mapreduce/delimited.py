@@ -35,7 +35,7 @@ BLANK: Final = " \t\x1a"
 
 _TAB_SUFFIXES: Final = (".tsv", ".tab")
 _EXCEL_DELIMITER: Final = re.compile(r'"?sep=([^"])"?[,;\t]*')
-_QUOTED: Final = re.compile(r'"[^"]*"')
+_QUOTED: Final = re.compile(r'"[^"]*+(?:""[^"]*+)*+"?')
 _SKIP_ADVICE: Final = "pass skip= with the number of lines above the header"
 _COMMENT_ADVICE: Final = "pass comment= with its first characters"
 
@@ -119,23 +119,29 @@ class _Reader:
         ahead = self._source.blocks()
         previous = 0  # the first line of the previous block
         checked = 0  # the first line of the last block that `ahead` has given
-        length = 0  # of the blocks that the current row has outlasted
+        delimiter = self._dialect.delimiter
+        length = width = 0  # the characters and the fields in the blocks that the current row has outlasted
         for block in blocks:
             if self.position < previous:
-                length += sum(map(len, block.lines)) + len(block.lines)
+                text = "\n".join(block.lines)
+                length += len(text)
+                width += _count_delimiters(f'"{text}', delimiter)
                 if block.first > checked:
-                    checked = _find_closing_quote(ahead, block.first, self._dialect.delimiter)
+                    checked = _find_closing_quote(ahead, block.first, delimiter)
             else:
-                length = 0
-            if length > LINE_BYTES_MAX or _has_too_many_fields("".join(block.lines[:1]), self._dialect.delimiter):
+                length = width = 0
+                if block.lines and len(block.lines[0]) >= COLUMNS_MAX:  # no other line is longer than a chunk
+                    opening = '"' * (self.position < block.first)
+                    width = _count_delimiters(opening + block.lines[0], delimiter)
+            if length > LINE_BYTES_MAX or width >= COLUMNS_MAX:
                 raise _csv.Error("row limit")
             previous = block.first
             yield [line + "\n" for line in block.lines[max(0, self.position - block.first) :]]
 
 
-def _has_too_many_fields(line: str, delimiter: str) -> bool:
-    """Judge the first line of a block, which alone can be long. As fields, it would take many times its memory."""
-    return line.count(delimiter) >= COLUMNS_MAX and _QUOTED.sub("", line).count(delimiter) >= COLUMNS_MAX
+def _count_delimiters(text: str, delimiter: str) -> int:
+    """Count those outside quotes, before `csv` makes fields that take many times the memory of their text."""
+    return _QUOTED.sub("", text, COLUMNS_MAX).count(delimiter)
 
 
 def _find_closing_quote(blocks: Iterator[Block], first: int, delimiter: str) -> int:
@@ -278,7 +284,7 @@ def _sample(source: FileRange, blocks: Callable[[], Iterator[Block]], above: int
             if len(rows) > SAMPLE_ROWS or (len(rows) > 2 and size > SAMPLE_CHARACTERS):
                 break
     except _csv.Error as error:
-        failure = error
+        failure = _csv.Error(*error.args)  # without the traceback, which holds the parser's memory
     if rows and len(rows[0]) > 1 and all(field.startswith(" ") for field in rows[0][1:]) and not dialect.spaced:
         return _sample(source, blocks, above, dialect._replace(spaced=True))
     return _Sample(dialect, rows, start, end, failure)

@@ -45,6 +45,9 @@ def name_like_a_value(names: list[str], below: list[list[str]]) -> str | None:
     >>> name_like_a_value(["country", "1990", "2020"], [["Norway", "4.2", "5.4"]])
     """
     below = [row for row in below if [field.lstrip("\ufeff").strip() for field in row] != names]  # joined files
+    is_repeated = any(field.strip() == name for row in below for name, field in zip(names, row, strict=False))
+    if not is_repeated and not re.search(r"[\d@:]", "".join(names)):  # as for most headers; the rest takes longer
+        return None
     numbers = [name for name in names if name.isdecimal()]
     is_numbered = len(numbers) > 1 and any(numbers == list(map(str, range(n, n + len(numbers)))) for n in (0, 1))
     has_years = len(set(numbers)) > 1 and all(map(_YEAR.fullmatch, numbers))
