@@ -85,10 +85,9 @@ class _Reader:
         position: the index in the range of the line after the rows so far. Earlier lines are left out.
     """
 
-    def __init__(self, dialect: Dialect, source: FileRange, position: int) -> None:
+    def __init__(self, dialect: Dialect, position: int) -> None:
         self.position = position
         self._dialect = dialect
-        self._source = source
 
     def rows(self, blocks: Iterable[Block]) -> Iterator[list[str]]:
         """Yield the rows in the range's blocks, or raise the Error of `csv`."""
@@ -111,14 +110,8 @@ class _Reader:
         return line
 
     def _lines(self, blocks: Iterable[Block]) -> Iterator[list[str]]:
-        """Yield the lines of each block with their ends, which `csv` needs to keep those inside quotes.
-
-        A row that outlasts a whole block is inside quotes. Before `csv` gets more of it, a second reading, which keeps
-        nothing, must find the end of that field.
-        """
-        ahead = self._source.blocks()
+        """Yield the lines of each block with their ends, which `csv` needs to keep those inside quotes."""
         previous = 0  # the first line of the previous block
-        checked = 0  # the first line of the last block that `ahead` has given
         delimiter = self._dialect.delimiter
         length = width = 0  # the characters and the fields in the blocks that the current row has outlasted
         for block in blocks:
@@ -126,8 +119,6 @@ class _Reader:
                 text = "\n".join(block.lines)
                 length += len(text)
                 width += _count_delimiters(f'"{text}', delimiter)
-                if block.first > checked:
-                    checked = _find_closing_quote(ahead, block.first, delimiter)
             else:
                 length = width = 0
                 if block.lines and len(block.lines[0]) >= COLUMNS_MAX:  # no other line is longer than a chunk
@@ -142,25 +133,6 @@ class _Reader:
 def _count_delimiters(text: str, delimiter: str) -> int:
     """Count those outside quotes, before `csv` makes fields that take many times the memory of their text."""
     return _QUOTED.sub("", text, COLUMNS_MAX).count(delimiter)
-
-
-def _find_closing_quote(blocks: Iterator[Block], first: int, delimiter: str) -> int:
-    """Follow a quoted field from the block that begins with line `first`. Return the first line of its last block.
-
-    Raises:
-        Error: `csv` would refuse the field with this error.
-    """
-    length = 0
-    for block in dropwhile(lambda block: block.first < first, blocks):
-        inside, quote, rest = "\n".join([*block.lines, ""]).replace('""', "\0").partition('"')
-        length += len(inside)
-        if length > FIELD_CHARACTERS_MAX:
-            raise _csv.Error("field limit")
-        if quote and rest[0] in (delimiter, "\n"):
-            return block.first
-        if quote:
-            raise _csv.Error("text after a quote")
-    raise _csv.Error("end of data")
 
 
 class Table(NamedTuple):
@@ -238,7 +210,7 @@ def read_table(source: FileRange, options: Options) -> Table | None:
         delimiter = delimiter or excel_hint[1]
         above += 1
     dialects = [Dialect(each, options.quoted, comments=options.comments) for each in delimiter or DELIMITERS]
-    samples = [_sample(source, blocks, above, dialect) for dialect in dialects]
+    samples = [_sample(blocks, above, dialect) for dialect in dialects]
     sample = samples[0]
     if not delimiter:
         sample = _choose_delimiter(samples, source, above, options)
@@ -267,9 +239,9 @@ def _blocks_below(source: FileRange, above: int) -> Iterator[Block]:
     return dropwhile(lambda block: block.first + len(block.lines) <= above, source.blocks())
 
 
-def _sample(source: FileRange, blocks: Callable[[], Iterator[Block]], above: int, dialect: Dialect) -> _Sample:
+def _sample(blocks: Callable[[], Iterator[Block]], above: int, dialect: Dialect) -> _Sample:
     """Parse the first rows below `above` lines."""
-    reader = _Reader(dialect, source, above)
+    reader = _Reader(dialect, above)
     rows: list[list[str]] = []
     start = end = size = 0
     failure = None
@@ -286,7 +258,7 @@ def _sample(source: FileRange, blocks: Callable[[], Iterator[Block]], above: int
     except _csv.Error as error:
         failure = _csv.Error(*error.args)  # without the traceback, which holds the parser's memory
     if rows and len(rows[0]) > 1 and all(field.startswith(" ") for field in rows[0][1:]) and not dialect.spaced:
-        return _sample(source, blocks, above, dialect._replace(spaced=True))
+        return _sample(blocks, above, dialect._replace(spaced=True))
     return _Sample(dialect, rows, start, end, failure)
 
 
@@ -425,7 +397,7 @@ def read_records(source: FileRange, table: Table, keeps_notes: bool) -> Iterator
         InvalidInput: A row does not parse, or is ambiguous.
     """
     index = 0 if source.start else table.body_start
-    reader = _Reader(table.dialect, source, index)
+    reader = _Reader(table.dialect, index)
     names = table.names
     width = -1 if table.nameless else len(names)  # with a nameless column, every row takes the slow path
     doubtful_starts = {"", names[0]}  # such a row may be blank, or repeat the header
@@ -509,7 +481,7 @@ def rows_after(source: FileRange, table: Table, limit: int) -> list[list[str]] |
     if source.end == source.file.size:
         return []
     rest = source._replace(start=source.end, end=source.file.size)
-    reader = _Reader(table.dialect, rest, 0).rows(rest.blocks())
+    reader = _Reader(table.dialect, 0).rows(rest.blocks())
     try:
         rows = list(islice(filterfalse(_is_blank, reader), limit + 1))
     except _csv.Error, InvalidInput:  # the task of that row reports it

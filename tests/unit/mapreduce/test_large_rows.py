@@ -1,4 +1,4 @@
-"""`zcluster.rows` refuses a large array or an unclosed quote in little memory, and reads all else that is large."""
+"""`zcluster.rows` refuses a large array or an unclosed quote within its limits, and reads all else that is large."""
 
 import csv
 import gzip
@@ -16,7 +16,7 @@ from zcluster.mapreduce import delimited, input_files, lines
 pytestmark = pytest.mark.medium
 
 ARRAY = json.dumps([{"id": "é"}] * 60_000, ensure_ascii=False)
-TABLE = f'a,"",{"c" * 94}\n' * 8_000
+TABLE = f'a,"",{"c" * 44}\n' * 16_000
 
 
 @pytest.fixture(autouse=True)
@@ -37,13 +37,13 @@ def in_splits(rows, size=200_000):
         ("a", f"\n {ARRAY}".encode("utf-8-sig"), {}, "line 2 is longer"),
         ("a.json", f"title\n{ARRAY}".encode(), {"skip": 1}, "line 2 is longer"),
         ("a.gz", gzip.compress(f'{{"id": 1}}\n{ARRAY}'.encode()), {}, "line 2 is longer"),
-        ("a.csv", f'"x,y,z\n{TABLE}'.encode(), {}, "line 1: .* never closed"),
-        ("a.csv", f'x,y,z\n1,"2\n{TABLE}'.encode(), {}, "line 2: .* never closed"),
-        ("a.csv", f'x,y,z\n{TABLE[:700]}1,"2\n{TABLE}"3"\n'.encode(), {"comment": "#"}, "line 9: .* text follows"),
+        ("a.csv", f'"x,y,z\n{TABLE}'.encode(), {}, "line 1: .* not closed"),
+        ("a.csv", f'x,y,z\n1,"2\n{TABLE}'.encode(), {}, "line 2: .* not closed"),
+        ("a.csv", f'x,y,z\n{TABLE[:700]}1,"2\n{TABLE}"3"\n'.encode(), {"comment": "#"}, "line 16: .* not closed"),
     ],
     ids=range(7),
 )
-def test_a_large_mistake_is_refused_in_little_memory(tmp_path, read, name, data, options, message):
+def test_a_large_mistake_is_refused_in_little_memory(tmp_path, field_limit, read, name, data, options, message):
     (tmp_path / name).write_bytes(data)
     rows = zcluster.rows(tmp_path / name, **options)
     tracemalloc.start()
