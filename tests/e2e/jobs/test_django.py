@@ -63,6 +63,36 @@ with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as 
             assert batch[0].value == expected
             batch.commit()
 """
+LEAVE_OPEN = """
+import zcluster
+from django.conf import settings
+from django.db import transaction
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite"}})
+
+@zcluster.job
+def book(leaves_open=True):
+    with transaction.atomic():
+        pass
+    if leaves_open:
+        transaction.atomic().__enter__()
+
+@zcluster.consumer("orders", group="booking", attempts=1, dead_letters="bad")
+def consume(batch):
+    book()
+"""
+SEE_FAILURES = """
+import zcluster
+from zcluster.admin.deploying.deploy import deploy
+
+with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as client:
+    deploy(cluster, "bookings")
+    assert "returned inside a transaction" in client.jobs.enqueue("bookings:book").wait(60).error
+    client.jobs.enqueue("bookings:book", False).result(60)
+    client.stream("orders").append(b"tea")
+    with client.stream("bad").group("test") as group:
+        assert len(group.next(60)) == 1
+"""
 
 
 def python_with_django() -> Path:
@@ -88,6 +118,11 @@ def test_scenarios_of_the_project(tmp_path: Path) -> None:
 def test_services_and_consumers_keep_the_sql_session_of_on_start(tmp_path: Path) -> None:
     (tmp_path / "visits.py").write_text(VISITS)
     subprocess.run([python_with_django(), "-c", COUNT_VISITS], cwd=tmp_path, timeout=200, check=True)
+
+
+def test_work_that_returns_inside_atomic_fails(tmp_path: Path) -> None:
+    (tmp_path / "bookings.py").write_text(LEAVE_OPEN)
+    subprocess.run([python_with_django(), "-c", SEE_FAILURES], cwd=tmp_path, timeout=200, check=True)
 
 
 @pytest.mark.medium(only=["manage"])
