@@ -10,6 +10,7 @@ from tests.adapters.conftest import missing
 from tests.adapters.postgres_server import new_schema
 from tests.unit.jobs.flows import Flow
 from zcluster import current_job
+from zcluster.databases import driver_writes
 
 MISSING = missing("postgres")
 pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))
@@ -47,3 +48,19 @@ def test_only_a_wait_with_the_uncommitted_writes_of_a_step_fails(postgres, has_b
         life.retry()
         assert (life.end(), count(connection)) == (1, 1)
         connection.execute(f"drop table {table}")
+
+
+def test_a_step_that_ends_during_the_query_of_another_belongs_to_its_transaction(postgres):
+    table = new_schema()
+    with psycopg.connect(postgres.url) as connection:
+        connection.execute(f"create temporary table {table} (number int)")
+        first, second = driver_writes.watch([connection, connection])
+        connection.execute(f"insert into {table} values (1)")
+        connection.pgconn.send_query(f"insert into {table} values (2)".encode())
+        assert driver_writes.has_written(first)
+        while connection.pgconn.get_result() is not None:
+            pass
+        assert driver_writes.has_written(second)
+        assert driver_writes.is_open(first)
+        connection.commit()
+        assert not driver_writes.is_open(first)

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import itertools
 import sys
+import weakref
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Final
 
-_IN_TRANSACTION: Final = 2  # libpq's PQTRANS_INTRANS
+_ACTIVE, _IN_TRANSACTION = 1, 2  # libpq's PQTRANS_ACTIVE and PQTRANS_INTRANS
 _TRANSACTION_ID: Final = "select txid_current_if_assigned()"
 _numbers: Final = itertools.count()
+_unanswered: Final[weakref.WeakKeyDictionary[Any, weakref.WeakSet[PostgresTransaction]]] = weakref.WeakKeyDictionary()
 
 
 class SqliteTransaction:
@@ -26,10 +28,25 @@ class SqliteTransaction:
         self._savepoint = f"zcluster_{next(_numbers)}"
 
     def has_written(self) -> bool:
-        if not self._connection.in_transaction or self._connection.total_changes == self._changes:
+        if self._connection.total_changes == self._changes or not self._is_writing():
             return False
         self._connection.execute(f"savepoint {self._savepoint}")
         return True
+
+    def _is_writing(self) -> bool:
+        """With `autocommit=False`, a transaction is always open. SQLite refuses a backup only during a write."""
+        if not self._connection.in_transaction:
+            return False
+        statuses: list[int] = []
+
+        def stop(status: int, remaining: int, total: int) -> None:
+            statuses.append(status)
+            raise InterruptedError
+
+        sqlite3 = sys.modules["sqlite3"]
+        with closing(sqlite3.connect(":memory:")) as copy, suppress(InterruptedError):
+            self._connection.backup(copy, pages=1, progress=stop)
+        return statuses[0] in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
     def is_open(self) -> bool:
         """This also removes the later marks, so ask the newest first, and only once."""
@@ -50,11 +67,18 @@ class PostgresTransaction:
         self._id: object = None
 
     def has_written(self) -> bool:
-        self._id = self._query(_TRANSACTION_ID)
-        return self._id is not None
+        """While the connection is busy with another call's query, the end of that call answers for both."""
+        waiting = _unanswered.setdefault(self._connection, weakref.WeakSet())
+        waiting.add(self)
+        if self._connection.info.transaction_status == _ACTIVE:
+            return True
+        transaction_id = self._query(_TRANSACTION_ID)
+        for one in _unanswered.pop(self._connection):
+            one._id = transaction_id
+        return transaction_id is not None
 
     def is_open(self) -> bool:
-        return self._query(_TRANSACTION_ID) == self._id
+        return self._id is not None and self._query(_TRANSACTION_ID) == self._id
 
     def roll_back(self) -> None:
         self._query("rollback; begin; select null")  # the driver and its blocks expect an open transaction

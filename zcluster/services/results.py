@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, time, timedelta
@@ -61,6 +62,8 @@ def _as_base(value: Any) -> Any:
         return timedelta.__pos__(value)  # a subclass may redefine the attributes
     if isinstance(value, Decimal):
         return Decimal(value)
+    if type(value).__module__.startswith(("pydantic.", "pydantic_core")):  # such as a URL out of `model_dump()`
+        return sys.modules["pydantic_core"].to_jsonable_python(value, fallback=str)
     return bytes(value) if isinstance(value, bytes | bytearray) else _unwrap(value)
 
 

@@ -185,7 +185,7 @@ class _ImpossibleCheck(Check):
         self.reason = reason
 
     def convert(self, value: Any) -> Any:
-        raise Misfit("the service cannot check that annotation; its log says why")
+        raise Misfit("the service cannot check that annotation; its log says why, and validate=False would pass it on")
 
 
 @cache
@@ -277,6 +277,12 @@ class Validator:
         self._aliases = {check.alias: name for name, check in self.checks.items() if check.alias}
         kinds = {parameter.kind for parameter in self._signature.parameters.values()}
         self._needs_positions = bool(kinds & {_Parameter.POSITIONAL_ONLY, _Parameter.VAR_POSITIONAL})
+        self._checked_places = {
+            name
+            for name, parameter in self._signature.parameters.items()
+            if parameter.kind is _Parameter.POSITIONAL_OR_KEYWORD
+            and isinstance(self.checks[name], _PydanticCheck | _JobsCheck)
+        }
 
     def unenforceable(self) -> dict[str, str]:
         """Return the parameters that take no argument, each with the reason."""
@@ -287,7 +293,8 @@ class Validator:
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the converted arguments of a call.
 
-        They become keywords if possible. A decorator that inserts an argument then cannot shift them past their checks.
+        They are positional if the call has such an argument, because a decorator may look only at those. Defaults then
+        fill the checked places, so that a decorator that inserts an argument cannot shift others past their checks.
 
         Args:
             blank: an argument with this value counts as left out, unless it fits.
@@ -307,9 +314,10 @@ class Validator:
                 crash = crash or misfit.crash
         if faults:
             raise RejectedCall(f"invalid or missing: {', '.join(faults)}", "; ".join(faults.values())) from crash
-        if self._needs_positions:
+        if args or self._needs_positions:
             bound.arguments = values
-            bound.apply_defaults()
+            if self._needs_positions or not self._checked_places <= values.keys():
+                bound.apply_defaults()
             return bound.args, bound.kwargs
         keywords: dict[str, Any] = {}
         for name, value in values.items():

@@ -116,6 +116,20 @@ def test_a_retry_calls_a_step_whose_failure_the_workflow_has_answered(answer, is
     assert (life.end(), effects) == ("card", ["card", "alert", "card"])
 
 
+@pytest.mark.parametrize("is_inside", [False, True])
+def test_a_retry_calls_all_alternatives_if_none_has_succeeded(is_inside):
+    def download():
+        for mirror, failures in (("a", 1), ("b", 9), ("c", 9)):
+            try:
+                return step(mirror, failures)
+            except ConnectionError as error:
+                last = error
+        raise last
+
+    life = Flow(lambda: current_job().step("download", download) if is_inside else download(), retries=1)
+    assert (life.end(), effects) == ("a", ["a", "b", "c", "a"])
+
+
 @pytest.mark.parametrize("raised", [0, -1])
 def test_a_retry_calls_all_steps_that_have_failed_side_by_side(raised):
     async def mail(name, seconds):
@@ -347,6 +361,23 @@ def test_a_wait_in_a_drivers_transaction_halts_and_the_retry_writes_the_rows(dat
     life.runner = "mended"
     life.retry()
     assert (life.end(), effects) == (None, [])
+
+
+@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
+def test_a_step_that_commits_is_kept_although_the_next_transaction_is_open(database, journal_mode):
+    def book(connection):
+        with connection:
+            insert(connection)
+        connection.execute("select * from payments").fetchall()
+
+    def flow():
+        with database(autocommit=False) as connection:
+            current_job().step("book", book, connection)
+            current_job().sleep("cool off", 1)
+
+    with database() as connection:
+        connection.execute(f"pragma journal_mode = {journal_mode}")
+    assert Flow(flow).end() is None
 
 
 def test_a_later_transaction_is_not_taken_for_that_of_a_step(database):

@@ -29,6 +29,7 @@ from zcluster.services import validation
 from zcluster.services.backend import Blueprint
 from zcluster.services.definition import service_of
 from zcluster.services.http_calls import CallFailed, validate_other_call
+from zcluster.services.results import jsonable
 from zcluster.services.validation import RejectedCall
 
 pytestmark = pytest.mark.medium
@@ -111,7 +112,25 @@ def test_a_decorator_cannot_shift_an_argument_past_its_check():
     def buy(self, user: str = "", count: int = 1): ...
 
     shifting = functools.wraps(buy)(lambda self, *args, **kwargs: buy(self, "ada", *args, **kwargs))
-    assert Receiver(shifting).parameters.validator.arguments(["x"], {}) == ((), {"user": "x"})
+    args, kwargs = Receiver(shifting).parameters.validator.arguments(["x"], {})
+    with pytest.raises(TypeError, match="positional arguments"):
+        shifting(None, *args, **kwargs)
+    assert Receiver(shifting).parameters.validator.arguments([], {"count": "2"}) == ((), {"count": 2})
+
+
+def test_a_dump_of_a_converted_model_can_be_returned():
+    class Image(pydantic.BaseModel):
+        url: pydantic.HttpUrl
+        key: pydantic.SecretStr
+
+    dump = Image(url="https://example.org/a", key="secret").model_dump()
+    assert jsonable(dump) == {"url": "https://example.org/a", "key": "**********"}
+
+
+def test_a_decorator_finds_a_positional_argument_in_its_place():
+    def profile(self, user: int, session=None): ...
+
+    assert Receiver(profile).parameters.validator.arguments(["7"], {}) == ((7,), {})
 
 
 @pytest.mark.parametrize(
@@ -168,8 +187,7 @@ def test_the_shells_arguments_are_validated_and_a_programs_are_not():
 
     parameters = Receiver(buy).parameters
     typed = [ShellArgument(12, "12"), ShellArgument(1.1, "1.10"), ShellArgument(3, "3")]
-    _, keywords = validate_other_call(parameters, typed, {})
-    assert repr(keywords) == repr({"name": "12", "price": Decimal("1.10"), "count": 3})
+    assert repr(validate_other_call(parameters, typed, {})) == repr((("12", Decimal("1.10"), 3), {}))
     with pytest.raises(RejectedCall):
         validate_other_call(parameters, [*typed[:2], ShellArgument(0, "0")], {})
     assert validate_other_call(parameters, [1, 2, 0], {}) == ((1, 2, 0), {})

@@ -7,8 +7,8 @@ failure first gets a mark. While the mark lasts, later attempts raise the stored
                            UNTIL is empty, or names the attempt or try with which the mark ends
 
 The mark outlasts an attempt only if a later step or child has failed that attempt, or if the run was stopped. Any other
-exception may be the workflow's answer to the failure, and so may the failure of the handler's first call. The same
-holds for the steps inside a step, and the tries of that step. There the mark also ends if the very next call fails.
+exception may be the workflow's answer to the failure. The mark also ends if all later calls have failed, because then
+no fallback has had its effect. The same holds for the steps inside a step, and the tries of that step.
 """
 
 from __future__ import annotations
@@ -50,13 +50,12 @@ class _End(NamedTuple):
 
 @dataclass(eq=False)
 class _Failure:
-    """`tries` are those of this run. `next_call` is the name of the call that has followed, once one has."""
+    """`tries` are those of this run."""
 
     name: str
     tries: str
     outer: str
     order: int
-    next_call: str = ""
 
 
 class CaughtFailures:
@@ -71,6 +70,7 @@ class CaughtFailures:
         self._journal = journal
         self._unmarked: dict[str, _Failure] = {}
         self._marked: dict[str, _Failure] = {}
+        self._standing: dict[str, int] = {}  # the order of each call that has not failed
 
     def scope_of(self, name: str, tries: str) -> Scope:
         """Return where the failures of a step are stored. `tries` are the current ones of the enclosing steps."""
@@ -89,7 +89,12 @@ class CaughtFailures:
 
     def note_failure(self, name: str, tries: str) -> None:
         """Note that the caller of a step gets its stored failure."""
+        self.note_no_effect(name)
         self._unmarked[name] = _Failure(name, tries, enclosing_step.get(), next_order())
+
+    def note_no_effect(self, name: str) -> None:
+        """Note that a step or child has failed, as opposed to one that is no longer waited for."""
+        self._standing.pop(name, None)
 
     def note_further_try(self, name: str) -> None:
         """Forget the latest failure of a step, because another try is no fallback."""
@@ -98,10 +103,10 @@ class CaughtFailures:
     def note_call(self, name: str) -> None:
         """Mark the failures that have come before a call, which may be their fallback."""
         self.note_further_try(name)
+        self._standing[name] = next_order()
         for failure in list(self._unmarked.values()):
             if failure.outer == enclosing_step.get():
                 self._store(failure, until="")
-                failure.next_call = name
                 self._marked[failure.name] = failure
                 self._unmarked.pop(failure.name, None)
 
@@ -116,11 +121,9 @@ class CaughtFailures:
         culprits = self.culprits(error)
         names = {end.name for end in culprits}
         latest = max((end.order for end in culprits), default=-1)
-        origin_ids = {id(origin) for origin in origins(error)}
-        in_handler = {end.name for end in list(self.ends) if id(end.error) in origin_ids}
+        last_standing = max(list(self._standing.values()), default=-1)
         for failure in failures:
-            has_fallback_failed = names == {failure.next_call} and (bool(failure.outer) or failure.name in in_handler)
-            if failure.name in names or failure.order > latest or has_fallback_failed:
+            if failure.name in names or failure.order > min(latest, last_standing):
                 self._store(failure, until=self._journal.epoch + failure.tries)
                 self._marked.pop(failure.name, None)
 

@@ -132,6 +132,7 @@ class ResultCall:
             self._fan_out.remove(self.name, is_new=is_new)
             journal.fallbacks.failures.append(error)
             journal.caught.note_end(error, self.name, self._call.order)
+            journal.caught.note_no_effect(self.name)
             journal.failed_children[self.name] = (self._child.queue, self._child.id)
             raise
         except Timeout as error:

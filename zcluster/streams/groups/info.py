@@ -104,7 +104,8 @@ def stops(state: GroupState) -> Iterator[Blocked]:
                 first, last = -1 - first, -1 - last
             text = (
                 f"offsets {first} to {last} of partition {number} may be handled only in part. Check them, and see "
-                f"`zcluster help streams resume`. The cause: {position.error or MEMBER_LOST}"
+                "`zcluster help streams resume`; a transaction with through=batch[-1] would not stop there. "
+                f"The cause: {position.error or MEMBER_LOST}"
             )
             yield Blocked(number, first, 0, text)
 
