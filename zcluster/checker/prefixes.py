@@ -6,14 +6,15 @@ only looks at how many exist.
 
 Over many keys, those transactions would be far larger than the history, and would join all keys in one search. So a
 *wide* operation leaves out the keys that are absent throughout its time in every order. A wide count also leaves out
-those that exist throughout, and keeps their number. That changes no verdict.
+those that exist throughout, and keeps their number. And where nothing competes for a key at the time of a list or a
+delete_prefix, that key gets a get or a delete of its own. None of this changes a verdict.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -52,7 +53,46 @@ def expand_prefixes(operations: Sequence[Operation], deadline: float = float("in
         key_range = one.key_range._replace(others=one.others)
         keys = sorted(one.keys.union(operations[number].keys))
         expanded[number] = _as_transaction(replace(operations[number], key_range=key_range), key_range, keys)
-    return expanded
+    if len(named_keys) <= NARROW_KEYS_MAX:
+        return expanded
+    return list(_divided(expanded, wide, deadline))
+
+
+def _divided(operations: Sequence[Operation], wide: dict[int, _WideOperation], deadline: float) -> Iterator[Operation]:
+    """Yield the operations, with the parts of lists and deletions that need not be atomic on their own."""
+    writes = _Spans(((key, one) for one in in_time(operations, deadline) for key, _ in _writes(one)))
+    uses = _Spans((key, one) for one in in_time(operations, deadline) if one.status != "fail" for key in one.keys)
+    for number, operation in in_time(enumerate(operations), deadline):
+        key_range = operation.key_range
+        alone = {}
+        for part in operation.applied[1:] if key_range is not None else ():  # the first stays, to be judged under
+            if part.kind == "get" and part.status == "ok" and not writes.count(part):
+                alone[part.key] = part
+            elif number in wide and part.key in wide[number].existing and uses.count(part) == 1:
+                alone[part.key] = replace(part, output=True)
+        if alone and key_range is not None:
+            rest = tuple(part for part in operation.then if part.key not in alone)
+            operation = replace(operation, then=rest, key_range=key_range._replace(others=len(alone)))
+        yield operation
+        yield from alone.values()
+
+
+class _Spans:
+    """The times of operations, by key."""
+
+    def __init__(self, operations: Iterable[tuple[str, Operation]]) -> None:
+        self._calls: defaultdict[str, list[int]] = defaultdict(list)
+        self._returns: defaultdict[str, list[int]] = defaultdict(list)
+        for key, operation in operations:
+            self._calls[key].append(operation.call)
+            if operation.status == "ok":
+                self._returns[key].append(operation.returned or 0)
+        for times in (*self._calls.values(), *self._returns.values()):
+            times.sort()
+
+    def count(self, part: Operation) -> int:
+        """Return how many overlap an answered operation on one key."""
+        return bisect_right(self._calls[part.key], part.returned or 0) - bisect_left(self._returns[part.key], part.call)
 
 
 def _as_transaction(operation: Operation, key_range: KeyRange, keys: Sequence[str]) -> Operation:
@@ -83,13 +123,17 @@ def _covered(key_range: KeyRange, named_keys: Sequence[str]) -> range:
 
 @dataclass
 class _WideOperation:
-    """An operation on the keys from `first` to `last`. It needs `keys`; `others` more exist throughout its time."""
+    """An operation on the keys from `first` to `last`. It needs `keys`; `others` more exist throughout its time.
+
+    For a delete_prefix, `existing` has the keys that exist at its call in every order.
+    """
 
     key_range: KeyRange
     first: str
     last: str
     keys: set[str] = field(default_factory=set)
     others: int = 0
+    existing: set[str] = field(default_factory=set)
 
     def places_in(self, keys: Sequence[str]) -> slice:
         return slice(bisect_left(keys, self.first), bisect_right(keys, self.last))
@@ -131,6 +175,8 @@ class _Existence:
             wide.others = possible.stop - possible.start - len(wide.keys)
         else:
             for key in self._possible[possible]:
+                if wide.key_range.kind == "delete_prefix" and not _has(self._doubtful, key):
+                    wide.existing.add(key)
                 self._include(wide, key)
 
     def _end_wide(self, wide: _WideOperation) -> None:

@@ -31,7 +31,7 @@ from zcluster.checker.prefixes import expand_prefixes
 from zcluster.checker.revisions import Contradiction, find_contradiction
 from zcluster.checker.timeline import NEVER, before_increment
 from zcluster.platform.clock import monotonic
-from zcluster.text.formatting import nanoseconds_text
+from zcluster.text.formatting import nanoseconds_text, shorten
 
 Result = Literal["linearizable", "not_linearizable", "undecided"]
 SHRINK_S_MAX: Final = 20.0
@@ -69,19 +69,19 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
     """
     began = monotonic()
     deadline = began + timeout_s
-    clients = len({operation.client for operation in operations})
+    length, clients = len(operations), len({operation.client for operation in operations})
     try:
         operations = expand_prefixes(operations, deadline)
     except OutOfTime:
         named = list(dict.fromkeys(key for operation in operations for key in operation.keys))
-        return Verdict("undecided", len(operations), clients, len(named), monotonic() - began, [], named)
+        return Verdict("undecided", length, clients, len(named), monotonic() - began, [], named)
     groups = dict(by_component(operations))
     contradiction = find_contradiction(operations)
     if contradiction is not None:
         proof = _window_of(contradiction)  # needs no search
         key_count = sum(map(len, groups))
         seconds = monotonic() - began
-        return Verdict("not_linearizable", len(operations), clients, key_count, seconds, [*proof.keys], [], proof)
+        return Verdict("not_linearizable", length, clients, key_count, seconds, [*proof.keys], [], proof)
     failed: dict[tuple[str, ...], SearchResult] = {}
     undecided: set[str] = set()
     smallest_first = sorted(groups.items(), key=lambda item: len(item[1]))  # a large group must not starve small ones
@@ -110,7 +110,7 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
         undecided_keys += [key for key in keys if key in undecided]
     return Verdict(
         result=result,
-        operations=len(operations),
+        operations=length,
         clients=clients,
         keys=sum(map(len, groups)),
         seconds=monotonic() - began,
@@ -726,7 +726,8 @@ def needs(operation: Operation) -> str:
         needed = f"needs exactly {operation.key_range.size} of its keys to exist"
         if operation.key_range.others is None:
             return needed
-        return f"{needed} (besides {', '.join(operation.keys)}, exactly {operation.key_range.others} do at that time)"
+        named = shorten(", ".join(operation.keys), 80)
+        return f"{needed} (besides {named}, exactly {operation.key_range.others} do at that time)"
     if operation.kind == "transact":
         compared = " and ".join(map(_comparison_text, operation.compare))
         told = [f"{part.key}: {needs(part)}" for part in operation.applied if part.output is not None]

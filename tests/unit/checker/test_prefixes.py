@@ -89,6 +89,7 @@ def test_verdicts_agree_with_trying_every_order(monkeypatch, narrow_keys_max):
 @pytest.mark.medium
 def test_leaving_keys_out_changes_no_verdict_on_longer_histories(monkeypatch):
     histories = [draw_history(Random(seed), length=24, spread=14) for seed in range(deep(300))]
+    assert len(KEYS) < prefixes.NARROW_KEYS_MAX
     with_all_keys = [verdict_on(records).result for records in histories]
     monkeypatch.setattr(prefixes, "NARROW_KEYS_MAX", 0)
     assert [verdict_on(records).result for records in histories] == with_all_keys
@@ -105,6 +106,15 @@ def filling(keys):
 def test_counts_of_many_keys_neither_enlarge_the_history_nor_join_its_keys():
     expanded = prefixes.expand_prefixes(parse_history(map(json.dumps, filling(300))))
     assert max(len(operation.keys) for operation in expanded) == 1
+
+
+@pytest.mark.parametrize(("op", "output"), [("list", {f"k{n}": "x" for n in range(300)}), ("delete_prefix", 300)])
+def test_a_last_operation_on_all_keys_does_not_join_them(op, output):
+    records = [*filling(300), record(op, 9000, 9001, prefix="k", output=output)]
+    expanded = prefixes.expand_prefixes(parse_history(map(json.dumps, records)))
+    assert max(len(operation.keys) for operation in expanded) == 1
+    verdict = verdict_on(records)
+    assert (verdict.result, verdict.operations) == ("linearizable", len(records))
 
 
 def test_a_wrong_count_of_many_keys_says_how_many_others_exist():

@@ -62,8 +62,8 @@ def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Pat
     * a few thousand operations of all kinds, including append, on few values,
       with some unknown ones;
     * a few hundred unknown increments by the same few amounts;
-    * a few thousand operations on keys joined by transactions or listings, also
-      with fewer clients if many are deletes or unknown.
+    * a few thousand operations on keys joined by transactions, also with fewer
+      clients if many are deletes or unknown.
     """
     from zcluster.checker.verdict import check_record
 
