@@ -407,12 +407,12 @@ def read_records(source: FileRange, table: Table, keeps_notes: bool) -> Iterator
             following = reader.position
             if (
                 may_be_unquoted
-                and following > index + 1
+                and (following > index + 1 or len(fields) < table.width)
                 and encloses_rows(fields, table.dialect.delimiter, table.width)
             ):
                 raise InvalidInput(
-                    f"{source.locate(index)} opens a quote that encloses whole rows. Pass quoted=False if quotes are "
-                    "ordinary characters in this file, and otherwise quoted=True"
+                    f"{source.locate(index)} opens a quote that encloses whole rows or fields. Pass quoted=False if "
+                    "quotes are ordinary characters in this file, and otherwise quoted=True"
                 )
             first = fields[0].strip(BLANK) if len(fields) == width else ""
             if first not in doubtful_starts and first[0] != "\ufeff":

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from operator import eq, index, length_hint
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, NoReturn, Self
 
 from zcluster.errors import NotSupported
 from zcluster.mapreduce import files
@@ -70,6 +70,10 @@ class StoredValues(Sequence[Any]):
         self._loaded: dict[int, LoadedValues] = {}  # by block
         self._changed: set[int] = set()  # the blocks of which a changed value was released
         self._room = 0  # the bytes to load before the next release
+
+    def __getattr__(self, name: str) -> NoReturn:
+        advice = "; begin the reducer with `values = list(values)`" if hasattr(list, name) else ""
+        raise AttributeError(f"the values of a key that is too large for memory have no attribute {name!r}{advice}")
 
     def move_in(self, packed: list[Any]) -> Self:
         """Append packed values, and empty their list."""

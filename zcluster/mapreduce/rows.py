@@ -11,7 +11,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice, pairwise
+from functools import partial
+from itertools import chain, islice, pairwise, tee
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -61,7 +62,7 @@ def rows(
     row that is not empty is a record of strings, and a short one is filled with "". A line that cannot be read raises
     InvalidInput with the file and the line. So does an ambiguous one, and the message names the argument that decides:
     a header that resembles a record or a title, a repeated header, a line with a single field, a row of totals at the
-    end, and quotes around whole rows in a file with tabs or bars. A row has at most 1,000,000 fields.
+    end, and quotes around whole rows or fields in a file with tabs or bars. A row has at most 1,000,000 fields.
 
     A name that is used again gets ".1", ".2" and so on. A value in a column without a name gets a key like "column 3".
 
@@ -272,17 +273,24 @@ def _check_last_rows(block: RowBlock, table: Table, drop: bool) -> None:
     for position in reversed(range(len(block.items))[len(later) - NEAR_END_ROWS :]):
         row = block.items[position]
         above = top[: -1 - len(later)] if is_whole else top
+        read_all = None if is_whole else partial(_records_above, block.source, table, 1 + len(later))
         later.append(list(row.values()))
         doubt = is_like_a_footnote(later[-1]) and doubt_about_note(later[-1][0], table)
         if doubt:
             raise InvalidInput(f"{block.locate(position)} {doubt}")
-        if drop and (all(map(is_labelled_total, later)) or is_like_totals(row, above, is_whole)):
+        if drop and (all(map(is_labelled_total, later)) or is_like_totals(row, above, read_all)):
             del block.items[position], block.line_indexes[position]
-        elif not drop and is_like_totals(row, above, is_whole):
+        elif not drop and is_like_totals(row, above, read_all):
             raise InvalidInput(
                 f"{block.locate(position)} ({short_repr(later[-1])}) may be a row of totals. Pass drop_totals=True to "
                 "leave it out, or drop_totals=False to read it as a record"
             )
+
+
+def _records_above(source: FileRange, table: Table, last_count: int) -> Iterator[Row]:
+    """Yield the records of a range's file, without this many at its end."""
+    records, ahead = tee(read_records(source._replace(start=0, end=source.file.size), table, keeps_notes=True))
+    return (row for (_, row), _ in zip(records, islice(ahead, last_count, None), strict=False))
 
 
 def _top_records(source: FileRange, table: Table) -> tuple[list[Row], bool]:

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable, Iterable
 from typing import Final
+
+RecordSource = Callable[[], Iterable[dict[str, str]]]
 
 _NUMBER: Final = re.compile(r"(?:(?<!\d)[-+])?\.?\d[\d.,]*(?:[eE][-+]?\d+)?")
 _WORD: Final = re.compile(r"[^\W\d]+")
@@ -17,14 +20,19 @@ _NEAR_YEAR: Final = re.compile(r"[12]\d{3}")
 _ADDRESS: Final = re.compile(r"\w@\w+\.\w|\w://")
 _MISSING: Final = frozenset(("", "-", ".", "?", "na", "n/a", "#n/a", "nan", "null", "none", "\\n"))
 _AMOUNT: Final = re.compile(r"[^\w.,]{0,3}[\d.,][\d.,'\s]{0,30}(?:[^\w.,]{0,3}|\s\w{1,3})")
-_FOOTNOTE: Final = re.compile(r"(?:data )?(?:source|note)s?:|[#*]+ |\u00a9|generated |exported ", re.IGNORECASE)
+_FOOTNOTE: Final = re.compile(
+    r"(?:data )?(?:source|note)s?:|data from |last updated?:|[#*]+ |\u00a9|generated |exported ", re.IGNORECASE
+)
 _TOTAL_LABEL: Final = re.compile(r"(?:totals?|grand total|sum):?", re.IGNORECASE)
 _LIKE_A_TOTAL: Final = re.compile(r"\W*(?:(?:grand |overall )?totals?|sum)\b", re.IGNORECASE)
 
 
 # -- the first row ----------------------------------------------------------------------------------------------------
 def is_like_a_title(first: list[str], below: list[list[str]]) -> bool:
-    """Return whether a later row is a better header: below a comment, or above columns that the first leaves empty."""
+    """Return whether a later row is a better header: below a comment or a label, or above a gap in the first."""
+    is_label = first[0].endswith(":") and not any(name.endswith(":") for name in first[1:])  # as in "Account:,Current"
+    if is_label and len(first) == 2:
+        return any(map(_is_like_names, below))
     if first[0].startswith("# "):
         return any(map(_is_like_names, below[:1]))
     gaps = [position for position, name in enumerate(first) if position and not name]
@@ -101,6 +109,8 @@ def _is_numeric(text: str) -> bool:
 def encloses_rows(fields: list[str], delimiter: str, width: int) -> bool:
     """Return whether each line of a record could be a row. In a file without quoting, two stray quotes cause that."""
     counts = [line.count(delimiter) for line in delimiter.join(fields).split("\n") if line]
+    if len(fields) < width and counts == [width - 1]:  # one line, which is short only if the quotes count
+        return True
     is_enclosed = any(delimiter in field and "\n" in field for field in fields)
     return is_enclosed and len(counts) > 1 and min(counts) > 0 and max(counts) == width - 1
 
@@ -122,17 +132,19 @@ def total_label(record: dict[str, str]) -> str | None:
     return next((name for name, field in record.items() if _LIKE_A_TOTAL.match(field)), None)
 
 
-def is_like_totals(record: dict[str, str], above: list[dict[str, str]], is_whole: bool) -> bool:
+def is_like_totals(record: dict[str, str], above: list[dict[str, str]], read_all: RecordSource | None) -> bool:
     """Return whether a record has a label such as "Total", and a column's sum or another shape than the others.
 
     Args:
-        above: the records above it; only the first of them unless `is_whole`.
+        above: the records above it.
+        read_all: reads them all, if `above` has only the first. It is called only if those leave a doubt.
     """
     label = total_label(record)
     if label is None:
         return False
     above = [row for row in above if not _LIKE_A_TOTAL.match(row.get(label, ""))]
     is_exact = _TOTAL_LABEL.fullmatch(record[label].strip()) is not None
+    possible: dict[tuple[str, str], float] = {}  # the amounts that may be sums, by column and decimal point
     for name, field in record.items():
         values = [row.get(name, "").strip() for row in above]
         if name == label:
@@ -140,23 +152,27 @@ def is_like_totals(record: dict[str, str], above: list[dict[str, str]], is_whole
         elif not field.strip() or field.startswith("="):  # a gap, or the formula of a spreadsheet
             is_odd = is_exact and len(values) > 1 and all(value and not value.startswith("=") for value in values)
         else:
-            is_odd = any(_is_sum(field.strip(), values, point, is_whole) for point in ".,")
+            is_odd = False
+            for point in ".,":
+                total, amounts = _amount(field.strip(), point), [_amount(value, point) for value in values]
+                is_above = total >= 0.99 * sum(amounts) > 0 and min(amounts) >= 0
+                if total and not all(map(_YEAR.fullmatch, [field.strip(), *values])):
+                    is_odd |= is_above and is_exact and read_all is not None  # spares reading a large file again
+                    if is_above or min(amounts, default=0) < 0:
+                        possible[name, point] = total
         if is_odd and values:
             return True
-    return False
+    return bool(possible) and _has_sum(possible, above if read_all is None else read_all(), label)
 
 
-def _is_sum(field: str, values: list[str], point: str, is_whole: bool) -> bool:
-    """Return whether a field is the sum of the values, but for rounding, or may be that of these and further ones."""
-    total = _amount(field, point)
-    if not total or all(map(_YEAR.fullmatch, [field, *values])):
-        return False
-    amounts = [_amount(value, point) for value in values]
-    if is_whole:
-        return math.isclose(total, sum(amounts), rel_tol=0.01)
-    if min(amounts, default=0) < 0:
-        return abs(total) > max(map(abs, amounts))
-    return total >= sum(amounts) > 0
+def _has_sum(totals: dict[tuple[str, str], float], records: Iterable[dict[str, str]], label: str) -> bool:
+    """Return whether one of these amounts is the sum of its column, but for rounding."""
+    sums = dict.fromkeys(totals, 0.0)
+    for record in records:
+        if not _LIKE_A_TOTAL.match(record.get(label, "")):
+            for name, point in sums:
+                sums[name, point] += _amount(record.get(name, "").strip(), point)
+    return any(math.isclose(totals[column], sums[column], rel_tol=0.01) for column in totals)
 
 
 def _amount(text: str, point: str) -> float:

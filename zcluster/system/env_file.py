@@ -69,7 +69,10 @@ def read_env_file(path: Path, *, expand: bool, prefix: str = "") -> EnvFile:
         line = _ENV_LINE.match(text, position)
         where = f"{path}, line {number}"
         if line is None:
-            raise InvalidInput(f"{where}: expected NAME=value, NAME='value' or NAME=\"value\"")
+            raise InvalidInput(
+                f"{where}: expected NAME=value, NAME='value' or NAME=\"value\". A name has only letters, digits and _. "
+                "Inside double quotes, a quote or a backslash needs a backslash before it"
+            )
         position = line.end()
         number += line[0].count("\n")
         name = line["name"]
@@ -124,8 +127,9 @@ def _value(line: re.Match[str], known: Mapping[str, str] | None, subject: str, r
         if not found and special["default"] is not None:
             found = _SPECIAL.sub(replacement, special["default"])
         if found is None:
+            shown = special["name"] if special["name"].isupper() else "a variable"  # or else it may be a password's
             raise InvalidInput(
-                f"{subject} refers to a variable that is not set; set it on an earlier line, write ${{NAME:-}}, "
+                f"{subject} refers to {shown}, which is not set; set it on an earlier line, write ${{NAME:-}}, "
                 f"or, {_IF_LITERAL}"
             )
         room -= len(found)

@@ -85,6 +85,11 @@ def test_a_running_total_by_index_is_right_or_refused(values):
         assert [value[0] for value in values] == list(accumulate(range(500)))
 
 
+def test_a_method_of_lists_names_the_remedy(values):
+    with pytest.raises(AttributeError, match=r"list\(values\)"):
+        values.sort()
+
+
 def test_changes_in_the_last_pass_are_allowed(values):
     assert len(list(values)) == 500
     assert sum(value.pop() for value in values) == sum(range(500))

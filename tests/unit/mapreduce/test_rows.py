@@ -239,6 +239,28 @@ def test_the_total_of_a_large_table_is_judged_by_its_first_records(rows_of, monk
     assert len(list(rows_of(f"{records}Total,{unit}\n"))) == 101
 
 
+def test_a_large_table_gets_the_verdict_of_a_small_one(rows_of, monkeypatch):
+    monkeypatch.setattr("zcluster.mapreduce.rows.SAMPLE_CHARACTERS", 200)
+    ledger = "firm,change\nx,500\n" + "y,-4\n" * 100
+    with pytest.raises(zcluster.InvalidInput, match=r"line 103 .* totals"):
+        list(rows_of(f"{ledger}Total,100\n"))
+    assert list(rows_of(f"{ledger}Total SA,700\nTotal,800\n", drop_totals=True))[-1]["firm"] == "Total SA"
+    assert list(rows_of(f"{ledger}Total change,100\n", drop_totals=True))[-1]["firm"] == "y"
+
+
+@pytest.mark.parametrize(
+    ("text", "argument"),
+    [
+        ('token\tlemma\tkind\nHe\the\tPRP\n"\t"\tPUNCT\n', "quoted="),
+        ("Account:,Current\nBalance:,100.00\n\nDate,Amount\n2024-01-01,5.00\n", "skip="),
+        ("country,people\nAruba,106585\n,\nLast Updated: 10/07/2025,\n", "comment="),
+    ],
+)
+def test_a_doubt_in_an_export_names_its_argument(rows_of, text, argument):
+    with pytest.raises(zcluster.InvalidInput, match=argument):
+        list(rows_of(text))
+
+
 def spreadsheet(choose):
     """Return the names and the records of a table, and all its rows, which may lack the header or have additions."""
     kinds = {

@@ -327,7 +327,7 @@ def line_batches(source: BufferedIOBase, line_bytes_max: int, *, raw: bool = Fal
         if not raw and b"\0" in chunk:
             number = count + data.count(b"\n", 0, data.index(b"\0")) + 1
             raise InvalidInput(
-                f"line {number} of the input has a NUL byte, as UTF-16 has; convert it with "
+                f"line {number} of the input has a NUL byte, as UTF-16 and binary data have; convert text with "
                 "`iconv -f UTF-16 -t UTF-8`, or keep its bytes with --whole or --raw"
             )
         lines = data.split(b"\n") if raw else data.replace(b"\r\n", b"\n").split(b"\n")
